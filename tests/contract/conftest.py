@@ -29,9 +29,9 @@ from tests.contract.plain import Http
 
 __all__ = ["place"]
 
-EXTERNAL = os.environ.get("CONTRACT_URL")
+EXTERNAL_URL = os.environ.get("CONTRACT_URL")
 # With `--workers`, a worker process serves HTTP, so these modules also run in that mode.
-ALSO_FRONTED = {"test_bad_requests", "test_http", "test_http_watch"}
+MODULES_WITH_WORKER = {"test_bad_requests", "test_http", "test_http_watch"}
 
 
 @dataclass
@@ -79,34 +79,37 @@ async def start_node(
         exports_max=limits.exports_max,
         values=values,
     )
-    front = Fronted(name, limits=limits, **options) if fronted else None
-    listen = None if front is None else front.listen
+    worker = Fronted(name, limits=limits, **options) if fronted else None
+    listen = None if worker is None else worker.listen
     api = ApiServer(service, limits=limits, **options)
     await api.open("127.0.0.1", 0, ops=ops, listen=listen)
-    return Node(consensus, service, api, tls, front)
+    return Node(consensus, service, api, tls, worker)
 
 
 @pytest.fixture
 def limits() -> Limits:
-    """Parametrize a test with `limits` to change them."""
+    """Provides the default limits. Parametrize a test with `limits` to override them."""
     return Limits()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if "fronted" in metafunc.fixturenames and metafunc.module.__name__.rpartition(".")[2] in ALSO_FRONTED:
+    if (
+        "fronted" in metafunc.fixturenames
+        and metafunc.module.__name__.rpartition(".")[2] in MODULES_WITH_WORKER
+    ):
         metafunc.parametrize("fronted", [False, True], ids=["", "by a worker"])
 
 
 @pytest.fixture
 def fronted() -> bool:
-    """Whether a worker serves the node's clients."""
+    """Whether a worker serves the node's clients. `pytest_generate_tests` overrides the default."""
     return False
 
 
 @pytest.fixture
 async def node(limits: Limits, fronted: bool) -> AsyncIterator[Node]:
-    if EXTERNAL:
-        pytest.skip("sets up what a cluster does to a node")
+    if EXTERNAL_URL:
+        pytest.skip("simulates cluster events, which needs an in-process node")
     node = await start_node(limits, fronted=fronted)
     yield node
     await node.close()
@@ -114,8 +117,8 @@ async def node(limits: Limits, fronted: bool) -> AsyncIterator[Node]:
 
 @pytest.fixture
 async def http(limits: Limits, fronted: bool) -> AsyncIterator[Http]:
-    if EXTERNAL:
-        url = urlsplit(EXTERNAL)
+    if EXTERNAL_URL:
+        url = urlsplit(EXTERNAL_URL)
         assert url.hostname is not None
         yield Http(url.hostname, url.port or 80)
         return
@@ -127,22 +130,22 @@ async def http(limits: Limits, fronted: bool) -> AsyncIterator[Http]:
 
 @pytest.fixture
 def name() -> str:
-    """A key that no other test uses, since a cluster is shared by all."""
+    """Provides a unique key, because all tests share an external cluster."""
     return f"contract-{secrets.token_hex(6)}"
 
 
 @contextmanager
 def client_of_new_node() -> Iterator[SyncClient]:
-    """The node is empty, and runs on a loop of its own."""
-    with SyncClient("http://127.0.0.1:1") as starter:
-        node = starter.run(start_node(Limits()))
+    """Yields a client of an empty node that runs on its own event loop."""
+    with SyncClient("http://127.0.0.1:1") as runner:
+        node = runner.run(start_node(Limits()))
         node.consensus.keep_history()
-        with SyncClient(f"http://127.0.0.1:{node.api.port}") as made:
-            yield made
-        starter.run(node.api.close())
+        with SyncClient(f"http://127.0.0.1:{node.api.port}") as client:
+            yield client
+        runner.run(node.api.close())
 
 
 @pytest.fixture
 def client() -> Iterator[SyncClient]:
-    with client_of_new_node() as made:
-        yield made
+    with client_of_new_node() as client:
+        yield client

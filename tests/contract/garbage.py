@@ -1,5 +1,7 @@
-"""Finds objects that only the garbage collector would free. It is triggered by object count, so a few large
-objects could exhaust memory before it runs."""
+"""Finds objects that only the garbage collector would free.
+
+Collection is triggered by object count, so a few large objects could exhaust memory before it runs.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +12,15 @@ from contextlib import contextmanager
 
 @contextmanager
 def leaves_nothing_of(value: bytes) -> Iterator[None]:
-    """Checks that what happens in the block leaves no copy of this value to the collector."""
+    """Asserts that no reference cycle created in the block retains a copy of `value`."""
     gc.collect()
     gc.disable()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         yield
         gc.collect()
-        held = [(type(found), referent) for found in gc.garbage for referent in gc.get_referents(found)]
-        assert not [kind for kind, referent in held if isinstance(referent, bytes) and value in referent]
+        referents = [(type(obj), referent) for obj in gc.garbage for referent in gc.get_referents(obj)]
+        assert not [kind for kind, referent in referents if isinstance(referent, bytes) and value in referent]
     finally:
         gc.set_debug(0)
         gc.garbage.clear()

@@ -41,7 +41,7 @@ Headers = Sequence[tuple[str, str]]
 
 @dataclass
 class Client:
-    """One connection; use it with `async with`."""
+    """An HTTP/2 connection, used as an async context manager."""
 
     host: str
     port: int
@@ -76,8 +76,8 @@ class Client:
         while True:
             size = min(len(body), self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
             if size or not body:
-                piece, body = body[:size], body[size:]
-                self.h2.send_data(stream, piece, end_stream=ends and not body)
+                chunk, body = body[:size], body[size:]
+                self.h2.send_data(stream, chunk, end_stream=ends and not body)
                 self.flush()
             if not body:
                 return
@@ -98,7 +98,7 @@ class Client:
         self.flush()
 
     async def event(self, kind: type[Event] | tuple[type[Event], ...], stream: int | None = None) -> Any:
-        """The next event of this kind."""
+        """Returns the next event of type `kind`."""
         while True:
             for event in self.events:
                 if isinstance(event, kind) and (stream is None or event.stream_id == stream):  # type: ignore[attr-defined]
@@ -173,26 +173,26 @@ class Http2(Http):
     async def raw(self, data: bytes, *, method: str = "GET", half_close: bool = False) -> Reply:
         request = translated(data)
         if request is None or half_close:
-            pytest.skip("only HTTP/1.1 can say this")
+            pytest.skip("the request cannot be expressed in HTTP/2")
         async with Client(self.host, self.port, self.tls) as client:
             response = await client.ask(*request)
-        plain = {name: value for name, value in response.headers.items() if name != ":status"}
-        return Reply(response.status, plain, response.body, response.continued)
+        headers = {name: value for name, value in response.headers.items() if name != ":status"}
+        return Reply(response.status, headers, response.body, response.continued)
 
 
 def translated(data: bytes) -> tuple[Headers, bytes] | None:
     """Converts an HTTP/1.1 request to HTTP/2 headers and a body, or returns None if that is impossible."""
-    head, found, body = data.partition(b"\r\n\r\n")
+    head, separator, body = data.partition(b"\r\n\r\n")
     try:
         first, *lines = head.decode().split("\r\n")
-        body = unchunked(body) if b"\r\nTransfer-Encoding: chunked" in head else body
+        body = dechunk(body) if b"\r\nTransfer-Encoding: chunked" in head else body
     except ValueError:  # invalid UTF-8, which h2 cannot send as text, or malformed chunks
         return None
     words = first.split(" ")
     pairs = [(name.lower(), value.strip()) for name, _, value in (line.partition(":") for line in lines)]
     names = [name for name, _ in pairs]
     if (
-        not found
+        not separator
         or len(words) != 3
         or words[2] != "HTTP/1.1"
         or names.count("host") != 1
@@ -210,10 +210,10 @@ def translated(data: bytes) -> tuple[Headers, bytes] | None:
     return [*headers, *(pair for pair in pairs if pair[0] not in ("host", "transfer-encoding"))], body
 
 
-def unchunked(data: bytes) -> bytes:
+def dechunk(data: bytes) -> bytes:
     body = b""
     while True:
-        size, found, data = data.partition(b"\r\n")
-        if not found or not int(size, 16):
+        size, separator, data = data.partition(b"\r\n")
+        if not separator or not int(size, 16):
             return body
         body, data = body + data[: int(size, 16)], data[int(size, 16) + 2 :]

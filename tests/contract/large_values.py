@@ -1,4 +1,4 @@
-"""A node that takes large values, with a store in memory that a test can break."""
+"""A node with large values enabled, backed by an in-memory store with fault injection."""
 
 import asyncio
 import random

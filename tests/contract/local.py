@@ -47,7 +47,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class LocalConsensus:
-    """Leads from the start. `hold` keeps proposals waiting until `release`; `read_error` fails reads."""
+    """Starts as the leader. `hold` blocks proposals until `release`, and `read_error` fails reads."""
 
     def __init__(self, name: str = "n1", url: str = "http://127.0.0.1:8400") -> None:
         self.machine = Machine()
@@ -64,14 +64,14 @@ class LocalConsensus:
         self.commit_error: RaftkvError | None = None  # raised once instead of a result
         self.log_time_ms = 0
         self.inherited_index = 0
-        self.given_up = 0  # abandoned commands that may yet be applied
+        self.abandoned = 0  # abandoned commands that may yet be applied
         self.proposed: list[Command] = []
         members = tuple(
             Member(member, f"10.0.0.{member[1:]}:1", f"http://10.0.0.{member[1:]}") for member in NAMES
         )
         self.membership = Membership("c" * 32, members, tuple((member, member * 16) for member in NAMES))
-        self._go_on = asyncio.Event()
-        self._go_on.set()
+        self._released = asyncio.Event()
+        self._released.set()
         self._applied = asyncio.Condition()
         self._tasks: set[asyncio.Task[None]] = set()
         self.deadlines = Deadlines(lambda: self.machine, self._propose_end, time.monotonic)
@@ -86,23 +86,23 @@ class LocalConsensus:
         index = self.machine.applied_index + 1
         self.machine.apply(index, 0, begin(1_000, bytes_max, 3_600_000, 1_767_225_600_000))
 
-    # --- set by hand -------------------------------------------------------------------------------
+    # --- Test controls -----------------------------------------------------------------------------
 
     def follow(self, leader: str | None, url: str | None) -> None:
         role = "candidate" if leader is None else "follower"
         self.leadership = Leadership(role, self.leadership.term + 1, leader, url)  # type: ignore[arg-type]
 
     def hold(self) -> None:
-        self._go_on.clear()
+        self._released.clear()
 
     def release(self) -> None:
-        self._go_on.set()
+        self._released.set()
 
-    # --- what the service asks ---------------------------------------------------------------------
+    # --- The interface that the service uses -------------------------------------------------------
 
     @property
     def last_index(self) -> int:
-        return self.machine.applied_index + self.given_up
+        return self.machine.applied_index + self.abandoned
 
     def check_formed(self) -> None:
         if not self.formed:
@@ -122,9 +122,9 @@ class LocalConsensus:
     async def _commit(self, commands: Sequence[Command], timeout_s: float) -> list[Applied]:
         try:
             async with asyncio.timeout(timeout_s):
-                await self._go_on.wait()
+                await self._released.wait()
         except TimeoutError:
-            self.given_up += len(commands)
+            self.abandoned += len(commands)
             raise CommitTimeout(
                 f"the write was not committed within {timeout_s:g} s; it may yet be"
             ) from None
@@ -135,8 +135,8 @@ class LocalConsensus:
         index = self.machine.applied_index + 1
         applied = [self.machine.apply(index, self.log_time_ms, command) for command in decoded]
         self.deadlines.entries_applied()
-        for told in self._apply_callbacks:
-            told()
+        for callback in self._apply_callbacks:
+            callback()
         async with self._applied:
             self._applied.notify_all()
         return applied
@@ -159,8 +159,8 @@ class LocalConsensus:
     def lease_left_ms(self, lease: int) -> int | None:
         return self.deadlines.left_ms(lease)
 
-    def on_applied(self, told: Callable[[], None]) -> None:
-        self._apply_callbacks.append(told)
+    def on_applied(self, callback: Callable[[], None]) -> None:
+        self._apply_callbacks.append(callback)
 
     forwards_writes = False  # as below level 5; `tests/unit/test_forwarding.py` has real members
 
@@ -168,26 +168,26 @@ class LocalConsensus:
         raise NotImplementedError
 
     def on_forwarded(self, accept: Callable[[Any], None]) -> None:
-        """Nobody forwards operations to this node."""
+        """Does nothing, because no member forwards operations to this node."""
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, timeout_s: float) -> None:
         if isinstance(self.read_error, TimeoutError):
-            self._start(self._unconfirmed(timeout_s), done)
+            self._start(self._fail_to_confirm(timeout_s), done)
             return
         if self.read_error is not None:
             raise self.read_error
         if self.leadership.leader is None:
             raise NoLeader("no leader is known")
-        self._start(self._round(), done)
+        self._start(self._confirm_leadership(), done)
 
     def reads_at_once(self) -> bool:
         return self.read_lease
 
-    async def _round(self) -> None:
+    async def _confirm_leadership(self) -> None:
         for _ in range(20):  # a quorum round trip takes time, and other tasks run meanwhile
             await asyncio.sleep(0)
 
-    async def _unconfirmed(self, timeout_s: float) -> None:
+    async def _fail_to_confirm(self, timeout_s: float) -> None:
         raise NotReady(f"no majority within {timeout_s:g} s; consistency=stale answers from this node alone")
 
     def _start(self, work: Coroutine[Any, Any, Any], done: Callable[[Any], None]) -> None:
@@ -208,8 +208,12 @@ class LocalConsensus:
 
     def status(self) -> NodeStatus:
         leadership, index = self.leadership, self.machine.applied_index
-        me = PeerStatus(self.name, "127.0.0.1:1", "http://127.0.0.1:1", leadership.role, index, 0, True, 0)
-        others = [replace(me, name=name, role="follower", reachable=name == "n2") for name in ("n2", "n3")]
+        own_status = PeerStatus(
+            self.name, "127.0.0.1:1", "http://127.0.0.1:1", leadership.role, index, 0, True, 0
+        )
+        others = [
+            replace(own_status, name=name, role="follower", reachable=name == "n2") for name in ("n2", "n3")
+        ]
         return NodeStatus(
             name=self.name,
             cluster_id="c" * 32,
@@ -221,7 +225,7 @@ class LocalConsensus:
             applied_index=index,
             journal=JournalStatus(1, index, 1, index, 0, 1),
             snapshot=SnapshotStatus(None, 0, 0, 0),
-            peers=(me, *others),
+            peers=(own_status, *others),
             quorum=quorum_of(("n1", "n2", "n3"), (), ("n1", "n2")),
             ready=self.ready,
             ready_reason="" if self.ready else "it waits for n2 and n3",
@@ -256,14 +260,14 @@ class LocalSnapshots:
 
     def __init__(self, node: LocalConsensus) -> None:
         self._node = node
-        self._made: list[Manifest] = []
+        self._manifests: list[Manifest] = []
         self.reader: Reader | None = None
         self.publishes = False
 
     async def create(self) -> Manifest:
-        await self._node._go_on.wait()
+        await self._node._released.wait()
         if self._node.read_error is not None:
-            raise NotReady("the store is away")
+            raise NotReady("the store is unavailable")
         index = self._node.machine.applied_index
         manifest = Manifest(
             id=f"s{index}",
@@ -283,18 +287,18 @@ class LocalSnapshots:
             sha256="0" * 64,
             chunks=(),
         )
-        self._made.append(manifest)
+        self._manifests.append(manifest)
         return manifest
 
     async def listed(self) -> Sequence[Listed]:
-        return [Listed(record) for record in self._made]
+        return [Listed(manifest) for manifest in self._manifests]
 
     async def manifest(self, name: str) -> Manifest:
         if self.reader is not None:
             return self.reader.manifest(name)
-        for record in self._made:
-            if record.id == name:
-                return record
+        for manifest in self._manifests:
+            if manifest.id == name:
+                return manifest
         raise SnapshotMissing(f"there is no snapshot {name!r}")
 
     async def chunk(self, name: str, number: int) -> tuple[Chunk, bytes]:
@@ -306,4 +310,4 @@ class LocalSnapshots:
         return await self.manifest(name)
 
     async def delete(self, name: str) -> None:
-        self._made.remove(await self.manifest(name))
+        self._manifests.remove(await self.manifest(name))

@@ -24,7 +24,7 @@ class Multiplied(Result, frozen=True, gc=False, tag="m"):
 class Multiply(KeyWrite, frozen=True, tag="m"):
     name: ClassVar[str] = "multiply"
     does: ClassVar[str] = "multiplies the number by `factor`"
-    takes: ClassVar[tuple[Parameter, ...]] = (Parameter("factor", "integer", "By what.", default="2"),)
+    takes: ClassVar[tuple[Parameter, ...]] = (Parameter("factor", "integer", "The multiplier.", default="2"),)
     result_type: ClassVar[type[Result]] = Multiplied
     reveals_value: ClassVar[bool] = True
 

@@ -17,7 +17,10 @@ DEADLINE_S = 60.0  # only guards against hangs
 
 @dataclass(frozen=True)
 class Reply:
-    """Header names are lowercase. `continued`: a 100 came first. `ended`: the body is complete."""
+    """An HTTP response, with lowercase header names.
+
+    `continued` is true if a 100 Continue preceded it, and `ended` if its body is complete.
+    """
 
     status: int
     headers: Mapping[str, str]
@@ -36,7 +39,7 @@ class Reply:
 
 @dataclass
 class Connection:
-    """One connection; use it with `async with`."""
+    """An HTTP/1.1 connection, used as an async context manager."""
 
     host: str
     port: int
@@ -61,7 +64,7 @@ class Connection:
     def end(self) -> None:
         """Half-closes the connection, which asyncio cannot do over TLS."""
         if self.tls is not None:
-            pytest.skip("no half-closed connections over TLS")
+            pytest.skip("asyncio cannot half-close a TLS connection")
         self.writer.write_eof()
 
     async def reply(self, method: str = "GET") -> Reply:
@@ -89,7 +92,7 @@ class Connection:
             name, colon, value = line.decode("latin-1").partition(":")
             assert colon, line
             name = name.lower()
-            assert name not in headers, f"{name} stands there twice"
+            assert name not in headers, f"duplicate header {name}"
             headers[name] = value.strip()
         return int(status), headers
 
@@ -120,7 +123,7 @@ def request(
     *,
     length: bool = True,
 ) -> bytes:
-    """The bytes of a request with a Host, and Content-Length where there is a body."""
+    """Encodes a request, adding a Host header and, if there is a body, Content-Length."""
     raw_target = target.encode() if isinstance(target, str) else target
     lines = [method.encode() + b" " + raw_target + b" HTTP/1.1"]
     if not any(name == "Host" for name, _ in headers):

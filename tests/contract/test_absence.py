@@ -29,31 +29,33 @@ from tests.waiting import until
 
 ROOT = Path(__file__).parents[2]
 WRITE = request("PUT", "/v1/kv/a", [("Idempotency-Key", "k")], b"late")
-ALIVE = request("GET", "/v1/kv/nothing")
+PROBE = request("GET", "/v1/kv/nothing")
 
 
 def test_a_gap_in_activity_counts_as_a_pause() -> None:
-    away: list[float] = []
+    pauses: list[float] = []
     times = iter((100.0, 101, 120, 140, 160.5, 161, 162, 162))
-    presence = PauseDetector(20.0, away.append, lambda: next(times))
-    assert [presence.stay() for _ in range(5)] == [1, 1, 1, 2, 2]
-    assert away == [20.5]
-    assert [presence.missed(waited_s) for waited_s in (1, 2)] == [False, True]
+    detector = PauseDetector(20.0, pauses.append, lambda: next(times))
+    assert [detector.stay() for _ in range(5)] == [1, 1, 1, 2, 2]
+    assert pauses == [20.5]
+    assert [detector.missed(waited_s) for waited_s in (1, 2)] == [False, True]
 
 
 def test_a_connection_opened_after_a_pause_is_not_stale() -> None:
-    """The kernel's times are coarse."""
+    """The kernel's timestamps are coarse."""
     times = iter((0.0, 30.0, 30.001))
-    presence = PauseDetector(20.0, lambda _: None, lambda: next(times))
-    presence.stay()
-    assert not presence.missed(0.008)
+    detector = PauseDetector(20.0, lambda _: None, lambda: next(times))
+    detector.stay()
+    assert not detector.missed(0.008)
 
 
-@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="the system can't tell")
+@pytest.mark.skipif(
+    not hasattr(time, "CLOCK_BOOTTIME"), reason="the platform does not report a connection's age"
+)
 def test_the_clock_advances_during_system_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLOCK_MONOTONIC does not, so a request that is an hour old would look new."""
-    clock, slept = time.clock_gettime, {time.CLOCK_BOOTTIME: 3600.0}
-    monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + slept.get(which, 0.0))
+    clock, offsets = time.clock_gettime, {time.CLOCK_BOOTTIME: 3600.0}
+    monkeypatch.setattr(time, "clock_gettime", lambda clock_id: clock(clock_id) + offsets.get(clock_id, 0.0))
     now_s = runpy.run_path(str(ROOT / "raftkv/system/clock.py"))["now_s"]
     assert now_s() - time.monotonic() > 3500
 
@@ -65,20 +67,20 @@ async def node(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
     await node.api.close()
 
 
-def leave(node: Node, seconds: float = 30.0) -> None:
+def simulate_pause(node: Node, seconds: float = 30.0) -> None:
     """Simulates a pause of the process."""
     node.api.presence.seen_at -= seconds
 
 
 async def test_a_request_buffered_during_a_pause_is_dropped(node: Node) -> None:
-    async with node.http.connect() as open_before, node.http.connect() as other:
-        for connection in (open_before, other):
-            connection.send(ALIVE)
+    async with node.http.connect() as existing, node.http.connect() as other:
+        for connection in (existing, other):
+            connection.send(PROBE)
             assert (await connection.reply()).status == 404
-        leave(node)
-        open_before.send(WRITE)
+        simulate_pause(node)
+        existing.send(WRITE)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
-            await open_before.reply()
+            await existing.reply()
         other.send(WRITE)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await other.reply()
@@ -89,20 +91,20 @@ async def test_a_request_buffered_during_a_pause_is_dropped(node: Node) -> None:
 async def test_a_request_in_flight_before_a_pause_is_dropped(node: Node) -> None:
     """Covers a partly read body, and a write that would be forwarded to the new leader."""
     leader = await start_node(Limits(), "n2")
-    async with node.http.connect() as half, node.http.connect() as waiting:
-        half.send(WRITE[:-2])
+    async with node.http.connect() as partial, node.http.connect() as waiting:
+        partial.send(WRITE[:-2])
         node.consensus.hold()
         waiting.send(request("PUT", "/v1/kv/b", [], b"late"))
         async with asyncio.timeout(DEADLINE_S):
             while not node.consensus.proposed:  # noqa: ASYNC110  # no event to wait for
                 await asyncio.sleep(0)
-        leave(node)
+        simulate_pause(node)
         node.api.check_timeouts()
         url = f"http://127.0.0.1:{leader.api.port}"
         node.consensus.follow("n2", url)
         node.consensus.commit_error = NotLeader("n2 leads", leader="n2", leader_url=url)
         node.consensus.release()
-        assert await half.closed()
+        assert await partial.closed()
         assert await waiting.closed()
     async with asyncio.timeout(DEADLINE_S):
         while node.api._tasks or node.api.requests_in_flight:  # noqa: ASYNC110  # no event to wait for
@@ -116,9 +118,9 @@ async def test_a_request_deferred_before_a_pause_is_dropped(node: Node) -> None:
     """The first callback after the pause may be the timer that unthrottles a connection."""
     node.consensus.read_error = Overloaded("full")
     async with node.http.connect() as connection:
-        connection.send(ALIVE + WRITE)
+        connection.send(PROBE + WRITE)
         assert (await connection.reply()).status == 429
-        leave(node)
+        simulate_pause(node)
         assert await connection.closed()
     assert node.consensus.proposed == []
 
@@ -169,29 +171,29 @@ async def test_a_paused_worker_forwards_no_stale_request() -> None:
 
 
 async def test_a_connection_that_was_idle_for_too_long_is_not_served(node: Node) -> None:
-    """Its timer may be late."""
+    """The idle timer may fire late."""
     too_long_s = node.api.limits.idle_seconds_max + 1.0
     async with node.http.connect() as connection:
-        connection.send(ALIVE)
+        connection.send(PROBE)
         assert (await connection.reply()).status == 404
-        for served in node.api.connections:
-            served._active_at -= too_long_s
+        for server_side in node.api.connections:
+            server_side._active_at -= too_long_s
         connection.send(WRITE)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await connection.reply()
     assert node.consensus.proposed == []
 
 
-# --- a real process, and a real pause --------------------------------------------------------------------
+# --- A real process, paused by a signal ------------------------------------------------------------------
 
-AWAY_S = 2.0
+PAUSE_S = 2.0
 SERVER = f"""
 import asyncio, uvloop
 from raftkv.config.limits import Limits
 from tests.contract.conftest import start_node
 
 async def main():
-    node = await start_node(Limits(), away_s={AWAY_S})
+    node = await start_node(Limits(), away_s={PAUSE_S})
     print(node.api.port, flush=True)
     await asyncio.Event().wait()
 
@@ -223,22 +225,20 @@ def test_a_paused_process_drops_requests_buffered_in_its_sockets(process: tuple[
                 return response.status
         return None
 
-    open_before = connect()
-    assert status(open_before) == 404
+    existing = connect()
+    assert status(existing) == 404
     os.kill(pid, signal.SIGSTOP)
-    late = [open_before, *(connect() for _ in range(20))]
+    late = [existing, *(connect() for _ in range(20))]
     for client in late:
         client.request("PUT", "/v1/kv/a", b"late", {"Idempotency-Key": "k"})
-    time.sleep(AWAY_S + 0.5)
+    time.sleep(PAUSE_S + 0.5)
     os.kill(pid, signal.SIGCONT)
     for client in late:
         with pytest.raises(ConnectionError):
             client.getresponse()
         client.close()
     responses: list[int | None] = []
-    while (
-        responses[-1:] in ([], [None]) and len(responses) < 100
-    ):  # a slow machine may delay it as long again
+    while responses[-1:] in ([], [None]) and len(responses) < 100:  # a slow machine may double the delay
         with closing(connect()) as client:
             responses.append(status(client))
     assert responses[-1] == 404

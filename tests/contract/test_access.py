@@ -1,6 +1,6 @@
 """Authorization for every route, role and prefix, on both server paths and when forwarded.
 
-`requests_of` generates requests from the route table, so new routes are tested automatically. Written by hand
+`cases_for` generates requests from the route table, so new routes are tested automatically. Written by hand
 are the permissions that a query or body requires, the routes that accept any token, and what a token grants
 (`permits`). `tests/etcd/test_access.py` does the same for etcd's API.
 """
@@ -96,20 +96,20 @@ ONE_KEY = [
     case
     for key in KEYS
     for raw in (key.encode(),)
-    for at in (f"/v1/kv/{key}?", f"/v1/kv?key={key}&")
+    for target in (f"/v1/kv/{key}?", f"/v1/kv?key={key}&")
     for case in (
-        Case("GET", at, reads(raw)),
-        Case("HEAD", at, reads(raw)),
-        Case("GET", at + "consistency=stale", reads(raw)),
-        Case("GET", at + "format=json&min_revision=0", reads(raw)),
-        Case("PUT", at, writes(raw), b"v"),
-        Case("PUT", at + "prev=true", (*writes(raw), *reads(raw)), b"v"),
-        Case("PUT", at + "prev=false", writes(raw), b"v"),
-        Case("PUT", at, writes(raw), b"v", (("If-Match", '"57"'),)),
-        Case("DELETE", at, writes(raw)),
-        Case("DELETE", at + "prev=1", (*writes(raw), *reads(raw))),
-        Case("POST", at + "op=append", writes(raw), b"v"),
-        Case("POST", at + "op=incr", (*writes(raw), *reads(raw)), b""),
+        Case("GET", target, reads(raw)),
+        Case("HEAD", target, reads(raw)),
+        Case("GET", target + "consistency=stale", reads(raw)),
+        Case("GET", target + "format=json&min_revision=0", reads(raw)),
+        Case("PUT", target, writes(raw), b"v"),
+        Case("PUT", target + "prev=true", (*writes(raw), *reads(raw)), b"v"),
+        Case("PUT", target + "prev=false", writes(raw), b"v"),
+        Case("PUT", target, writes(raw), b"v", (("If-Match", '"57"'),)),
+        Case("DELETE", target, writes(raw)),
+        Case("DELETE", target + "prev=1", (*writes(raw), *reads(raw))),
+        Case("POST", target + "op=append", writes(raw), b"v"),
+        Case("POST", target + "op=incr", (*writes(raw), *reads(raw)), b""),
     )
 ]
 RANGES = [
@@ -193,26 +193,26 @@ OTHERS = [
     Case("POST", "/v1/batch", ANY, b""),
 ]
 
-# --- from the table of routes ----------------------------------------------------------------------------
+# --- Cases generated from the route table ----------------------------------------------------------------
 
-FOR_EVERYBODY = {"livez", "readyz", "startupz", "console", "console_file"}
-FOR_EVERY_TOKEN = {
+PUBLIC_ROUTES = {"livez", "readyz", "startupz", "console", "console_file"}
+ANY_TOKEN_ROUTES = {
     *("status", "limits", "cluster", "get_own_token", "metrics", "openapi", "docs"),
-    *("list_leases", "get_lease"),  # they show only what the caller may read
+    *("list_leases", "get_lease"),  # they return only what the caller may read
 }
-FOR_OPERATORS = {
+OPERATOR_ROUTES = {
     *("add_member", "remove_member", "promote_member", "transfer_leadership", "get_values"),
     *("list_snapshots", "create_snapshot", "get_snapshot", "verify_snapshot", "get_operation"),
 }
-NAMED = {"{id}": "beef", "{number}": "0"}
+PATH_PARAMETERS = {"{id}": "beef", "{number}": "0"}
 
 
-def requests_of(route: Route) -> Iterator[Case]:
+def cases_for(route: Route) -> Iterator[Case]:
     """Generates a request for each key or prefix, with the permissions that the route's `access` requires."""
-    method = "HEAD" if EVENTS in route.produces else route.method  # for endless responses
+    method = "HEAD" if EVENTS in route.produces else route.method  # for unbounded streams
     body = b"" if method in ("POST", "PUT") else None
     path = "/console/main.js" if route.name == "console_file" else route.template
-    for name, value in NAMED.items():
+    for name, value in PATH_PARAMETERS.items():
         path = path.replace(name, value)
     match route.access:
         case "open":
@@ -244,8 +244,8 @@ def requests_of(route: Route) -> Iterator[Case]:
             yield Case(method, path, (("nobody", b""),), body)
 
 
-EVERY_ROUTE = (*ROUTES, *BY_QUERY.values())
-FROM_TABLE = [case for route in EVERY_ROUTE for case in requests_of(route)]
+ALL_ROUTES = (*ROUTES, *BY_QUERY.values())
+FROM_TABLE = [case for route in ALL_ROUTES for case in cases_for(route)]
 CASES = [*FROM_TABLE, *ONE_KEY, *RANGES, *TRANSACTIONS, *OTHERS]
 
 CALLERS: dict[str, Grants] = {
@@ -273,10 +273,10 @@ def permits(grants: Grants, need: Need) -> bool:
     if role == "operator":
         return ("admin", b"") in grants or ("operator", b"") in grants
     if role == "some write":
-        return any(has in ("write", "admin") for has, _ in grants)
+        return any(granted in ("write", "admin") for granted, _ in grants)
     if role == "tokens":
-        return any(has == "admin" for has, _ in grants)
-    return any(has in (role, "admin") and key[: len(prefix)] == prefix for has, prefix in grants)
+        return any(granted == "admin" for granted, _ in grants)
+    return any(granted in (role, "admin") and key[: len(prefix)] == prefix for granted, prefix in grants)
 
 
 # --- nodes -----------------------------------------------------------------------------------------------
@@ -291,7 +291,7 @@ async def guarded(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
 
 @pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Node, Node]]:
-    """A follower, and the leader that it knows."""
+    """Provides a follower and its leader."""
     options = {"security": TOKENS_ON, "tasks_only": request.param}
     leader = await start_node(LIMITS, "n1", **options)
     follower = await start_node(LIMITS, "n2", **options)
@@ -301,24 +301,24 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Node, Node
     await leader.api.close()
 
 
-async def ask(http: Http, case: Case, headers: dict[str, str]) -> Reply:
+async def send_case(http: Http, case: Case, headers: dict[str, str]) -> Reply:
     return await http(case.method, case.target, case.body, [*case.headers, *headers.items()])
 
 
-def code_of(reply: Reply) -> str:
+def error_code(reply: Reply) -> str:
     return str(reply.json["code"]) if reply.body else ""
 
 
-# --- the table -------------------------------------------------------------------------------------------
+# --- The access matrix -----------------------------------------------------------------------------------
 
 
 def test_few_routes_accept_any_valid_token() -> None:
-    assert {route.name for route in ROUTES if route.access == "open"} == FOR_EVERYBODY
-    assert {route.name for route in ROUTES if route.access == "token"} == FOR_EVERY_TOKEN
+    assert {route.name for route in ROUTES if route.access == "open"} == PUBLIC_ROUTES
+    assert {route.name for route in ROUTES if route.access == "token"} == ANY_TOKEN_ROUTES
 
 
 def test_few_routes_are_for_operators() -> None:
-    assert {route.name for route in ROUTES if route.access == "operator"} == FOR_OPERATORS
+    assert {route.name for route in ROUTES if route.access == "operator"} == OPERATOR_ROUTES
 
 
 def test_operation_routes_reject_a_token_without_grants() -> None:
@@ -335,65 +335,65 @@ def test_operation_routes_reject_a_token_without_grants() -> None:
 async def test_a_route_without_an_access_rule_is_denied() -> None:
     new = Route("new", "GET", "/v1/new", "Something new", "read", {200: "It is there."})
 
-    async def answer(request: Request) -> Response:
+    async def handler(request: Request) -> Response:
         return Response(200)
 
-    other = OtherApi(((new, answer),), lambda request, made: made, lambda server: Grpc())
+    other = OtherApi(((new, handler),), lambda request, response: response, lambda server: Grpc())
     node = await start_node(LIMITS, security=TOKENS_ON, other=other)
     for grants in CALLERS.values():
         reply = await node.http("GET", "/v1/new", headers=admit(make(*grants), node).headers)
-        assert (reply.status, code_of(reply)) == (403, "forbidden")
+        assert (reply.status, error_code(reply)) == (403, "forbidden")
     assert (await node.http("GET", "/v1/new")).status == 401
     await node.api.close()
 
 
 @pytest.mark.parametrize("name", CALLERS)
-async def test_every_request_by_every_caller(guarded: Node, name: str) -> None:
+async def test_each_caller_gets_exactly_the_access_that_it_was_granted(guarded: Node, name: str) -> None:
     grants = CALLERS[name]
     token = admit(make(*grants), guarded)
     if name != "admin":
         admit(make(("admin", b"")), guarded)
-    wrong = []
+    mismatches = []
     machine, proposed = guarded.consensus.machine, guarded.consensus.proposed
     for case in CASES:
         before = machine.revision, len(proposed)
-        reply = await ask(guarded.http, case, token.headers)
+        reply = await send_case(guarded.http, case, token.headers)
         allowed = all(permits(grants, need) for need in case.needs)
         denied = reply.status in (401, 403)
         if denied is allowed or (denied and (machine.revision, len(proposed)) != before):
-            wrong.append((str(case), reply.status, allowed))
+            mismatches.append((str(case), reply.status, allowed))
         if denied and reply.status != 403:
-            wrong.append((str(case), reply.status, "a known token is never unauthenticated"))
-    assert not wrong
+            mismatches.append((str(case), reply.status, "a known token is never unauthenticated"))
+    assert not mismatches
 
 
 @pytest.mark.parametrize("who", ["none", "basic", "garbage", "unknown", "wrong", "revoked", "expired", "cut"])
 async def test_requests_without_a_token_are_rejected(guarded: Node, who: str) -> None:
     admin = admit(make(("admin", b"")), guarded)
-    gone = admit(make(("admin", b"")), guarded)
-    late = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) - 1), guarded)
-    assert (await guarded.http("GET", "/v1/status", headers=gone.headers)).status == 200
-    revoke(gone, guarded)
+    revoked = admit(make(("admin", b"")), guarded)
+    expired = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) - 1), guarded)
+    assert (await guarded.http("GET", "/v1/status", headers=revoked.headers)).status == 200
+    revoke(revoked, guarded)
     headers = {
         "none": {},
         "basic": {"Authorization": "Basic " + admin.text},
         "garbage": {"Authorization": "Bearer x"},
         "unknown": make(("admin", b"")).headers,
         "wrong": {"Authorization": "Bearer " + admin.text[:-1] + ("0" if admin.text[-1] != "0" else "1")},
-        "revoked": gone.headers,
-        "expired": late.headers,
+        "revoked": revoked.headers,
+        "expired": expired.headers,
         "cut": {"Authorization": "Bearer " + admin.text[:-1]},
     }[who]
     revision = guarded.consensus.machine.revision
     for case in CASES:
-        reply = await ask(guarded.http, case, headers)
+        reply = await send_case(guarded.http, case, headers)
         if case.needs == OPEN:
             assert reply.status == 200
             continue
         assert reply.status == 401, case
         assert reply.headers["www-authenticate"].startswith('Bearer realm="raftkv"')
         assert ("invalid_token" in reply.headers["www-authenticate"]) == (who not in ("none", "basic"))
-        assert case.method == "HEAD" or code_of(reply) == "unauthenticated"
+        assert case.method == "HEAD" or error_code(reply) == "unauthenticated"
     assert guarded.consensus.machine.revision == revision
     assert not guarded.consensus.proposed
 
@@ -438,7 +438,7 @@ async def test_each_batch_line_is_authorized_separately(guarded: Node, name: str
     assert [result["status"] != 403 for result in reply.lines] == expected
     assert all(result["code"] == "forbidden" for result in reply.lines if result["status"] == 403)
     written = {item.key.decode() for item in guarded.consensus.machine.scan(b"", None, 100)}
-    allowed = {json.loads(line)["key"] for line, good in zip(lines, expected, strict=True) if good}
+    allowed = {json.loads(line)["key"] for line, permitted in zip(lines, expected, strict=True) if permitted}
     assert written <= allowed
 
 
@@ -482,7 +482,7 @@ async def test_revoking_a_token_ends_its_streamed_response(
     assert b'"b"' not in reply.body
 
 
-# --- passed on, and sent on ------------------------------------------------------------------------------
+# --- Forwarding and redirects ----------------------------------------------------------------------------
 
 WRITES = [case for case in CASES if case.method in ("PUT", "POST", "DELETE")]
 HOPS = {"forward": {}, "redirect": {"Raftkv-Route": "redirect"}, "local": {"Raftkv-Route": "local"}}
@@ -496,69 +496,71 @@ async def test_a_follower_authorizes_before_forwarding(pair: tuple[Node, Node], 
     grants = CALLERS[name]
     admit(make(("admin", b"")), follower, leader)
     token = admit(make(*grants), follower, leader)
-    wrong = []
+    mismatches = []
     for case in WRITES:
         if case.headers:
             continue
         before = len(leader.consensus.proposed)
-        reply = await ask(follower.http, case, {**token.headers, **HOPS[hop]})
+        reply = await send_case(follower.http, case, {**token.headers, **HOPS[hop]})
         allowed = all(permits(grants, need) for need in case.needs)
         inner = case.target in ("/v1/txn", "/v1/tokens") or case.target.startswith("/v1/leases/")
         if (reply.status in (401, 403)) is allowed and not (inner and hop != "forward"):
-            wrong.append((str(case), reply.status, allowed))
+            mismatches.append((str(case), reply.status, allowed))
         if not allowed and len(leader.consensus.proposed) != before:
-            wrong.append((str(case), "it was done", before))
-    assert not wrong
+            mismatches.append((str(case), "it was done", before))
+    assert not mismatches
 
 
 async def test_a_forwarded_request_is_authorized_again() -> None:
     """A node without authentication forwards to one with it, which must still require a token."""
     leader = await start_node(LIMITS, "n1", security=TOKENS_ON)
-    careless = await start_node(LIMITS, "n2")
-    careless.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
+    open_node = await start_node(LIMITS, "n2")
+    open_node.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     token = admit(make(("admin", b"app/")), leader)
     line = b'{"key": "other/k", "value": "1"}\n{"key": "app/k", "value": "1"}\n'
-    assert (await careless.http("PUT", "/v1/kv/app/k", b"v")).status == 401
-    refused = await careless.http("PUT", "/v1/kv/other/k", b"v", token.headers)
-    assert (refused.status, code_of(refused)) == (403, "forbidden")
-    assert (await careless.http("PUT", "/v1/kv/app/k", b"v", token.headers)).status == 201
-    assert (await careless.http("POST", "/v1/batch", line)).headers["www-authenticate"]
-    batch = await careless.http("POST", "/v1/batch", line, token.headers)
+    assert (await open_node.http("PUT", "/v1/kv/app/k", b"v")).status == 401
+    refused = await open_node.http("PUT", "/v1/kv/other/k", b"v", token.headers)
+    assert (refused.status, error_code(refused)) == (403, "forbidden")
+    assert (await open_node.http("PUT", "/v1/kv/app/k", b"v", token.headers)).status == 201
+    assert (await open_node.http("POST", "/v1/batch", line)).headers["www-authenticate"]
+    batch = await open_node.http("POST", "/v1/batch", line, token.headers)
     assert [result["status"] for result in batch.lines] == [403, 200]
-    created = await careless.http("POST", "/v1/tokens", CREATE.replace(b"PREFIX", b"app/x"), token.headers)
+    created = await open_node.http("POST", "/v1/tokens", CREATE.replace(b"PREFIX", b"app/x"), token.headers)
     assert created.status == 201
     assert created.json["token"].startswith(f"rkv_{created.json['id']}_")
-    await careless.api.close()
+    await open_node.api.close()
     await leader.api.close()
 
 
 async def test_authentication_precedes_header_validation(guarded: Node) -> None:
     admitted = admit(make(("admin", b"")), guarded)
-    wrong = {"Request-Id": ""}
-    assert (await guarded.http("GET", "/v1/kv", headers=wrong)).status == 401
-    assert (await guarded.http("GET", "/v1/kv", headers=wrong | admitted.headers)).status == 400
+    mismatches = {"Request-Id": ""}
+    assert (await guarded.http("GET", "/v1/kv", headers=mismatches)).status == 401
+    assert (await guarded.http("GET", "/v1/kv", headers=mismatches | admitted.headers)).status == 400
 
 
-# --- what is remembered ----------------------------------------------------------------------------------
+# --- The token cache -------------------------------------------------------------------------------------
 
 
 async def test_a_token_is_hashed_once_and_then_needs_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
     verified = []
-    real = guard_module.is_secret_of
+    original = guard_module.is_secret_of
     monkeypatch.setattr(
-        guard_module, "is_secret_of", lambda secret, token: verified.append(token.id) or real(secret, token)
+        guard_module,
+        "is_secret_of",
+        lambda secret, token: verified.append(token.id) or original(secret, token),
     )
     node = await start_node(LIMITS, security=TOKENS_ON)
     token = admit(make(("admin", b"")), node)
-    async with node.http.connect() as one, node.http.connect() as other:
-        for connection in (one, other, one):
+    async with node.http.connect() as first, node.http.connect() as other:
+        for connection in (first, other, first):
             connection.send(request("PUT", "/v1/kv/a", list(token.headers.items()), b"v") * 3)
-        for connection, count in ((one, 6), (other, 3)):
+        for connection, count in ((first, 6), (other, 3)):
             for _ in range(count):
                 assert (await connection.reply("PUT")).status in (200, 201)
         with monkeypatch.context() as patched:
             patched.setattr(node.api.pipeline, "serve", None)
-            for connection in (one, other):
+            for connection in (first, other):
                 connection.send(request("PUT", "/v1/kv/a", list(token.headers.items()), b"v"))
                 assert (await connection.reply("PUT")).status == 200
     assert (await node.http("GET", "/v1/status", headers=token.headers)).status == 200
@@ -580,14 +582,16 @@ async def test_a_token_lookup_at_the_leader_obeys_the_request_timeout(
 
 async def test_a_wrong_secret_is_hashed_once_too(monkeypatch: pytest.MonkeyPatch, guarded: Node) -> None:
     verified = []
-    real = guard_module.is_secret_of
+    original = guard_module.is_secret_of
     monkeypatch.setattr(
-        guard_module, "is_secret_of", lambda secret, token: verified.append(token.id) or real(secret, token)
+        guard_module,
+        "is_secret_of",
+        lambda secret, token: verified.append(token.id) or original(secret, token),
     )
     token = admit(make(("admin", b"")), guarded)
-    wrong = {"Authorization": f"Bearer rkv_{token.record.id}_{'0' * 64}"}
+    mismatches = {"Authorization": f"Bearer rkv_{token.record.id}_{'0' * 64}"}
     for _ in range(5):
-        assert (await guarded.http("GET", "/v1/kv/a", headers=wrong)).status == 401
+        assert (await guarded.http("GET", "/v1/kv/a", headers=mismatches)).status == 401
     assert verified == [token.record.id]
 
 
@@ -640,9 +644,9 @@ async def test_a_token_is_rate_limited(guarded: Node) -> None:
 # --- tokens over HTTP ------------------------------------------------------------------------------------
 
 
-async def create(node: Node, by: Made, grants: list[dict[str, str]], **more: Any) -> Reply:
-    body = json.dumps({"name": "made", "grants": grants, **more}).encode()
-    return await node.http("POST", "/v1/tokens", body, by.headers)
+async def create(node: Node, creator: Made, grants: list[dict[str, str]], **fields: Any) -> Reply:
+    body = json.dumps({"name": "made", "grants": grants, **fields}).encode()
+    return await node.http("POST", "/v1/tokens", body, creator.headers)
 
 
 async def test_a_token_is_created_used_listed_and_revoked(guarded: Node) -> None:
@@ -652,27 +656,27 @@ async def test_a_token_is_created_used_listed_and_revoked(guarded: Node) -> None
     assert (await guarded.http("PUT", "/v1/kv/app/x", b"v", headers)).status == 201
     assert (await guarded.http("GET", "/v1/kv/app/x", headers=headers)).status == 403
     listed = (await guarded.http("GET", "/v1/tokens", headers=admin.headers)).json["tokens"]
-    (mine,) = [token for token in listed if token["id"] == created["id"]]
-    assert mine == {key: value for key, value in created.items() if key not in ("token", "revision")}
-    assert mine["created_by"] == admin.record.id
+    (listed_token,) = [token for token in listed if token["id"] == created["id"]]
+    assert listed_token == {key: value for key, value in created.items() if key not in ("token", "revision")}
+    assert listed_token["created_by"] == admin.record.id
     secret = created["token"].rpartition("_")[2]
     assert secret not in json.dumps(listed)
-    gone = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=admin.headers)
-    assert (gone.status, gone.json["revoked"]) == (200, created["id"])
-    assert gone.json["revision"] > created["revision"]
+    revoked = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=admin.headers)
+    assert (revoked.status, revoked.json["revoked"]) == (200, created["id"])
+    assert revoked.json["revision"] > created["revision"]
     assert (await guarded.http("PUT", "/v1/kv/app/x", b"v", headers)).status == 401
-    again = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=admin.headers)
-    assert (again.status, code_of(again)) == (404, "token_not_found")
+    repeated = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=admin.headers)
+    assert (repeated.status, error_code(repeated)) == (404, "token_not_found")
 
 
 async def test_the_last_administrator_cannot_be_revoked(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
     reply = await guarded.http("DELETE", f"/v1/tokens/{admin.record.id}", headers=admin.headers)
-    assert (reply.status, code_of(reply)) == (409, "last_admin")
+    assert (reply.status, error_code(reply)) == (409, "last_admin")
 
 
 async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -> None:
-    everything = admit(make(("admin", b"")), guarded)
+    global_admin = admit(make(("admin", b"")), guarded)
     part = admit(make(("admin", b"app/"), ("read", b"")), guarded)
     other = admit(make(("read", b"other/")), guarded)
     for grants in (
@@ -684,7 +688,7 @@ async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -
     created = (await create(guarded, part, [{"role": "admin", "prefix": "app/x/"}])).json
     listed = (await guarded.http("GET", "/v1/tokens", headers=part.headers)).json["tokens"]
     assert [token["id"] for token in listed] == [created["id"]]
-    for token in (other, everything, part):
+    for token in (other, global_admin, part):
         reply = await guarded.http("DELETE", f"/v1/tokens/{token.record.id}", headers=part.headers)
         assert reply.status == 403
     reply = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=part.headers)
@@ -692,36 +696,38 @@ async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -
 
 
 async def test_a_prefix_administrator_cannot_exhaust_the_token_limit(guarded: Node) -> None:
-    everything, part = admit(make(("admin", b"")), guarded), admit(make(("admin", b"app/")), guarded)
+    global_admin, part = admit(make(("admin", b"")), guarded), admit(make(("admin", b"app/")), guarded)
     tokens, reads = guarded.consensus.machine.tokens, [{"role": "read", "prefix": "app/"}]
     for number in range(tokens.count, TOKENS_MAX - TOKENS_KEPT - 1):
         tokens.set(msgspec.structs.replace(part.record, id=f"{number:016x}"))
     assert (await create(guarded, part, reads)).status == 201
     reply = await create(guarded, part, reads)
-    assert (reply.status, code_of(reply)) == (409, "too_many_tokens")
-    assert (await create(guarded, everything, reads)).status == 201
+    assert (reply.status, error_code(reply)) == (409, "too_many_tokens")
+    assert (await create(guarded, global_admin, reads)).status == 201
 
 
 async def test_a_token_can_revoke_its_parent(guarded: Node) -> None:
     """The parent may belong to an attacker."""
     admit(make(("admin", b"")), guarded)
-    maker = admit(make(("admin", b"app/")), guarded)
-    created = (await create(guarded, maker, [{"role": "admin", "prefix": "app/"}])).json
+    parent = admit(make(("admin", b"app/")), guarded)
+    created = (await create(guarded, parent, [{"role": "admin", "prefix": "app/"}])).json
     headers = {"Authorization": "Bearer " + created["token"]}
-    reply = await guarded.http("DELETE", f"/v1/tokens/{maker.record.id}", headers=headers)
+    reply = await guarded.http("DELETE", f"/v1/tokens/{parent.record.id}", headers=headers)
     assert reply.status == 200
-    assert {maker.record.id, created["id"]}.isdisjoint(token.id for token in guarded.consensus.machine.tokens)
+    assert {parent.record.id, created["id"]}.isdisjoint(
+        token.id for token in guarded.consensus.machine.tokens
+    )
 
 
 async def test_a_dependent_token_does_not_count_as_the_last_administrator(
     guarded: Node,
 ) -> None:
     """Callers whose rights come from a role, a certificate or an issuer create such tokens."""
-    boss = admit(make(("admin", b"")), guarded)
-    deputy = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) + 3_600_000), guarded)
-    created = (await create(guarded, deputy, [{"role": "admin", "prefix": ""}])).json
+    admin = admit(make(("admin", b"")), guarded)
+    dependent = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) + 3_600_000), guarded)
+    created = (await create(guarded, dependent, [{"role": "admin", "prefix": ""}])).json
     headers = {"Authorization": "Bearer " + created["token"]}
-    reply = await guarded.http("DELETE", f"/v1/tokens/{boss.record.id}", headers=headers)
+    reply = await guarded.http("DELETE", f"/v1/tokens/{admin.record.id}", headers=headers)
     assert (reply.status, reply.json["code"]) == (409, "last_admin")
     reply = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=headers)
     assert reply.status == 200
@@ -731,13 +737,13 @@ async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> 
     guarded.consensus.keep_history()
     guarded.consensus.leadership = replace(guarded.consensus.leadership, level=PROTOCOL)
     admin = admit(make(("admin", b"")), guarded)
-    http, by = guarded.http, admin.headers
+    http, creator = guarded.http, admin.headers
 
     async def define(*grants: dict[str, str], name: str = "on-call") -> Reply:
-        return await http("PUT", f"/v1/roles/{name}", json.dumps({"grants": grants}).encode(), by)
+        return await http("PUT", f"/v1/roles/{name}", json.dumps({"grants": grants}).encode(), creator)
 
     reads = {"role": "read", "prefix": "app/"}
-    assert (await create(guarded, admin, [{"role": "on-call"}])).status == 400  # there is none yet
+    assert (await create(guarded, admin, [{"role": "on-call"}])).status == 400  # the role does not exist yet
     assert (await define({"role": "operator"}, reads)).status == 200
     created = (await create(guarded, admin, [{"role": "on-call"}])).json
     assert created["grants"] == [{"role": "on-call"}]
@@ -749,11 +755,11 @@ async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> 
     assert (await define({"role": "write", "prefix": "app/"})).status == 200
     assert (await http("GET", "/v1/kv?prefix=app/", headers=headers)).status == 403
     assert (await http("GET", "/v1/snapshots", headers=headers)).status == 403
-    listed = (await http("GET", "/v1/roles", headers=by)).json["roles"]
+    listed = (await http("GET", "/v1/roles", headers=creator)).json["roles"]
     assert listed == [{"name": "on-call", "grants": [{"role": "write", "prefix": "app/"}]}]
-    assert (await http("DELETE", "/v1/roles/on-call", headers=by)).status == 200
+    assert (await http("DELETE", "/v1/roles/on-call", headers=creator)).status == 200
     assert (await http("PUT", "/v1/kv/app/x", b"v", headers)).status == 403
-    assert code_of(await http("DELETE", "/v1/roles/on-call", headers=by)) == "role_not_found"
+    assert error_code(await http("DELETE", "/v1/roles/on-call", headers=creator)) == "role_not_found"
     for name, grants in (
         ("operator", [reads]),
         ("Big", [reads]),
@@ -762,16 +768,16 @@ async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> 
         ("x", [{"role": "read"}]),
         ("x", [{"role": "operator", "prefix": ""}]),
     ):
-        assert code_of(await define(*grants, name=name)) == "bad_request"
+        assert error_code(await define(*grants, name=name)) == "bad_request"
 
 
-async def test_there_are_no_roles_while_a_member_runs_an_older_release(guarded: Node) -> None:
+async def test_roles_are_rejected_while_a_member_runs_an_older_release(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
     guarded.consensus.keep_history()
     guarded.consensus.leadership = replace(guarded.consensus.leadership, level=3)
     body = b'{"grants": [{"role": "operator"}]}'
     refused = await guarded.http("PUT", "/v1/roles/on-call", body, admin.headers)
-    assert (refused.status, code_of(refused)) == (503, "not_ready")
+    assert (refused.status, error_code(refused)) == (503, "not_ready")
     assert (await create(guarded, admin, [{"role": "operator"}])).status == 503
     assert (await create(guarded, admin, [{"role": "read", "prefix": ""}])).status == 201
 
@@ -798,7 +804,7 @@ async def test_there_are_no_roles_while_a_member_runs_an_older_release(guarded: 
 async def test_an_invalid_token_definition_is_rejected(guarded: Node, body: dict[str, Any]) -> None:
     admin = admit(make(("admin", b"")), guarded)
     reply = await guarded.http("POST", "/v1/tokens", json.dumps(body).encode(), admin.headers)
-    assert (reply.status, code_of(reply)) == (400, "bad_request")
+    assert (reply.status, error_code(reply)) == (400, "bad_request")
 
 
 async def test_token_creation_takes_no_idempotency_key(guarded: Node) -> None:
@@ -824,16 +830,16 @@ async def test_tokens_can_be_created_before_auth_is_required(node: Node) -> None
     assert (await node.http("PUT", "/v1/kv/a", b"v", headers)).status == 201
 
 
-# --- the audit -------------------------------------------------------------------------------------------
+# --- The audit log ---------------------------------------------------------------------------------------
 
 
-async def test_denials_and_administrators_are_audited_by_route_alone(
+async def test_denials_and_admin_actions_are_audited_by_route_only(
     guarded: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "raftkv.audit")
     admin = admit(make(("admin", b""), name="boss"), guarded)
     reader = admit(make(("read", b"app/"), name="reader"), guarded)
-    who, boss = f"{reader.record.id}:reader", f"{admin.record.id}:boss"
+    who, root = f"{reader.record.id}:reader", f"{admin.record.id}:boss"
     line = b'{"key": "planted-key", "value": "planted-value"}'
     await guarded.http("GET", "/v1/kv/planted-key", headers=reader.headers)
     await guarded.http("PUT", "/v1/kv/planted-key?prev=true", b"planted-value", reader.headers)
@@ -854,14 +860,14 @@ async def test_denials_and_administrators_are_audited_by_route_alone(
     ]
     actions = [message for message in messages if message.startswith("admin_action")]
     assert len(actions) == 2
-    assert actions[0].startswith(f'admin_action who={boss} what="DELETE /v1/cluster/members/{{id}}" status=')
+    assert actions[0].startswith(f'admin_action who={root} what="DELETE /v1/cluster/members/{{id}}" status=')
     assert actions[0].endswith(" target=n9")
     revision = created["revision"]
-    assert f'who={boss} what="POST /v1/tokens" status=201 revision={revision} ' in actions[1]
+    assert f'who={root} what="POST /v1/tokens" status=201 revision={revision} ' in actions[1]
     assert actions[1].endswith(f" target={created['id']}")
     assert "planted" not in "".join(messages)
-    counted = (await guarded.http("GET", "/metrics", headers=admin.headers)).body
-    assert b'raftkv_auth_denials_total{code="forbidden"} 4.0' in counted
+    metrics = (await guarded.http("GET", "/metrics", headers=admin.headers)).body
+    assert b'raftkv_auth_denials_total{code="forbidden"} 4.0' in metrics
 
 
 async def test_an_administrator_cannot_forge_audit_lines(
@@ -871,11 +877,11 @@ async def test_an_administrator_cannot_forge_audit_lines(
     admin = admit(make(("admin", b"")), guarded)
     target = "/v1/roles/x%0Aadmin_action%20who=another"
     assert (await guarded.http("PUT", target, b"{}", admin.headers)).status == 400
-    (said,) = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
-    assert said.endswith(" target=x%0Aadmin_action%20who=another")
+    (message,) = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
+    assert message.endswith(" target=x%0Aadmin_action%20who=another")
 
 
-# --- leases and locks of others --------------------------------------------------------------------------
+# --- Other callers' leases and locks ---------------------------------------------------------------------
 
 
 async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) -> None:
@@ -886,8 +892,8 @@ async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) 
         admit(make(("admin", b"app/")), guarded).headers,
         admit(make(("admin", b"other/")), guarded).headers,
     )
-    held = (await http("POST", "/v1/locks/app%2Fjobs", b"{}", owner)).json
-    lease, token = held["lease"], held["token"]
+    lock = (await http("POST", "/v1/locks/app%2Fjobs", b"{}", owner)).json
+    lease, token = lock["lease"], lock["token"]
     put = b'{"success": [{"put": {"key": "other/k", "value": "", "lease": "%s"}}]}' % lease.encode()
     for method, target, body in (
         ("PUT", f"/v1/kv/other/k?lease={lease}", b""),
@@ -908,23 +914,28 @@ async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) 
 async def test_lease_pages_omit_leases_that_the_caller_cannot_read(guarded: Node) -> None:
     """Anyone who knows the id of a lease without keys can revoke it."""
     guarded.consensus.keep_history()
-    everything, one = (admit(make(("admin", prefix)), guarded).headers for prefix in (b"", b"app/"))
+    global_admin, prefix_admin = (
+        admit(make(("admin", prefix)), guarded).headers for prefix in (b"", b"app/")
+    )
     http = guarded.http
     for key in ("app/a", "other/b", "app/c"):
-        assert (await http("PUT", f"/v1/kv/{key}?ttl=60s", b"", everything)).status == 201
-        assert (await http("POST", "/v1/leases", b'{"ttl": 60}', everything)).status == 201
-    all_leases = (await http("GET", "/v1/leases", headers=everything)).json["leases"]
+        assert (await http("PUT", f"/v1/kv/{key}?ttl=60s", b"", global_admin)).status == 201
+        assert (await http("POST", "/v1/leases", b'{"ttl": 60}', global_admin)).status == 201
+    all_leases = (await http("GET", "/v1/leases", headers=global_admin)).json["leases"]
     assert len(all_leases) == 6
-    named: list[str] = []
+    lease_ids: list[str] = []
     target: str | None = "/v1/leases?limit=1"
     while target is not None:
-        page = (await http("GET", target, headers=one)).json
-        named += [lease["id"] for lease in page["leases"]]
+        page = (await http("GET", target, headers=prefix_admin)).json
+        lease_ids += [lease["id"] for lease in page["leases"]]
         cursor = page["next_cursor"]
-        assert cursor in (None, *named)
+        assert cursor in (None, *lease_ids)
         target = cursor and f"/v1/leases?limit=1&cursor={cursor}"
-    own = [(await http("GET", f"/v1/kv/{key}?format=json", headers=one)).json for key in ("app/a", "app/c")]
-    assert sorted(named) == sorted(item["lease"] for item in own)
+    own = [
+        (await http("GET", f"/v1/kv/{key}?format=json", headers=prefix_admin)).json
+        for key in ("app/a", "app/c")
+    ]
+    assert sorted(lease_ids) == sorted(item["lease"] for item in own)
 
 
 @pytest.mark.parametrize("key", [{}, {"Idempotency-Key": "k"}], ids=["once", "repeats"])
@@ -934,18 +945,18 @@ async def test_a_waiter_with_a_revoked_token_never_acquires_the_lock(
     guarded.consensus.keep_history()
     admin, token = admit(make(("admin", b"")), guarded), admit(make(("write", b"")), guarded)
 
-    async def lock(made: Made, wait: str = "60s") -> Reply:
+    async def lock(response: Made, wait: str = "60s") -> Reply:
         return await guarded.http(
-            "POST", "/v1/locks/jobs", b'{"wait": "%b"}' % wait.encode(), made.headers | key
+            "POST", "/v1/locks/jobs", b'{"wait": "%b"}' % wait.encode(), response.headers | key
         )
 
     held = (await lock(admin)).json["token"]
-    waits = asyncio.create_task(lock(token))
+    waiter = asyncio.create_task(lock(token))
     machine = guarded.consensus.machine
     await until(lambda: len(machine.scan(b"jobs/", b"jobs0", 9)) == 2)
     revoke(token, guarded)
     await guarded.http("DELETE", f"/v1/locks/jobs?token={held}", headers=admin.headers)
-    assert (await waits).status == 401
+    assert (await waiter).status == 401
     assert not machine.scan(b"jobs/", b"jobs0", 9)
 
 

@@ -39,7 +39,7 @@ async def test_a_read_only_transaction_is_not_logged(node: Node) -> None:
     assert len(node.consensus.proposed) == logged
 
     node.consensus.follow("n2", "http://127.0.0.1:1")
-    assert (await transact(node, {"get": {"key": "a"}})).status == 200, "a follower answers it as well"
+    assert (await transact(node, {"get": {"key": "a"}})).status == 200, "a follower must serve it too"
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ async def test_a_read_only_transaction_is_not_logged(node: Node) -> None:
         [{"get": {"prefix": ""}}] * 128,
         [{"txn": {"success": [GET] * 64}}, {"txn": {"failure": [GET] * 60}}],
     ],
-    ids=["only gets", "a put too", "the value before", "ranges", "within each other"],
+    ids=["gets", "gets and a put", "previous value", "ranges", "nested"],
 )
 async def test_an_oversized_response_is_never_built(node: Node, steps: list[Any]) -> None:
     node.consensus.keep_history()
@@ -71,8 +71,8 @@ async def test_an_oversized_response_is_never_built(node: Node, steps: list[Any]
 async def test_a_transactions_writes_count_toward_its_response_size(node: Node) -> None:
     node.consensus.keep_history()
     body = {"put": {"key": "new", "value": "x" * (MIB // 2)}}
-    within = {"txn": {"success": [body]}}
-    for put in (body, within):
+    nested = {"txn": {"success": [body]}}
+    for put in (body, nested):
         assert (await transact(node, put, *[{"get": {"key": "new"}}] * 100)).status == 400
         assert (await transact(node, put, *[{"get": {"prefix": "n"}}] * 100)).status == 400
     assert node.service.machine.get(b"new") is None
@@ -83,12 +83,12 @@ async def test_a_batch_reads_large_values_a_few_at_a_time(node: Node) -> None:
     lines = [json.dumps({"op": "put", "key": f"{n}", "value": "1", "prev": True}) for n in range(64)]
     for n in range(64):
         node.consensus.machine.apply(n + 1, 0, Put(b"%d" % n, LARGE))
-    held = asyncio.create_task(node.http("POST", "/v1/batch", "\n".join(lines).encode()))
+    request = asyncio.create_task(node.http("POST", "/v1/batch", "\n".join(lines).encode()))
     while not node.service.writes.in_flight:  # noqa: ASYNC110
         await asyncio.sleep(0)
     assert node.service.writes.response_bytes_in_flight <= 64 * MIB
     node.consensus.release()
-    statuses = [line["status"] for line in (await held).lines]
+    statuses = [line["status"] for line in (await request).lines]
     assert set(statuses) <= {200, 429}
     assert statuses.count(200) >= 8
 
@@ -99,13 +99,13 @@ async def test_one_owner_of_idempotency_keys_leaves_room_for_others(node: Node) 
         command = keyed(Put(b"a", b"1"), b"%s %d" % (owner.encode(), number))
         await node.service.write(command, timeout_s=60, owner=owner)
 
-    taken = 0
+    accepted = 0
     with suppress(Overloaded):
-        while taken < 10_000:
-            await write("greedy", taken)
-            taken += 1
-    assert 100 < taken < 10_000
-    for number in range(taken // 4):
+        while accepted < 10_000:
+            await write("greedy", accepted)
+            accepted += 1
+    assert 100 < accepted < 10_000
+    for number in range(accepted // 4):
         await write("modest", number)
     with pytest.raises(Overloaded):
-        await write("greedy", taken)
+        await write("greedy", accepted)

@@ -27,12 +27,12 @@ from tests.contract.tokens import Made, admit, make
 from tests.etcd.peers import Caller
 from tests.waiting import until
 
-FORM = re.compile(
+LINE_FORMAT = re.compile(
     r'\S+Z INFO raftkv.audit data_access who=(\S+) what="(.+?)" writes=(\[.*?\]) reads=(\[.*?\]) '
     r"status=(\d+) revision=\d+ request_id=\S+"
 )
 TOKENS_ON = Security(auth="tokens")
-Line = tuple[str, list[str], list[str], int]  # what, writes, reads, status
+Line = tuple[str, list[str], list[str], int]  # action, keys written, keys read, status
 
 
 async def start(path: Path, name: str = "n1", **options: Any) -> Node:
@@ -42,7 +42,7 @@ async def start(path: Path, name: str = "n1", **options: Any) -> Node:
     return node
 
 
-async def lines_of(node: Node) -> list[Line]:
+async def stop_and_read_log(node: Node) -> list[Line]:
     """Stops the node and returns all recorded lines."""
     await node.api.close()
     file = node.api.admission.audit.file
@@ -51,7 +51,7 @@ async def lines_of(node: Node) -> list[Line]:
     text = file.path.read_text()
     assert text.isascii()  # so it has no terminal control characters
     lines = text.splitlines()
-    matches = [FORM.fullmatch(line) for line in lines if "data_access" in line]
+    matches = [LINE_FORMAT.fullmatch(line) for line in lines if "data_access" in line]
     assert all(match is not None and match[1].endswith(":t") for match in matches)
     return [(m[2], json.loads(m[3]), json.loads(m[4]), int(m[5])) for m in matches if m is not None]
 
@@ -93,10 +93,10 @@ async def test_each_kind_of_key_access_is_recorded_once(node: Node) -> None:
         assert reply.status < 500, reply
         expected += [tuple(line)] if line else []  # type: ignore[list-item]  # mypy sees one type for the whole row
     expected += [("POST /v1/batch", [], ["b1"], 200), ("POST /v1/batch", ["b2"], ["b2"], 200)]
-    assert await lines_of(node) == expected
+    assert await stop_and_read_log(node) == expected
 
 
-async def test_each_line_of_a_repeated_batch_is_recorded_once_more(node: Node) -> None:
+async def test_a_replayed_batch_records_each_line_again(node: Node) -> None:
     """Their outcomes are known, so they are replayed one by one."""
     headers = {**admin(node).headers, "Idempotency-Key": "again"}
     for _ in range(2):
@@ -104,10 +104,10 @@ async def test_each_line_of_a_repeated_batch_is_recorded_once_more(node: Node) -
             "POST", "/v1/batch", b'{"key": "a", "value": ""}\n{"key": "b", "value": ""}\n', headers
         )
         assert [line["status"] for line in reply.lines] == [201, 201]
-    assert await lines_of(node) == [("POST /v1/batch", [key], [], 200) for key in "abab"]
+    assert await stop_and_read_log(node) == [("POST /v1/batch", [key], [], 200) for key in "abab"]
 
 
-async def test_a_write_is_recorded_though_its_client_left_before_the_outcome(node: Node) -> None:
+async def test_a_write_is_recorded_if_its_client_disconnects_before_the_outcome(node: Node) -> None:
     """The recorded outcome is that the write may yet be applied."""
     headers, consensus = admin(node).headers, node.consensus
     await node.http("GET", "/v1/status", headers=headers)  # from now on, the token is known
@@ -120,22 +120,22 @@ async def test_a_write_is_recorded_though_its_client_left_before_the_outcome(nod
         await until(lambda: not node.api.connections)
         consensus.release()
         await until(lambda: not node.service.writes.in_flight)
-    assert await lines_of(node) == [("PUT /v1/kv/{key}", ["a"], [], 504)]
+    assert await stop_and_read_log(node) == [("PUT /v1/kv/{key}", ["a"], [], 504)]
 
 
-async def test_etcds_api_is_recorded_too(node: Node) -> None:
+async def test_etcd_api_requests_are_recorded(node: Node) -> None:
     caller = Caller(node.api.port, token=admin(node).text)
-    watched = etcd.WatchRequest(create_request=etcd.WatchCreateRequest(key=b"w/", range_end=b"w0"))
+    watch_request = etcd.WatchRequest(create_request=etcd.WatchCreateRequest(key=b"w/", range_end=b"w0"))
     lock = "/v3lockpb.Lock/Lock"
     await caller.ask(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)
     await caller.ask(RANGE, etcd.RangeRequest(key=b"a"), etcd.RangeResponse)
     await caller.ask_json("/v3/kv/put", etcd.PutRequest(key=b"a", prev_kv=True))
-    await caller.first(WATCH, watched, etcd.WatchResponse)
-    await caller.first_json("/v3/watch", watched)
+    await caller.first(WATCH, watch_request, etcd.WatchResponse)
+    await caller.first_json("/v3/watch", watch_request)
     assert (await caller.ask(lock, etcd.LockRequest(name=b"l"), etcd.LockResponse)).key
     await caller.first(OBSERVE, etcd.LeaderRequest(name=b"l"), etcd.LeaderResponse)
     await caller.close()
-    lines = await lines_of(node)
+    lines = await stop_and_read_log(node)
     assert lines[:5] == [
         (f"POST {PUT}", ["a"], [], 200),
         (f"POST {RANGE}", [], ["a"], 200),
@@ -144,7 +144,7 @@ async def test_etcds_api_is_recorded_too(node: Node) -> None:
         ("POST /v3/watch", [], ["w/"], 200),
     ]
     assert lines[-1] == (f"POST {OBSERVE}", [], ["l/"], 200)
-    steps = [writes[0] for _, writes, _, _ in lines[5:-1] if writes]  # a lock is made of other requests
+    steps = [writes[0] for _, writes, _, _ in lines[5:-1] if writes]  # a lock is built from other requests
     assert steps
     assert all(step.startswith("l/") for step in steps)
 
@@ -159,8 +159,8 @@ async def test_the_leader_records_forwarded_requests(tmp_path: Path) -> None:
     assert (await follower.http("POST", "/v1/batch", b'{"key": "c", "value": ""}', headers)).status == 200
     assert (await follower.http("GET", "/v1/kv/a", headers=headers)).status == 404  # as this test has it
     await leader.http("PUT", "/v1/kv/d", b"", headers | {"Raftkv-Forwarded-By": "n2"})
-    assert [writes for _, writes, _, _ in await lines_of(leader)] == [["a"], ["b"], ["c"], ["d"]]
-    assert await lines_of(follower) == [("GET /v1/kv/{key}", [], ["a"], 404)]
+    assert [writes for _, writes, _, _ in await stop_and_read_log(leader)] == [["a"], ["b"], ["c"], ["d"]]
+    assert await stop_and_read_log(follower) == [("GET /v1/kv/{key}", [], ["a"], 404)]
 
 
 async def test_keys_may_be_recorded_as_keyed_hashes(tmp_path: Path) -> None:
@@ -168,8 +168,8 @@ async def test_keys_may_be_recorded_as_keyed_hashes(tmp_path: Path) -> None:
     headers = admin(node).headers
     await node.http("PUT", "/v1/kv/a", b"", headers)
     await node.http("GET", "/v1/kv/a", headers=headers)  # reads are not recorded
-    hidden = hmac.new(b"k" * 32, b"a", hashlib.sha256).hexdigest()
-    assert await lines_of(node) == [("PUT /v1/kv/{key}", [hidden], [], 201)]
+    digest = hmac.new(b"k" * 32, b"a", hashlib.sha256).hexdigest()
+    assert await stop_and_read_log(node) == [("PUT /v1/kv/{key}", [digest], [], 201)]
 
 
 async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> None:
@@ -205,6 +205,6 @@ async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> N
     await caller.close()
     assert len(node.consensus.proposed) == proposed
     assert (await node.http("GET", "/v1/kv/a", headers=token.headers)).status == 404
-    kept = await node.http("POST", "/v1/leases/beef/keepalive", b"", token.headers)
-    assert kept.status == 200
-    assert await lines_of(node) == []
+    keepalive = await node.http("POST", "/v1/leases/beef/keepalive", b"", token.headers)
+    assert keepalive.status == 200
+    assert await stop_and_read_log(node) == []

@@ -20,45 +20,52 @@ JSON = ("Content-Type", "application/json")
 
 
 @dataclass(frozen=True)
-class Bad:
-    what: str
+class BadCase:
+    name: str
     raw: bytes = field(repr=False)
     status: int = 400
     code: str = "bad_request"
-    says: Sequence[str] = ()
+    fragments: Sequence[str] = ()
     half_close: bool = False
     method: str = "GET"
 
 
 def bad(
-    what: str,
+    name: str,
     method: str,
     target: str | bytes,
-    *says: str,
+    *fragments: str,
     headers: Sequence[tuple[str, str]] = (),
     body: bytes | None = None,
     status: int = 400,
     code: str = "bad_request",
-) -> Bad:
-    return Bad(what, request(method, target, headers, body), status, code, says, method=method)
+) -> BadCase:
+    return BadCase(name, request(method, target, headers, body), status, code, fragments, method=method)
 
 
 def raw(
-    what: str, data: bytes, *says: str, status: int = 400, code: str = "bad_request", half: bool = False
-) -> Bad:
-    return Bad(what, data, status, code, says, half)
+    name: str,
+    data: bytes,
+    *fragments: str,
+    status: int = 400,
+    code: str = "bad_request",
+    half_close: bool = False,
+) -> BadCase:
+    return BadCase(name, data, status, code, fragments, half_close)
 
 
-def txn(what: str, body: str | bytes, *says: str, status: int = 400, code: str = "bad_request") -> Bad:
+def txn(
+    name: str, body: str | bytes, *fragments: str, status: int = 400, code: str = "bad_request"
+) -> BadCase:
     encoded = body.encode() if isinstance(body, str) else body
     return bad(
-        "txn: " + what, "POST", "/v1/txn", *says, headers=[JSON], body=encoded, status=status, code=code
+        "txn: " + name, "POST", "/v1/txn", *fragments, headers=[JSON], body=encoded, status=status, code=code
     )
 
 
-def header(what: str, method: str, name: str, value: str, *says: str) -> Bad:
+def header(name: str, method: str, field: str, value: str, *fragments: str) -> BadCase:
     body = b"v" if method in ("PUT", "POST") else None
-    return bad(what, method, "/v1/kv/a", name, *says, headers=[(name, value)], body=body)
+    return bad(name, method, "/v1/kv/a", field, *fragments, headers=[(field, value)], body=body)
 
 
 HOST = b"Host: test\r\n"
@@ -349,9 +356,9 @@ QUERIES = [
 
 HEADERS = [
     *(
-        bad(f"{name} for {target}", method, target, name, "one key", headers=[*more, (name, "*")], body=body)
+        bad(f"{name} for {target}", method, target, name, "one key", headers=[*extra_headers, (name, "*")], body=body)
         for name in ("If-Match", "If-None-Match")
-        for method, target, more, body in (
+        for method, target, extra_headers, body in (
             ("DELETE", "/v1/kv?prefix=a", [], None),
             ("POST", "/v1/txn", [JSON], b'{"success": [{"delete": {"key": "a"}}]}'),
             ("POST", "/v1/batch", [], b'{"op": "delete", "key": "a"}'),
@@ -414,12 +421,12 @@ BODIES = [
     bad("a body to a delete", "DELETE", "/v1/kv/a", "no body", body=b"v"),
     bad("a body to incr", "POST", "/v1/kv/a?op=incr", "no body", "by=1", body=b"5"),
     raw("half a body", request("PUT", "/v1/kv/a", [("Content-Length", "10")]) + b"five.",
-        "5 bytes", "all of its 10 bytes", half=True),
+        "5 bytes", "all of its 10 bytes", half_close=True),
     raw("half a transaction", request("POST", "/v1/txn", [JSON, ("Content-Length", "100")]) + b'{"compare": [',
-        "100 bytes", half=True),
+        "100 bytes", half_close=True),
     raw("half a chunked body",
         request("PUT", "/v1/kv/a", [("Transfer-Encoding", "chunked")]) + b"5\r\nfive.\r\n5\r\nfi",
-        "before the chunk that ends it", half=True),
+        "before the chunk that ends it", half_close=True),
     raw("a chunk without a size", request("PUT", "/v1/kv/a", [("Transfer-Encoding", "chunked")]) + b"zz\r\nxx\r\n",
         "chunked encoding"),
     raw("a chunk longer than it says",
@@ -523,8 +530,8 @@ BYTES = [
     raw("a transfer coding that nobody knows",
         b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Transfer-Encoding: gzip\r\n\r\n", "Transfer-Encoding", "chunked",
         status=501, code="not_implemented"),
-    raw("half a head", b"GET /v1/status HTTP/1.1\r\nHos", "inside its headers", half=True),
-    raw("half a request line", b"GET /v1/sta", "inside its headers", half=True),
+    raw("half a head", b"GET /v1/status HTTP/1.1\r\nHos", "inside its headers", half_close=True),
+    raw("half a request line", b"GET /v1/sta", "inside its headers", half_close=True),
     bad("request line of 17 KiB", "GET", "/v1/kv?prefix=" + "p" * 17_000, "16384", "--request-line-bytes-max",
         status=414, code="key_too_large"),
     raw("request line without an end", b"GET /v1/kv/" + b"k" * 20_000, "16384", status=414, code="key_too_large"),
@@ -541,11 +548,11 @@ ALL = [*PATHS_AND_KEYS, *METHODS, *QUERIES, *HEADERS, *BODIES, *TRANSACTIONS, *B
 
 
 def test_there_are_at_least_a_hundred_cases() -> None:
-    assert len({case.what for case in ALL}) == len(ALL) >= 100
+    assert len({case.name for case in ALL}) == len(ALL) >= 100
 
 
-@pytest.mark.parametrize("case", ALL, ids=lambda case: case.what)
-async def test_a_bad_request_is_rejected_with_a_helpful_problem(http: Http, case: Bad) -> None:
+@pytest.mark.parametrize("case", ALL, ids=lambda case: case.name)
+async def test_a_bad_request_is_rejected_with_a_helpful_problem(http: Http, case: BadCase) -> None:
     raw = case.raw
     if b"Raftkv-Route" not in raw:  # a follower would forward it without parsing the body
         raw = raw.replace(HOST, HOST + b"".join(f"{n}: {v}\r\n".encode() for n, v in http.headers), 1)
@@ -560,7 +567,7 @@ async def test_a_bad_request_is_rejected_with_a_helpful_problem(http: Http, case
     assert problem.get("outcome", "not_applied") == "not_applied"
     if case.status not in (404, 405):
         assert "outcome" in problem
-    for word in case.says:
+    for word in case.fragments:
         assert word.lower() in problem["detail"].lower(), problem["detail"]
     assert "jSON" not in problem["detail"]
     if case.status == 405:
@@ -571,6 +578,6 @@ async def test_a_bad_request_is_rejected_with_a_helpful_problem(http: Http, case
     for name in ("raftkv-revision", "raftkv-served-by", "raftkv-term"):
         assert name in reply.headers
 
-    key = f"/v1/kv/contract-after-{abs(hash(case.what))}"
+    key = f"/v1/kv/contract-after-{abs(hash(case.name))}"
     assert (await http("PUT", key, b"still here")).status in (200, 201)
     assert (await http("GET", key)).body == b"still here"

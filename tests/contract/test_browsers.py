@@ -63,7 +63,7 @@ async def test_every_write_route_checks_the_origin(node: Node, route: Route) -> 
         {},
         PAGE,
         {"Host": "10.0.0.1:8400", "Sec-Fetch-Site": "none"},
-        # Behind a proxy that changes Host: the browser knows that page and proxy are one origin.
+        # Behind a proxy that rewrites Host, the browser reports that the page and the proxy share an origin.
         {"Host": "n1:8400", "Origin": "https://console.example", "Sec-Fetch-Site": "same-origin"},
         {"Host": "n1:8400", "Origin": "http://kv.example.com"},
         {"Host": "n1:8400", "Origin": "https://app.example", "Sec-Fetch-Site": "cross-site"},
@@ -82,11 +82,11 @@ async def test_an_allowed_origin_is_treated_as_same_origin() -> None:
     app = {"Host": "n1:8400", "Origin": "https://app.example", "Sec-Fetch-Site": "cross-site"}
     other = {**app, "Origin": "https://app.example.org"}
     try:
-        may = (await node.http("OPTIONS", "/v1/kv/a", None, app)).headers
-        assert may["access-control-allow-origin"] == app["Origin"]
-        assert "PUT" in may["access-control-allow-methods"].split(", ")
+        preflight = (await node.http("OPTIONS", "/v1/kv/a", None, app)).headers
+        assert preflight["access-control-allow-origin"] == app["Origin"]
+        assert "PUT" in preflight["access-control-allow-methods"].split(", ")
         for name in ("Authorization", "Content-Type", "Idempotency-Key", "If-Match"):
-            assert name in may["access-control-allow-headers"].split(", ")
+            assert name in preflight["access-control-allow-headers"].split(", ")
         refused = await node.http("PUT", "/v1/kv/a", b"1", app)
         assert (refused.json["code"], refused.headers["vary"]) == ("unauthenticated", "Origin")
         assert refused.headers["access-control-allow-origin"] == app["Origin"]
@@ -98,7 +98,7 @@ async def test_an_allowed_origin_is_treated_as_same_origin() -> None:
         await node.api.close()
 
 
-async def test_a_link_from_another_site_opens(node: Node) -> None:
+async def test_cross_site_navigation_is_allowed(node: Node) -> None:
     await node.http("PUT", "/v1/kv/a", b"1")
     assert (await node.http("GET", "/v1/kv/a", b"", {"Sec-Fetch-Site": "cross-site"})).status == 200
     assert (await node.http("GET", "/v1/kv/a", b"", FOREIGN)).status == 403
@@ -157,12 +157,14 @@ async def test_any_host_is_accepted_when_tokens_are_required() -> None:
 
 
 async def test_a_stored_content_type_cannot_inject_headers(node: Node) -> None:
-    split = "text/html\r\n\r\n;<script>alert(1)</script>"
-    body = json.dumps({"success": [{"put": {"key": "a", "value": "1", "content_type": split}}]}).encode()
+    injected = "text/html\r\n\r\n;<script>alert(1)</script>"
+    body = json.dumps({"success": [{"put": {"key": "a", "value": "1", "content_type": injected}}]}).encode()
     refused = await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})
     assert (refused.status, refused.json["code"]) == (400, "bad_request")
 
-    await node.service.write(Put(b"a", b"1", split), timeout_s=60)  # as an older release may have stored it
-    got = await node.http("GET", "/v1/kv/a")
-    assert (got.body, got.headers["content-type"]) == (b"1", "application/octet-stream")
-    assert "sandbox" in got.headers["content-security-policy"]
+    await node.service.write(
+        Put(b"a", b"1", injected), timeout_s=60
+    )  # as an older release may have stored it
+    response = await node.http("GET", "/v1/kv/a")
+    assert (response.body, response.headers["content-type"]) == (b"1", "application/octet-stream")
+    assert "sandbox" in response.headers["content-security-policy"]

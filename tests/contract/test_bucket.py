@@ -1,4 +1,4 @@
-"""The contract of every kind of bucket: write-once objects, and registers with compare-and-swap."""
+"""The contract of all bucket types: write-once objects, and registers with compare-and-swap."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_register_update_is_a_compare_and_swap(place: Place) -> None:
     assert (register.version, register.data) == (second, b"2")
 
 
-def test_a_register_that_was_damaged_can_be_replaced(place: Place) -> None:
+def test_a_damaged_register_can_be_replaced(place: Place) -> None:
     bucket = place.bucket()
     bucket.swap("r", b"sound", None)
     place.overwrite("r", b"rot")
@@ -61,9 +61,9 @@ def test_a_register_that_was_damaged_can_be_replaced(place: Place) -> None:
     assert register is not None
     assert register.data == b"rot"
     assert bucket.swap("r", b"sound again", register.version) is not None
-    again = bucket.load("r")
-    assert again is not None
-    assert again.data == b"sound again"
+    replaced = bucket.load("r")
+    assert replaced is not None
+    assert replaced.data == b"sound again"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -81,16 +81,16 @@ def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
     assert {(path.stat().st_uid, path.stat().st_gid) for path in paths} == {(nodes, nodes)}
 
 
-def test_everything_can_be_encrypted_again_with_another_key(place: Place) -> None:
+def test_a_bucket_can_be_reencrypted_with_a_new_key(place: Place) -> None:
     """This includes objects, which are otherwise write-once."""
     old, new = b"o" * 32, b"n" * 32
     encrypted = EncryptedBucket(place.bucket(), [old])
     encrypted.write([("a", b"written")])
     encrypted.create("b", b"created")
     encrypted.swap("r", b"register", None)
-    both = EncryptedBucket(place.bucket(), [new, old])
-    assert [both.rekey(name) for name in ("a", "b", "r", "never there")] == [True, True, True, False]
-    assert [both.rekey(name) for name in ("a", "b", "r")] == [False, False, False]
+    rotating = EncryptedBucket(place.bucket(), [new, old])
+    assert [rotating.rekey(name) for name in ("a", "b", "r", "never there")] == [True, True, True, False]
+    assert [rotating.rekey(name) for name in ("a", "b", "r")] == [False, False, False]
     encrypted = EncryptedBucket(place.bucket(), [new])
     assert (encrypted.read("a"), encrypted.read("b"), encrypted.read("r")) == (
         b"written",
@@ -107,7 +107,7 @@ def test_concurrent_changes_all_take_effect(place: Place) -> None:
     not respond, the thread checks whether its letter was written."""
     place.bucket().swap("r", b".", None)
 
-    def work(letter: bytes) -> None:
+    def append_letter(letter: bytes) -> None:
         bucket, in_doubt = place.bucket(), False
         while True:
             register = bucket.load("r")
@@ -121,11 +121,11 @@ def test_concurrent_changes_all_take_effect(place: Place) -> None:
                 in_doubt = True
 
     letters = [bytes((65 + number,)) for number in range(8)]
-    threads = [threading.Thread(target=work, args=(letter,)) for letter in letters]
+    threads = [threading.Thread(target=append_letter, args=(letter,)) for letter in letters]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    found = place.bucket().load("r")
-    assert found is not None
-    assert sorted(found.data) == sorted(b"." + b"".join(letters))
+    final = place.bucket().load("r")
+    assert final is not None
+    assert sorted(final.data) == sorted(b"." + b"".join(letters))

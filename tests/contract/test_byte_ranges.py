@@ -18,7 +18,7 @@ VALUE = b"0123456789"
         ("bytes=-99", "0-9", VALUE),
     ],
 )
-async def test_a_range_returns_its_bytes(http, name, header, content_range, body):
+async def test_a_range_request_returns_the_requested_bytes(http, name, header, content_range, body):
     await http("PUT", f"/v1/kv/{name}", VALUE)
     reply = await http("GET", f"/v1/kv/{name}", headers={"Range": header})
     assert (reply.status, reply.headers["content-range"], reply.body) == (
@@ -29,7 +29,7 @@ async def test_a_range_returns_its_bytes(http, name, header, content_range, body
 
 
 @pytest.mark.parametrize("header", ["bytes=10-", "bytes=10-20", "bytes=-0", "bytes=" + "9" * 20 + "-"])
-async def test_a_range_outside_of_the_value_gets_416(http, name, header):
+async def test_an_unsatisfiable_range_returns_416(http, name, header):
     await http("PUT", f"/v1/kv/{name}", VALUE)
     reply = await http("GET", f"/v1/kv/{name}", headers={"Range": header})
     assert (reply.status, reply.json["code"]) == (416, "range_not_satisfiable")
@@ -39,7 +39,7 @@ async def test_a_range_outside_of_the_value_gets_416(http, name, header):
 @pytest.mark.parametrize(
     "ranges", [["bytes=4-2"], ["bytes=-"], ["lines=1-2"], ["bytes=0-1,4-5"], ["bytes=0-1"] * 2, ["bytes=é-"]]
 )
-async def test_other_ranges_are_ignored(http, name, ranges):
+async def test_unsupported_ranges_are_ignored(http, name, ranges):
     await http("PUT", f"/v1/kv/{name}", VALUE)
     reply = await http("GET", f"/v1/kv/{name}", headers=[("Range", value) for value in ranges])
     assert (reply.status, reply.body) == (200, VALUE)
@@ -53,15 +53,15 @@ async def test_a_range_applies_only_to_a_get_of_raw_bytes(http, name):
 
 
 async def test_if_range_returns_the_whole_value_after_a_change(http, name):
-    tag = (await http("PUT", f"/v1/kv/{name}", VALUE)).headers["etag"]
-    headers = {"Range": "bytes=5-", "If-Range": tag}
+    etag = (await http("PUT", f"/v1/kv/{name}", VALUE)).headers["etag"]
+    headers = {"Range": "bytes=5-", "If-Range": etag}
     assert (await http("GET", f"/v1/kv/{name}", headers=headers)).body == b"56789"
-    assert (await http("GET", f"/v1/kv/{name}", headers=headers | {"If-Range": f"W/{tag}"})).status == 200
+    assert (await http("GET", f"/v1/kv/{name}", headers=headers | {"If-Range": f"W/{etag}"})).status == 200
     await http("PUT", f"/v1/kv/{name}", b"another value")
     assert (await http("GET", f"/v1/kv/{name}", headers=headers)).body == b"another value"
 
 
-async def test_rejected_http2_bodies_do_not_use_up_the_window_of_the_connection(node):
+async def test_rejected_http2_bodies_do_not_exhaust_the_connection_window(node):
     head = [(":method", "PUT"), (":scheme", "http"), (":path", "/v1/kv/a"), (":authority", "test")]
     async with Client("127.0.0.1", node.api.port) as client:
         for _ in range(40):  # Together they are larger than the window.

@@ -29,7 +29,7 @@ OLD, NEW = b"o" * 32, b"n" * 32
 
 
 @dataclass
-class World:
+class Deployment:
     leader: Node
     follower: Node
     certificates: Certificates
@@ -43,7 +43,7 @@ class World:
         pair = self.pairs[name]
         return Http("127.0.0.1", node.api.port, tls=client_context(self.certificates.ca, *pair))
 
-    async def let_in(self, name: str) -> str:
+    async def add_token(self, name: str) -> str:
         """Adds the token to both nodes, as the log would."""
         identity = {"issuer": "certificate", "subject": name}
         grants = [{"role": "read", "prefix": "app/"}, {"role": "write", "prefix": "app/"}]
@@ -57,9 +57,9 @@ class World:
 
 
 @pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
-async def world(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    """The follower has a new secret already, which the leader doesn't know yet."""
-    certificates, leaders = Certificates(tmp_path), Notes([OLD])
+async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Deployment]:
+    """Provides a leader, and a follower with a new secret that the leader does not have yet."""
+    certificates, leader_notes = Certificates(tmp_path), Notes([OLD])
     leader, follower = [
         await start_node(
             Limits(),
@@ -68,20 +68,22 @@ async def world(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
             notes=notes,
             tasks_only=request.param,
         )
-        for name, notes in (("n1", leaders), ("n2", Notes([NEW, OLD])))
+        for name, notes in (("n1", leader_notes), ("n2", Notes([NEW, OLD])))
     ]
     leader.consensus.keep_history()
     leader.consensus.leadership = replace(leader.consensus.leadership, level=PROTOCOL)
     follower.consensus.follow("n1", f"https://127.0.0.1:{leader.api.port}")
-    yield World(leader, follower, certificates, admit(make(("admin", b"")), leader, follower), leaders)
+    yield Deployment(
+        leader, follower, certificates, admit(make(("admin", b"")), leader, follower), leader_notes
+    )
     await follower.api.close()
     await leader.api.close()
 
 
-async def test_a_certificate_has_what_its_token_permits_on_every_node(world: World) -> None:
-    token = await world.let_in("alice")
-    for node in (world.leader, world.follower):
-        alice, bob = world.client(node, "alice"), world.client(node, "bob")
+async def test_a_certificate_has_its_tokens_permissions_on_every_node(deployment: Deployment) -> None:
+    token = await deployment.add_token("alice")
+    for node in (deployment.leader, deployment.follower):
+        alice, bob = deployment.client(node, "alice"), deployment.client(node, "bob")
         for _ in range(2):
             assert (await alice("PUT", f"/v1/kv/app/{node.service.name}", b"v")).status in (200, 201)
             assert (await alice("GET", "/v1/kv/app/none")).status == 404
@@ -90,41 +92,43 @@ async def test_a_certificate_has_what_its_token_permits_on_every_node(world: Wor
             assert (await bob("GET", "/v1/kv/app/x")).status == 401
         line = b'{"op": "put", "key": "app/line", "value": "v"}\n'
         assert b"revision" in (await alice("POST", "/v1/batch", line)).body
-        assert (await bob("GET", "/v1/kv/other", headers=world.admin.headers)).status == 404  # its own token
-    for node in (world.leader, world.follower):
+        assert (
+            await bob("GET", "/v1/kv/other", headers=deployment.admin.headers)
+        ).status == 404  # its own token
+    for node in (deployment.leader, deployment.follower):
         node.consensus.machine.tokens.delete(token)
-        assert (await world.client(node, "alice")("PUT", "/v1/kv/app/x", b"v")).status == 401
+        assert (await deployment.client(node, "alice")("PUT", "/v1/kv/app/x", b"v")).status == 401
 
 
-async def test_a_certificate_signs_in_the_user_with_its_common_name(world: World) -> None:
+async def test_a_certificate_signs_in_the_user_with_its_common_name(deployment: Deployment) -> None:
     user = User("1" * 8, "alice", (), b"", b"", (0, 0, 0), 0, roles=("app",), no_password=True)
-    for node in (world.leader, world.follower):
+    for node in (deployment.leader, deployment.follower):
         tokens = node.consensus.machine.tokens
         tokens.set_role(RangeRole("app", (), (Permission(b"k", b"", reads=True, writes=True),)))
         tokens.set(user)
-    for node in (world.leader, world.follower):
-        assert (await world.client(node, "alice")("PUT", "/v1/kv/k", b"v")).status in (200, 201)
-        assert (await world.client(node, "alice")("PUT", "/v1/kv/k2", b"v")).status == 403
-        assert (await world.client(node, "bob")("PUT", "/v1/kv/k", b"v")).status == 401
+    for node in (deployment.leader, deployment.follower):
+        assert (await deployment.client(node, "alice")("PUT", "/v1/kv/k", b"v")).status in (200, 201)
+        assert (await deployment.client(node, "alice")("PUT", "/v1/kv/k2", b"v")).status == 403
+        assert (await deployment.client(node, "bob")("PUT", "/v1/kv/k", b"v")).status == 401
 
 
-async def test_a_member_is_not_taken_for_the_client_whose_request_it_passes_on(world: World) -> None:
+async def test_a_forwarded_request_does_not_get_the_followers_identity(deployment: Deployment) -> None:
     """A follower presents its own certificate to the leader."""
-    await world.let_in("n2")
-    member = world.client(world.leader, "n2")
+    await deployment.add_token("n2")
+    member = deployment.client(deployment.leader, "n2")
     assert (await member("GET", "/v1/kv/app/x")).status == 404
-    passed_on = {"Raftkv-Forwarded-By": "n2"}
-    assert (await member("GET", "/v1/kv/app/x", headers=passed_on)).status == 401
+    forwarded = {"Raftkv-Forwarded-By": "n2"}
+    assert (await member("GET", "/v1/kv/app/x", headers=forwarded)).status == 401
 
 
-async def test_only_members_vouch_for_a_certificate(world: World) -> None:
-    await world.let_in("alice")
-    bob = world.client(world.leader, "bob")
+async def test_only_members_vouch_for_a_certificate(deployment: Deployment) -> None:
+    await deployment.add_token("alice")
+    bob = deployment.client(deployment.leader, "bob")
     alice = Certificate(("alice",), 1 << 32)
-    good = Notes([OLD]).write(alice)
-    head, mac = good[:-64], good[-64:]
+    valid = Notes([OLD]).write(alice)
+    head, mac = valid[:-64], valid[-64:]
     for note, status in (
-        (good, 404),
+        (valid, 404),
         (Notes([NEW, OLD]).write(alice), 404),
         (Notes([NEW]).write(alice), 401),
         (head.replace("100000000", "200000000") + mac, 401),
@@ -134,36 +138,36 @@ async def test_only_members_vouch_for_a_certificate(world: World) -> None:
     ):
         headers = {"Authorization": f"Bearer {note}"}
         assert (await bob("GET", "/v1/kv/app/x", headers=headers)).status == status, note
-    caller = world.leader.api.admission.guard.caller(f"Bearer {good}")  # type: ignore[union-attr]  # tokens are on
-    world.notes.set_secrets([NEW, OLD])
-    world.leader.api.admission.recheck_token(caller)  # as for a watch, which survives a rotation
-    world.notes.set_secrets([NEW])
-    assert (await bob("GET", "/v1/kv/app/x", headers={"Authorization": f"Bearer {good}"})).status == 401
+    caller = deployment.leader.api.admission.guard.caller(f"Bearer {valid}")  # type: ignore[union-attr]  # tokens are on
+    deployment.notes.set_secrets([NEW, OLD])
+    deployment.leader.api.admission.recheck_token(caller)  # as for a watch, which survives a rotation
+    deployment.notes.set_secrets([NEW])
+    assert (await bob("GET", "/v1/kv/app/x", headers={"Authorization": f"Bearer {valid}"})).status == 401
     with pytest.raises(Unauthenticated):
-        world.leader.api.admission.recheck_token(caller)
+        deployment.leader.api.admission.recheck_token(caller)
 
 
-async def test_an_expired_certificate_resumes_no_session(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_an_expired_certificate_cannot_resume_a_session(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A TLS 1.2 client presents its certificate only in the first handshake."""
-    client = world.client(world.leader, "alice").tls
+    client = deployment.client(deployment.leader, "alice").tls
     assert client is not None
     client.maximum_version = ssl.TLSVersion.TLSv1_2
     session: ssl.SSLSession | None = None
 
-    def ask() -> tuple[bool | None, bytes]:
+    def connect_and_get() -> tuple[bool | None, bytes]:
         nonlocal session
-        plain = socket.create_connection(("127.0.0.1", world.leader.api.port), timeout=20)
-        with client.wrap_socket(plain, server_hostname="127.0.0.1", session=session) as secured:
-            session, resumed = secured.session, secured.session_reused
-            secured.sendall(b"GET /livez HTTP/1.1\r\nHost: n1\r\n\r\n")
-            response = secured.recv(1 << 16)[:12]
-            secured.unwrap()  # or the server forgets the session
+        plain = socket.create_connection(("127.0.0.1", deployment.leader.api.port), timeout=20)
+        with client.wrap_socket(plain, server_hostname="127.0.0.1", session=session) as tls_socket:
+            session, resumed = tls_socket.session, tls_socket.session_reused
+            tls_socket.sendall(b"GET /livez HTTP/1.1\r\nHost: n1\r\n\r\n")
+            response = tls_socket.recv(1 << 16)[:12]
+            tls_socket.unwrap()  # otherwise the server discards the session
             return resumed, response
 
-    assert await asyncio.to_thread(ask) == (False, b"HTTP/1.1 200")
-    assert await asyncio.to_thread(ask) == (True, b"HTTP/1.1 200")
+    assert await asyncio.to_thread(connect_and_get) == (False, b"HTTP/1.1 200")
+    assert await asyncio.to_thread(connect_and_get) == (True, b"HTTP/1.1 200")
     monkeypatch.setattr("raftkv.http.http1_connection.time", lambda: time.time() + 400 * 86_400)
     with pytest.raises((ConnectionError, ssl.SSLEOFError)):
-        await asyncio.to_thread(ask)
+        await asyncio.to_thread(connect_and_get)

@@ -27,17 +27,17 @@ def test_an_interrupt_does_not_leak_a_lock(client: SyncClient, monkeypatch: pyte
     assert client.lock_holder("jobs")["token"] is None
 
 
-def test_a_worker_waits_for_a_job_longer_than_its_lease_lasts(client: SyncClient) -> None:
-    """Its process may have been paused, or cut off."""
+def test_a_worker_can_wait_for_a_job_beyond_its_lease_ttl(client: SyncClient) -> None:
+    """Its process may have been paused or partitioned."""
 
     def take() -> bytes:
         with client.queue("mail").take() as job:
             return job.value
 
     with ThreadPoolExecutor() as pool:
-        taken = pool.submit(take)
+        future = pool.submit(take)
         while not (leases := client.leases()):
             pass
         client.end_lease(leases[0]["id"])
         client.queue("mail").put("a letter")
-        assert taken.result(timeout=30) == b"a letter"
+        assert future.result(timeout=30) == b"a letter"

@@ -1,5 +1,7 @@
-"""Every client method has a working example in its docstring. The administrative ones need a cluster, and are
-only parsed."""
+"""Every client method has a working example in its docstring.
+
+The examples of administrative methods need a cluster, so they are only parsed.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,10 @@ from raftkv import client as library
 from raftkv.client import SyncClient
 from raftkv.client.administration import Administration
 
-CALLS = [name for name, call in vars(SyncClient).items() if inspect.isfunction(call) and name[0] != "_"]
+METHODS = [name for name, call in vars(SyncClient).items() if inspect.isfunction(call) and name[0] != "_"]
 
 
-@pytest.mark.parametrize("name", [name for name in CALLS if name != "close"])
+@pytest.mark.parametrize("name", [name for name in METHODS if name != "close"])
 def test_docstring_examples_pass(name: str, client: SyncClient) -> None:
     names = {**{name: getattr(library, name) for name in library.__all__}, "client": client}
     (example,) = doctest.DocTestFinder().find(getattr(SyncClient, name), name, module=library, globs=names)

@@ -17,19 +17,19 @@ from tests.contract.conftest import client_of_new_node
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[SyncClient]:
-    with client_of_new_node() as made:
-        yield made
+    with client_of_new_node() as client:
+        yield client
 
 
 def batch(client: SyncClient, *operations: dict[str, Any]) -> list[Any]:
-    """Returns the results."""
+    """Runs the operations as a batch and returns their results."""
     results: list[LineResult] = []
     client.batch(operations, results.append)
     assert [result.error for result in results] == [None] * len(operations)
     return [result.answer for result in results]
 
 
-WAYS_IN: dict[str, Callable[[SyncClient, bytes], object]] = {
+WRITERS: dict[str, Callable[[SyncClient, bytes], object]] = {
     "put": lambda client, value: client.put("k", value),
     "append": lambda client, value: client.append("k", value),
     "a put in a transaction": lambda client, value: client.txn(
@@ -41,7 +41,7 @@ WAYS_IN: dict[str, Callable[[SyncClient, bytes], object]] = {
     "a put in a batch": lambda client, value: batch(client, {"key": "k", "value": value}),
     "an append in a batch": lambda client, value: batch(client, {"op": "append", "key": "k", "value": value}),
 }
-WAYS_OUT: dict[str, Callable[[SyncClient], object]] = {
+READERS: dict[str, Callable[[SyncClient], object]] = {
     "get": lambda client: client.get("k").value,
     "get_item": lambda client: client.get_item("k").value,
     "list": lambda client: next(client.list("k")).value,
@@ -60,23 +60,23 @@ WAYS_OUT: dict[str, Callable[[SyncClient], object]] = {
 
 
 @settings(max_examples=25, deadline=None)
-@given(value=st.one_of(st.binary(), st.text().map(str.encode)), way_out=st.sampled_from(sorted(WAYS_OUT)))
-@pytest.mark.parametrize("way_in", WAYS_IN)
-def test_any_bytes_round_trip(client: SyncClient, way_in: str, value: bytes, way_out: str) -> None:
+@given(value=st.one_of(st.binary(), st.text().map(str.encode)), reader=st.sampled_from(sorted(READERS)))
+@pytest.mark.parametrize("writer", WRITERS)
+def test_any_bytes_round_trip(client: SyncClient, writer: str, value: bytes, reader: str) -> None:
     client.delete("k")
-    WAYS_IN[way_in](client, value)
+    WRITERS[writer](client, value)
     assert client.txn(compare=[{"key": "k", "target": "value", "op": "==", "value": value}]).succeeded
-    assert WAYS_OUT[way_out](client) == value
+    assert READERS[reader](client) == value
 
 
 @pytest.mark.parametrize("value", [{"a": 1}, ["a"], 1, None, bytearray(b"a"), 1.5], ids=repr)
-@pytest.mark.parametrize("way_in", WAYS_IN)
+@pytest.mark.parametrize("writer", WRITERS)
 def test_a_value_that_is_neither_bytes_nor_text_is_rejected(
-    client: SyncClient, way_in: str, value: Any
+    client: SyncClient, writer: str, value: Any
 ) -> None:
     client.delete("k")
     with pytest.raises(TypeError, match=r"bytes or str, not .*json\.dumps"):
-        WAYS_IN[way_in](client, value)
+        WRITERS[writer](client, value)
     assert list(client.list("k")) == []
 
 
@@ -97,7 +97,7 @@ def test_every_key_form_accepts_and_returns_bytes(client: SyncClient) -> None:
     assert client.get("a").value == b"1"
     assert client.txn([{"prefix": "a", "target": "value", "op": "==", "value": b"1"}]).succeeded
     client.put("\udcff", b"\xfe")
-    read, within, deleted = client.txn(
+    read, nested, deleted = client.txn(
         success=[
             {"get": {"start": "a", "end": "b"}},
             {"txn": {"success": [{"get": {"key": "a"}}, {"get": {"key": "none"}}]}},
@@ -105,7 +105,7 @@ def test_every_key_form_accepts_and_returns_bytes(client: SyncClient) -> None:
         ]
     ).responses
     assert [item["value"] for item in read["items"]] == [b"1"]
-    assert [response and response["value"] for response in within["responses"]] == [b"1", None]
+    assert [response and response["value"] for response in nested["responses"]] == [b"1", None]
     assert [(prev["key"], prev["value"]) for prev in deleted["prevs"]] == [("\udcff", b"\xfe")]
     with pytest.raises(TypeError, match="only a value can be bytes"):
         client.txn(success=[{"put": {"key": "a", "base64": b"MQ=="}}])

@@ -1,9 +1,10 @@
 # ruff: noqa: E501  # tables: one case a line where it fits
 
-"""One connection: a request is answered alike with a task and without one, and what waits keeps its order.
+"""HTTP/1.1 connections: the fast and slow paths respond identically, and queued requests keep their order.
 
-Each request of the tables is sent to a node that answers plain ones at once, and to a node that has a task for
-each. The answers are the same byte for byte, but for the date and the request's id."""
+Each request in the tables goes to a node that serves simple requests inline, and to one that starts a task
+for every request. The responses must match byte for byte, except for the date and the request id.
+"""
 
 from __future__ import annotations
 
@@ -44,30 +45,32 @@ _VOLATILE = re.compile(rb'(?m)(^Date: |^Request-Id: |"request_id":")[^"\r]*')
 
 
 @dataclass(frozen=True)
-class Sent:
+class Case:
     """What a client sends on one connection. `plain` means that it is served without a task."""
 
-    what: str
+    name: str
     data: bytes
     method: str = "GET"
     plain: bool = True
     half_close: bool = False
 
 
-def sent(
-    what: str,
+def request_case(
+    name: str,
     method: str,
     target: str,
     headers: Sequence[tuple[str, str]] = (),
     body: bytes | None = None,
     *,
     plain: bool = True,
-) -> Sent:
-    return Sent(what, request(method, target, headers, body), method, plain)
+) -> Case:
+    return Case(name, request(method, target, headers, body), method, plain)
 
 
-def key(method: str, name: str, value: str, body: bytes | None = None, *, plain: bool = True) -> Sent:
-    return sent(f"{method} with {name}: {value}", method, "/v1/kv/a", [(name, value)], body, plain=plain)
+def header_case(method: str, name: str, value: str, body: bytes | None = None, *, plain: bool = True) -> Case:
+    return request_case(
+        f"{method} with {name}: {value}", method, "/v1/kv/a", [(name, value)], body, plain=plain
+    )
 
 
 # The store: `a` is "first" and then "value" (revision 2), `text` is HTML, `bytes` is not UTF-8.
@@ -80,105 +83,107 @@ STORE = [
 ]
 
 SAME = [
-    sent("a read", "GET", "/v1/kv/a"),
-    sent("a head", "HEAD", "/v1/kv/a"),
-    sent("a read of what is not there", "GET", "/v1/kv/absent"),
-    sent("a head of what is not there", "HEAD", "/v1/kv/absent"),
-    sent("a read of a type that browsers run", "GET", "/v1/kv/text"),
-    sent("a read of bytes", "GET", "/v1/kv/bytes"),
-    sent("a read of nothing", "GET", "/v1/kv/d/e%20f"),
-    sent("a plus in a key", "GET", "/v1/kv/d/e+f"),
-    sent("dots and slashes", "GET", "/v1/kv/..//./a"),
-    sent("a stale read", "GET", "/v1/kv/a?consistency=stale"),
-    sent("a stale read of what is not there", "GET", "/v1/kv/absent?consistency=stale"),
-    sent("a stale read within a bound", "GET", "/v1/kv/a?consistency=stale&max_staleness_ms=100"),
-    sent("an envelope", "GET", "/v1/kv/a?format=json"),
-    sent("an envelope of bytes", "GET", "/v1/kv/bytes?format=json&consistency=stale"),
-    sent("a head of an envelope", "HEAD", "/v1/kv/a?format=json"),
-    sent("a read with a deadline", "GET", "/v1/kv/a?timeout=500ms"),
-    sent("a read of a revision that is here", "GET", "/v1/kv/a?min_revision=2"),
-    sent("a question mark and nothing", "GET", "/v1/kv/a?"),
-    sent("a doubled ampersand", "GET", "/v1/kv/a?&&timeout=1"),
-    key("GET", "If-None-Match", '"2"'),
-    key("HEAD", "If-None-Match", '"2"'),
-    key("GET", "If-None-Match", '"1"'),
-    key("GET", "If-None-Match", 'W/"2", "x"'),
-    key("GET", "If-None-Match", "*"),
-    key("GET", "If-Match", '"2"'),
-    key("GET", "If-Match", '"7"'),
-    key("GET", "If-Match", '"7", "2"'),
-    key("GET", "Request-Id", "mine"),
-    key("GET", "Accept", "text/plain"),
-    key("GET", "raftkv-route", "local"),
-    key("GET", "Cookie", "x=1; y=2"),
-    key("GET", "X-Empty", ""),
-    sent("a length of nothing", "GET", "/v1/kv/a", [("Content-Length", "0")]),
-    sent("a put", "PUT", "/v1/kv/b", [], b"value"),
-    sent("a put of nothing", "PUT", "/v1/kv/b", [], b""),
-    sent("a put without a length", "PUT", "/v1/kv/b"),
-    sent("a put over another", "PUT", "/v1/kv/a", [], b"third"),
-    sent("a put that tells the one before", "PUT", "/v1/kv/a?prev=true", [], b"third"),
-    sent("a put with a type", "PUT", "/v1/kv/a", [("Content-Type", "text/plain;charset=utf-8")], b"third"),
-    sent("a put as curl types it", "PUT", "/v1/kv/a", [("Content-Type", "application/x-www-form-urlencoded")], b"x"),
-    sent("a put over a revision", "PUT", "/v1/kv/a?if_revision=2", [], b"third"),
-    sent("a put over a wrong revision", "PUT", "/v1/kv/a?if_revision=1", [], b"third"),
-    key("PUT", "If-Match", '"2"', b"third"),
-    key("PUT", "If-Match", '"1"', b"third"),
-    key("PUT", "If-Match", '"1", "2"', b"third", plain=False),
-    key("PUT", "If-Match", "*", b"third"),
-    key("PUT", "If-None-Match", "*", b"third"),
-    key("PUT", "Idempotency-Key", "k", b"third"),
-    key("PUT", "Idempotency-Key", "client/1", b"third"),
-    key("PUT", "Raftkv-Route", "redirect", b"third"),
-    key("PUT", "Content-Encoding", "identity", b"third", plain=False),
-    key("PUT", "Expect", "100-continue", b"third", plain=False),
-    key("PUT", "Connection", "keep-alive", b"third"),
-    key("PUT", "Connection", "close", b"third", plain=False),
-    sent("a delete", "DELETE", "/v1/kv/a"),
-    sent("a delete of what is not there", "DELETE", "/v1/kv/absent"),
-    sent("a delete that tells", "DELETE", "/v1/kv/a?prev"),
-    key("DELETE", "If-Match", '"1"'),
-    sent("a value as large as it may be", "PUT", "/v1/kv/a", [], b"v" * (1 << 20), plain=False),
-    sent("a value that is not small", "PUT", "/v1/kv/a", [], b"v" * 40_000),
-    sent("a key as long as it may be", "PUT", "/v1/kv/" + "k" * 4096, [], b"v"),
-    sent("a key that is too long", "PUT", "/v1/kv/" + "k" * 4097, [], b"v", plain=False),
-    sent("a key by query", "GET", "/v1/kv?key=a", plain=False),
-    sent("a list", "GET", "/v1/kv?prefix=a", plain=False),
-    sent("an append", "POST", "/v1/kv/a?op=append", [], b"x"),
-    sent("a status", "GET", "/livez", plain=False),
-    sent("the absolute form", "GET", "http://elsewhere/v1/kv/a", plain=False),
-    Sent("an older version", b"GET /v1/kv/a HTTP/1.0\r\n\r\n", plain=False),
-    Sent("an older version that goes on", b"GET /v1/kv/a HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", plain=False),
-    Sent("chunks", request("PUT", "/v1/kv/a", [("Transfer-Encoding", "chunked")]) + b"1\r\nx\r\n0\r\n\r\n", plain=False),
-    Sent("an empty line before", b"\r\n" + request("GET", "/v1/kv/a")),
-    Sent("an end behind it", request("GET", "/v1/kv/a"), half_close=True),
-    Sent("an end behind a put", request("PUT", "/v1/kv/a", [], b"v"), "PUT", half_close=True),
-    Sent("two lengths", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\ncontent-length: 1\r\n\r\nx"),
-    Sent("two lengths in one", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 1, 1\r\n\r\nx"),
-    Sent("a length with a sign", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: +1\r\n\r\nx"),
-    Sent("a length with zeros before", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 01\r\n\r\nx"),
-    Sent("a length in hexadecimal", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 0x1\r\n\r\nx"),
-    Sent("an empty Host", b"GET /v1/kv/a HTTP/1.1\r\nHost:\r\n\r\n"),
-    Sent("a Host that is none", b"GET /v1/kv/a HTTP/1.1\r\nHost: a b\r\n\r\n"),
-    Sent("a Host of IPv6", b"GET /v1/kv/a HTTP/1.1\r\nHost: [::1]:80\r\n\r\n"),
-    Sent("a lone carriage return", b"GET /v1/kv/a HTTP/1.1\r\nHost: a\rb: c\r\n\r\n"),
-    Sent("a lone line feed in headers", b"GET /v1/kv/a HTTP/1.1\r\nHost: a\nb: c\r\n\r\n"),
-    Sent("a tab for a space", b"GET\t/v1/kv/a\tHTTP/1.1\r\nHost: a\r\n\r\n"),
-    Sent("two spaces", b"GET  /v1/kv/a HTTP/1.1\r\nHost: a\r\n\r\n"),
-    Sent("a name in lower case", b"get /v1/kv/a HTTP/1.1\r\nHost: a\r\n\r\n"),
-    Sent("a fragment", b"GET /v1/kv/a#b HTTP/1.1\r\nHost: a\r\n\r\n"),
-    Sent("UTF-8 as it stands", "GET /v1/kv/é HTTP/1.1\r\nHost: a\r\n\r\n".encode()),
+    request_case("a read", "GET", "/v1/kv/a"),
+    request_case("a head", "HEAD", "/v1/kv/a"),
+    request_case("a read of what is not there", "GET", "/v1/kv/absent"),
+    request_case("a head of what is not there", "HEAD", "/v1/kv/absent"),
+    request_case("a read of a type that browsers run", "GET", "/v1/kv/text"),
+    request_case("a read of bytes", "GET", "/v1/kv/bytes"),
+    request_case("a read of nothing", "GET", "/v1/kv/d/e%20f"),
+    request_case("a plus in a key", "GET", "/v1/kv/d/e+f"),
+    request_case("dots and slashes", "GET", "/v1/kv/..//./a"),
+    request_case("a stale read", "GET", "/v1/kv/a?consistency=stale"),
+    request_case("a stale read of what is not there", "GET", "/v1/kv/absent?consistency=stale"),
+    request_case("a stale read within a bound", "GET", "/v1/kv/a?consistency=stale&max_staleness_ms=100"),
+    request_case("an envelope", "GET", "/v1/kv/a?format=json"),
+    request_case("an envelope of bytes", "GET", "/v1/kv/bytes?format=json&consistency=stale"),
+    request_case("a head of an envelope", "HEAD", "/v1/kv/a?format=json"),
+    request_case("a read with a deadline", "GET", "/v1/kv/a?timeout=500ms"),
+    request_case("a read of a revision that is here", "GET", "/v1/kv/a?min_revision=2"),
+    request_case("a question mark and nothing", "GET", "/v1/kv/a?"),
+    request_case("a doubled ampersand", "GET", "/v1/kv/a?&&timeout=1"),
+    header_case("GET", "If-None-Match", '"2"'),
+    header_case("HEAD", "If-None-Match", '"2"'),
+    header_case("GET", "If-None-Match", '"1"'),
+    header_case("GET", "If-None-Match", 'W/"2", "x"'),
+    header_case("GET", "If-None-Match", "*"),
+    header_case("GET", "If-Match", '"2"'),
+    header_case("GET", "If-Match", '"7"'),
+    header_case("GET", "If-Match", '"7", "2"'),
+    header_case("GET", "Request-Id", "mine"),
+    header_case("GET", "Accept", "text/plain"),
+    header_case("GET", "raftkv-route", "local"),
+    header_case("GET", "Cookie", "x=1; y=2"),
+    header_case("GET", "X-Empty", ""),
+    request_case("a length of nothing", "GET", "/v1/kv/a", [("Content-Length", "0")]),
+    request_case("a put", "PUT", "/v1/kv/b", [], b"value"),
+    request_case("a put of nothing", "PUT", "/v1/kv/b", [], b""),
+    request_case("a put without a length", "PUT", "/v1/kv/b"),
+    request_case("a put over another", "PUT", "/v1/kv/a", [], b"third"),
+    request_case("a put that tells the one before", "PUT", "/v1/kv/a?prev=true", [], b"third"),
+    request_case("a put with a type", "PUT", "/v1/kv/a", [("Content-Type", "text/plain;charset=utf-8")], b"third"),
+    request_case("a put as curl types it", "PUT", "/v1/kv/a", [("Content-Type", "application/x-www-form-urlencoded")], b"x"),
+    request_case("a put over a revision", "PUT", "/v1/kv/a?if_revision=2", [], b"third"),
+    request_case("a put over a wrong revision", "PUT", "/v1/kv/a?if_revision=1", [], b"third"),
+    header_case("PUT", "If-Match", '"2"', b"third"),
+    header_case("PUT", "If-Match", '"1"', b"third"),
+    header_case("PUT", "If-Match", '"1", "2"', b"third", plain=False),
+    header_case("PUT", "If-Match", "*", b"third"),
+    header_case("PUT", "If-None-Match", "*", b"third"),
+    header_case("PUT", "Idempotency-Key", "k", b"third"),
+    header_case("PUT", "Idempotency-Key", "client/1", b"third"),
+    header_case("PUT", "Raftkv-Route", "redirect", b"third"),
+    header_case("PUT", "Content-Encoding", "identity", b"third", plain=False),
+    header_case("PUT", "Expect", "100-continue", b"third", plain=False),
+    header_case("PUT", "Connection", "keep-alive", b"third"),
+    header_case("PUT", "Connection", "close", b"third", plain=False),
+    request_case("a delete", "DELETE", "/v1/kv/a"),
+    request_case("a delete of what is not there", "DELETE", "/v1/kv/absent"),
+    request_case("a delete that tells", "DELETE", "/v1/kv/a?prev"),
+    header_case("DELETE", "If-Match", '"1"'),
+    request_case("a value as large as it may be", "PUT", "/v1/kv/a", [], b"v" * (1 << 20), plain=False),
+    request_case("a value that is not small", "PUT", "/v1/kv/a", [], b"v" * 40_000),
+    request_case("a key as long as it may be", "PUT", "/v1/kv/" + "k" * 4096, [], b"v"),
+    request_case("a key that is too long", "PUT", "/v1/kv/" + "k" * 4097, [], b"v", plain=False),
+    request_case("a key by query", "GET", "/v1/kv?key=a", plain=False),
+    request_case("a list", "GET", "/v1/kv?prefix=a", plain=False),
+    request_case("an append", "POST", "/v1/kv/a?op=append", [], b"x"),
+    request_case("a status", "GET", "/livez", plain=False),
+    request_case("the absolute form", "GET", "http://elsewhere/v1/kv/a", plain=False),
+    Case("an older version", b"GET /v1/kv/a HTTP/1.0\r\n\r\n", plain=False),
+    Case("an older version that goes on", b"GET /v1/kv/a HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", plain=False),
+    Case("chunks", request("PUT", "/v1/kv/a", [("Transfer-Encoding", "chunked")]) + b"1\r\nx\r\n0\r\n\r\n", plain=False),
+    Case("an empty line before", b"\r\n" + request("GET", "/v1/kv/a")),
+    Case("an end behind it", request("GET", "/v1/kv/a"), half_close=True),
+    Case("an end behind a put", request("PUT", "/v1/kv/a", [], b"v"), "PUT", half_close=True),
+    Case("two lengths", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\ncontent-length: 1\r\n\r\nx"),
+    Case("two lengths in one", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 1, 1\r\n\r\nx"),
+    Case("a length with a sign", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: +1\r\n\r\nx"),
+    Case("a length with zeros before", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 01\r\n\r\nx"),
+    Case("a length in hexadecimal", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 0x1\r\n\r\nx"),
+    Case("an empty Host", b"GET /v1/kv/a HTTP/1.1\r\nHost:\r\n\r\n"),
+    Case("a Host that is none", b"GET /v1/kv/a HTTP/1.1\r\nHost: a b\r\n\r\n"),
+    Case("a Host of IPv6", b"GET /v1/kv/a HTTP/1.1\r\nHost: [::1]:80\r\n\r\n"),
+    Case("a lone carriage return", b"GET /v1/kv/a HTTP/1.1\r\nHost: a\rb: c\r\n\r\n"),
+    Case("a lone line feed in headers", b"GET /v1/kv/a HTTP/1.1\r\nHost: a\nb: c\r\n\r\n"),
+    Case("a tab for a space", b"GET\t/v1/kv/a\tHTTP/1.1\r\nHost: a\r\n\r\n"),
+    Case("two spaces", b"GET  /v1/kv/a HTTP/1.1\r\nHost: a\r\n\r\n"),
+    Case("a name in lower case", b"get /v1/kv/a HTTP/1.1\r\nHost: a\r\n\r\n"),
+    Case("a fragment", b"GET /v1/kv/a#b HTTP/1.1\r\nHost: a\r\n\r\n"),
+    Case("UTF-8 as it stands", "GET /v1/kv/é HTTP/1.1\r\nHost: a\r\n\r\n".encode()),
 ]  # fmt: skip
 
 BROKEN = [
-    Sent(case.what, case.raw, case.method, half_close=case.half_close) for case in test_bad_requests.ALL
+    Case(case.name, case.raw, case.method, half_close=case.half_close) for case in test_bad_requests.ALL
 ]
 
 
 @pytest.fixture
 async def both() -> AsyncIterator[tuple[Node, Node]]:
-    """Two nodes in the same state: one uses the fast path, and one uses a task for every request. Neither
-    forwards; see test_forward.py for that."""
+    """Provides two nodes in the same state: one uses the fast path, and one a task for every request.
+
+    Neither forwards requests, which `test_forward.py` covers.
+    """
     nodes = [await start_node(Limits(), route="redirect", tasks_only=tasks) for tasks in (False, True)]
     for node in nodes:
         for index, command in enumerate(STORE, 1):
@@ -191,15 +196,17 @@ async def both() -> AsyncIterator[tuple[Node, Node]]:
 @pytest.fixture
 def tasks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """Records the target of every request that is served by a task."""
-    made: list[bytes] = []
+    targets: list[bytes] = []
     serve = Pipeline.serve
 
-    async def noted(pipeline: Pipeline, request: Request, method: bytes, *, ops: bool) -> Response | Streamed:
-        made.append(request.target)
+    async def recording_serve(
+        pipeline: Pipeline, request: Request, method: bytes, *, ops: bool
+    ) -> Response | Streamed:
+        targets.append(request.target)
         return await serve(pipeline, request, method, ops=ops)
 
-    monkeypatch.setattr(Pipeline, "serve", noted)
-    return made
+    monkeypatch.setattr(Pipeline, "serve", recording_serve)
+    return targets
 
 
 async def raw_reply(connection: Connection, method: str) -> bytes:
@@ -215,9 +222,11 @@ async def raw_reply(connection: Connection, method: str) -> bytes:
         return _VOLATILE.sub(rb"\1*", head + body)
 
 
-async def conversation(node: Node, case: Sent, tasks: list[bytes]) -> tuple[list[bytes], bool]:
-    """Returns the responses to the case and, if the connection stays open, to a following read, and whether a
-    task served the first."""
+async def exchange(node: Node, case: Case, tasks: list[bytes]) -> tuple[list[bytes], bool]:
+    """Sends the case and, if the connection stays open, a read.
+
+    Returns the responses, and whether a task served the first.
+    """
     tasks.clear()
     async with node.http.connect() as connection:
         connection.send(case.data)
@@ -231,24 +240,24 @@ async def conversation(node: Node, case: Sent, tasks: list[bytes]) -> tuple[list
         if b"Connection: close" in replies[0] or b"HTTP/1.0" in case.data:
             return replies, had_task
         if b" 413 " in replies[0] or b"Content-Length: 1000\r\n" in case.data:
-            return replies, had_task  # the rest of its body would be in the way
+            return replies, had_task  # the rest of its body would be parsed as the next request
         connection.send(request("GET", "/v1/kv/a"))
         replies.append(await raw_reply(connection, "GET"))
         return replies, had_task
 
 
-@pytest.mark.parametrize("case", [*SAME, *BROKEN], ids=lambda case: case.what)
+@pytest.mark.parametrize("case", [*SAME, *BROKEN], ids=lambda case: case.name)
 async def test_fast_and_slow_paths_return_the_same_response(
-    both: tuple[Node, Node], case: Sent, tasks: list[bytes]
+    both: tuple[Node, Node], case: Case, tasks: list[bytes]
 ) -> None:
-    at_once, in_tasks = both
-    expected, _ = await conversation(in_tasks, case, tasks)
-    answers, had_task = await conversation(at_once, case, tasks)
-    assert answers == expected
+    fast, slow = both
+    expected, _ = await exchange(slow, case, tasks)
+    responses, had_task = await exchange(fast, case, tasks)
+    assert responses == expected
     if case in SAME:
         assert had_task != case.plain
-    assert at_once.consensus.proposed == in_tasks.consensus.proposed
-    assert at_once.service.machine.state_hash == in_tasks.service.machine.state_hash
+    assert fast.consensus.proposed == slow.consensus.proposed
+    assert fast.service.machine.state_hash == slow.service.machine.state_hash
 
 
 def prepare(node: Node, error: RaftkvError | str) -> None:
@@ -284,44 +293,44 @@ def prepare(node: Node, error: RaftkvError | str) -> None:
 @pytest.mark.parametrize(
     "case",
     [
-        sent("a read", "GET", "/v1/kv/a"),
-        sent("a head", "HEAD", "/v1/kv/a"),
-        sent("a stale read", "GET", "/v1/kv/a?consistency=stale&max_staleness_ms=100"),
-        sent("a put", "PUT", "/v1/kv/a?timeout=2s&prev", [], b"v"),
-        sent("a put to this node alone", "PUT", "/v1/kv/a", [("Raftkv-Route", "local")], b"v"),
-        sent("a put that was passed on", "PUT", "/v1/kv/a", [("Raftkv-Forwarded-By", "n3")], b"v"),
-        sent("a delete", "DELETE", "/v1/kv/a%2fb?timeout=2s"),
+        request_case("a read", "GET", "/v1/kv/a"),
+        request_case("a head", "HEAD", "/v1/kv/a"),
+        request_case("a stale read", "GET", "/v1/kv/a?consistency=stale&max_staleness_ms=100"),
+        request_case("a put", "PUT", "/v1/kv/a?timeout=2s&prev", [], b"v"),
+        request_case("a put to this node alone", "PUT", "/v1/kv/a", [("Raftkv-Route", "local")], b"v"),
+        request_case("a put that was passed on", "PUT", "/v1/kv/a", [("Raftkv-Forwarded-By", "n3")], b"v"),
+        request_case("a delete", "DELETE", "/v1/kv/a%2fb?timeout=2s"),
     ],
-    ids=lambda case: case.what,
+    ids=lambda case: case.name,
 )
 async def test_fast_and_slow_paths_return_the_same_error(
-    both: tuple[Node, Node], case: Sent, error: RaftkvError | str, tasks: list[bytes]
+    both: tuple[Node, Node], case: Case, error: RaftkvError | str, tasks: list[bytes]
 ) -> None:
     for node in both:
         prepare(node, error)
-    expected, _ = await conversation(both[1], case, tasks)
-    answers, had_task = await conversation(both[0], case, tasks)
-    assert answers == expected
+    expected, _ = await exchange(both[1], case, tasks)
+    responses, had_task = await exchange(both[0], case, tasks)
+    assert responses == expected
     assert not had_task
 
 
 async def test_fast_and_slow_paths_replay_an_idempotent_write(both: tuple[Node, Node]) -> None:
     case = request("PUT", "/v1/kv/a", [("Idempotency-Key", "k")], b"v")
     other = request("PUT", "/v1/kv/a", [("Idempotency-Key", "k")], b"w")
-    told = []
+    responses = []
     for node in both:
         async with node.http.connect() as connection:
             replies = []
             for data in (case, case, other):
                 connection.send(data)
                 replies.append(await raw_reply(connection, "PUT"))
-            told.append(replies)
-    assert told[0] == told[1]
-    assert b"Raftkv-Replayed: true" in told[0][1]
-    assert b" 422 " in told[0][2]
+            responses.append(replies)
+    assert responses[0] == responses[1]
+    assert b"Raftkv-Replayed: true" in responses[0][1]
+    assert b" 422 " in responses[0][2]
 
 
-# --- the order of things ---------------------------------------------------------------------------------
+# --- Ordering --------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -332,8 +341,10 @@ async def node() -> AsyncIterator[Node]:
 
 
 async def test_pipelined_responses_keep_request_order(node: Node) -> None:
-    """Reads see earlier writes but not later ones, even beyond the pipelining limit and across a request that
-    needs a task."""
+    """A read sees earlier writes but not later ones.
+
+    This holds beyond the pipelining limit, and across a request that needs a task.
+    """
     async with node.http.connect() as connection:
         data = b""
         for number in range(200):
@@ -377,7 +388,7 @@ async def test_a_request_may_be_split_anywhere(node: Node, method: str, tasks: l
     for cut in range(1, len(data)):
         async with node.http.connect() as connection:
             connection.send(data[:cut])
-            while not any(served._unparsed for served in node.api.connections):  # noqa: ASYNC110  # until it has arrived
+            while not any(server_side._unparsed for server_side in node.api.connections):  # noqa: ASYNC110  # until it has arrived
                 await asyncio.sleep(0)
             connection.send(data[cut:])
             assert (await connection.reply()).status == 200
@@ -392,7 +403,7 @@ async def test_a_late_body_is_read_by_a_task(
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") + request("PUT", "/v1/kv/b", [], b"value")[:-2])
-        await until(lambda: state_of(node) is State.WAITING)
+        await until(lambda: connection_state(node) is State.WAITING)
         assert tasks == []
         node.consensus.release()
         assert (await connection.reply()).status == 201
@@ -402,7 +413,7 @@ async def test_a_late_body_is_read_by_a_task(
         assert (await node.http("GET", "/v1/kv/b")).body == b"value"
 
 
-def state_of(node: Node) -> State | None:
+def connection_state(node: Node) -> State | None:
     return next((connection.state for connection in node.api.connections), None)
 
 
@@ -414,8 +425,8 @@ async def test_a_full_queue_throttles_the_connection(monkeypatch: pytest.MonkeyP
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") * 15)
         await until(lambda: node.api.requests_in_flight == 11)
-        (served,) = node.api.connections
-        assert served.state is State.THROTTLED
+        (server_side,) = node.api.connections
+        assert server_side.state is State.THROTTLED
         node.consensus.release()
         statuses = [(await connection.reply("PUT")).status for _ in range(11)]
         assert statuses == [201] + [200] * 9 + [429]
@@ -423,7 +434,7 @@ async def test_a_full_queue_throttles_the_connection(monkeypatch: pytest.MonkeyP
         for _ in range(100):
             await asyncio.sleep(0)
         assert (len(node.consensus.proposed), node.api.requests_in_flight) == (10, 0)
-        served.unthrottle()
+        server_side.unthrottle()
         assert [(await connection.reply("PUT")).status for _ in range(5)] == [200] * 5
     await until(lambda: node.api.connections_open == 0)
     await node.api.close()
@@ -432,17 +443,17 @@ async def test_a_full_queue_throttles_the_connection(monkeypatch: pytest.MonkeyP
 async def test_a_rejection_does_not_delay_other_forwarded_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A member's connection to the leader carries what many clients sent."""
+    """A member's connection to the leader multiplexes the requests of many clients."""
     node = await start_node(replace(Limits(), writes_in_flight_max=10))
     monkeypatch.setattr(connections, "THROTTLE_S", 3600.0)
     node.consensus.hold()
     async with node.http.connect() as connection:
-        passed_on = request("PUT", "/v1/kv/a", [("Raftkv-Forwarded-By", "n2")], b"v")
-        connection.send(passed_on * 11)
+        forwarded = request("PUT", "/v1/kv/a", [("Raftkv-Forwarded-By", "n2")], b"v")
+        connection.send(forwarded * 11)
         await until(lambda: node.api.requests_in_flight == 11)
         node.consensus.release()
         assert [(await connection.reply("PUT")).status for _ in range(11)][-1] == 429
-        connection.send(passed_on)
+        connection.send(forwarded)
         assert (await connection.reply("PUT")).status == 200
     await until(lambda: node.api.connections_open == 0)
     await node.api.close()
@@ -453,13 +464,13 @@ LIST = request("GET", "/v1/kv?prefix=a")
 
 async def test_tasks_are_created_only_when_needed(node: Node, tasks: list[bytes]) -> None:
     async with node.http.connect() as connection:
-        for round in range(3):
+        for attempt in range(3):
             connection.send(LIST)
             assert (await connection.reply()).status == 200
             for _ in range(2):
                 connection.send(request("PUT", "/v1/kv/a", [], b"v"))
                 assert (await connection.reply("PUT")).status in (200, 201)
-            assert len(tasks) == round + 1
+            assert len(tasks) == attempt + 1
         assert node.api.connections_open == 1
     await until(lambda: node.api.connections_open == len(node.api.connections) == 0)
     assert node.api.requests_in_flight == 0
@@ -492,42 +503,44 @@ def test_every_state_is_reached_and_left() -> None:
     assert [state for state, following in MAY_FOLLOW.items() if not following] == [State.CLOSED]
 
 
-REFUSED = request("PUT", "/nothing", [], b"v" * 3000)
-WAITS = request("PUT", "/nothing", [("Expect", "100-continue")], b"value")
-BREAKS = request("GET", "/v1/status", [("Transfer-Encoding", "chunked")]) + b"1\r\nx\r\nno chunk\r\n"
+REJECTED = request("PUT", "/nothing", [], b"v" * 3000)
+EXPECTS_CONTINUE = request("PUT", "/nothing", [("Expect", "100-continue")], b"value")
+MALFORMED_CHUNKS = (
+    request("GET", "/v1/status", [("Transfer-Encoding", "chunked")]) + b"1\r\nx\r\nno chunk\r\n"
+)
 PLAIN = [request("GET", "/v1/kv/a"), request("PUT", "/v1/kv/a", [], b"v")]
 
 
 async def test_a_connection_continues_or_closes_under_any_event_order(node: Node) -> None:
     """Every state handles every event, and no request is left pending or counted."""
-    surprises: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: surprises.append(context))
+    loop_errors: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: loop_errors.append(context))
     for seed in range(400):
-        await live(node, random.Random(seed))
-    assert surprises == []
+        await run_connection(node, random.Random(seed))
+    assert loop_errors == []
 
 
-async def live(node: Node, rng: random.Random) -> None:
+async def run_connection(node: Node, rng: random.Random) -> None:
     """Runs one connection from its first event to its last."""
-    wire, served = Wire(asyncio.get_running_loop()), node.api.connect()
-    wire.protocol = served
-    served.connection_made(wire)
-    data = b"".join(rng.choices([*PLAIN, LIST, REFUSED, WAITS, BREAKS, b"\r\n"], k=6))
+    wire, server_side = Wire(asyncio.get_running_loop()), node.api.connect()
+    wire.protocol = server_side
+    server_side.connection_made(wire)
+    data = b"".join(rng.choices([*PLAIN, LIST, REJECTED, EXPECTS_CONTINUE, MALFORMED_CHUNKS, b"\r\n"], k=6))
     node.consensus.hold()
 
     def receive() -> None:
         nonlocal data
         size = rng.choice((1, 30, 200, 5000))
-        piece, data = data[:size], data[size:]
-        served.data_received(piece)
+        chunk, data = data[:size], data[size:]
+        server_side.data_received(chunk)
 
     events: dict[Callable[[], object], int] = {
         receive: 40,
-        served.pause_writing: 5,
-        served.resume_writing: 10,
-        served.throttle: 2,
-        served.unthrottle: 4,
-        lambda: served.check_timeouts(monotonic() + 6): 2,
+        server_side.pause_writing: 5,
+        server_side.resume_writing: 10,
+        server_side.throttle: 2,
+        server_side.unthrottle: 4,
+        lambda: server_side.check_timeouts(monotonic() + 6): 2,
         node.consensus.release: 4,
     }
     for event in rng.choices([*events], [*events.values()], k=60):
@@ -537,11 +550,13 @@ async def live(node: Node, rng: random.Random) -> None:
         if rng.random() < 0.5:
             await asyncio.sleep(0)
     if not wire.is_closing():
-        rng.choice([served.eof_received, served.close_if_idle, served.drop, served.abort])()
+        rng.choice(
+            [server_side.eof_received, server_side.close_if_idle, server_side.drop, server_side.abort]
+        )()
     node.consensus.release()
-    served.resume_writing()
-    served.unthrottle()
-    await until(lambda: not served.unanswered)
+    server_side.resume_writing()
+    server_side.unthrottle()
+    await until(lambda: not server_side.unanswered)
     wire.close()
     await until(lambda: node.api.connections_open == node.api.requests_in_flight == 0)
 
@@ -550,9 +565,9 @@ async def test_reading_pauses_when_the_client_reads_no_responses(node: Node) -> 
     await node.http("PUT", "/v1/kv/a", b"v" * 500_000)
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a") * 200)
-        await until(lambda: any(served._stalled for served in node.api.connections))
-        (served,) = node.api.connections
-        assert served._transport.get_write_buffer_size() < 4_000_000
+        await until(lambda: any(server_side._stalled for server_side in node.api.connections))
+        (server_side,) = node.api.connections
+        assert server_side._transport.get_write_buffer_size() < 4_000_000
         for _ in range(200):
             assert len((await connection.reply()).body) == 500_000
 
@@ -563,10 +578,10 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
     assert (await node.http("PUT", "/v1/kv/a", large)).status == 201
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a") * 60)
-        await until(lambda: any(served._stalled for served in node.api.connections))
-        (served,) = node.api.connections
-        assert len(served.unanswered) > 10
-        assert all(request.response is None for request in served.unanswered)
+        await until(lambda: any(server_side._stalled for server_side in node.api.connections))
+        (server_side,) = node.api.connections
+        assert len(server_side.unanswered) > 10
+        assert all(request.response is None for request in server_side.unanswered)
         for _ in range(60):
             assert (await connection.reply()).body == large
 
@@ -574,8 +589,8 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
 async def test_a_long_list_is_built_as_the_client_reads(node: Node) -> None:
     """An unread list uses no CPU time, and all the data that it retains is accounted for."""
     keys = [f"{number}" for number in range(8)]
-    for number, key in enumerate(keys):
-        node.consensus.machine.apply(number + 1, 0, Put(key.encode(), b"v" * 1_000_000))
+    for number, header_case in enumerate(keys):
+        node.consensus.machine.apply(number + 1, 0, Put(header_case.encode(), b"v" * 1_000_000))
     with socket.socket() as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
         client.setblocking(False)
@@ -583,12 +598,12 @@ async def test_a_long_list_is_built_as_the_client_reads(node: Node) -> None:
         await loop.sock_connect(client, ("127.0.0.1", node.api.port))
         await loop.sock_sendall(client, request("GET", "/v1/kv", [("Connection", "close")]))
         await until(lambda: node.api.memory.taken)
-        assert node.api.bytes_sent < 2_000_000  # the kernel would take 5 MB
+        assert node.api.bytes_sent < 2_000_000  # the kernel would buffer 5 MB
         assert node.api.bytes_sent + node.api.memory.taken >= 8_000_000
         received = bytearray()
         async with asyncio.timeout(DEADLINE_S):
-            while piece := await loop.sock_recv(client, 1 << 20):
-                received += piece
+            while chunk := await loop.sock_recv(client, 1 << 20):
+                received += chunk
     assert received.endswith(b"\r\n0\r\n\r\n")
     assert received.count(b"v" * 1_000_000) == 8
     await until(lambda: node.api.memory.taken == 0)
@@ -626,8 +641,8 @@ async def test_idle_time_starts_at_the_last_response(node: Node) -> None:
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
         await until(lambda: node.api.requests_in_flight == 1)
-        (served,) = node.api.connections
-        served._active_at -= 1000
+        (server_side,) = node.api.connections
+        server_side._active_at -= 1000
         node.consensus.release()
         for status in (201, 200):
             assert (await connection.reply()).status == status
@@ -706,10 +721,10 @@ async def test_bytes_after_a_malformed_body_are_not_parsed_as_a_request(
             connection.send(request("GET", "/v1/export", [("Transfer-Encoding", "chunked")]))
             await until(lambda: node.api.bytes_sent)
         connection.send(b"no chunk\r\n")
-        (served,) = node.api.connections
-        await until(lambda: served._body is not None and served._body.failed)
+        (server_side,) = node.api.connections
+        await until(lambda: server_side._body is not None and server_side._body.failed)
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
-        await until(lambda: served._unparsed)
+        await until(lambda: server_side._unparsed)
         broken.set()
         assert (await connection.reply()).body == b"onetwo"
         assert await connection.closed()
@@ -720,29 +735,29 @@ async def test_a_protocol_upgrade_waits_until_the_client_reads(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The new protocol does not know that writing is paused, and would buffer without bound."""
-    follows: list[bool] = []
+    upgrades: list[bool] = []
 
-    async def nothing() -> AsyncIterator[bytes]:
+    async def empty_body() -> AsyncIterator[bytes]:
         yield b""
 
-    def follower(chunked: bool) -> asyncio.Protocol:
-        follows.append(chunked)
+    def upgrade(chunked: bool) -> asyncio.Protocol:
+        upgrades.append(chunked)
         return asyncio.Protocol()
 
     async def serve(context: Request, method: bytes, *, ops: bool) -> Streamed:
-        served.pause_writing()
-        return Streamed(Response(200), nothing(), follower)
+        server_side.pause_writing()
+        return Streamed(Response(200), empty_body(), upgrade)
 
     monkeypatch.setattr(node.api.pipeline, "serve", serve)
     async with node.http.connect() as connection:
         await until(lambda: node.api.connections)
-        (served,) = node.api.connections
+        (server_side,) = node.api.connections
         connection.send(request("GET", "/v1/watch"))
         await until(lambda: node.api.bytes_sent)
         await asyncio.sleep(0)
-        assert follows == []
-        served.resume_writing()
-        await until(lambda: follows == [True])
+        assert upgrades == []
+        server_side.resume_writing()
+        await until(lambda: upgrades == [True])
 
 
 async def test_a_rejected_request_leaks_no_memory(node: Node) -> None:
@@ -753,10 +768,10 @@ async def test_a_rejected_request_leaks_no_memory(node: Node) -> None:
         gc.collect()
         return sum(isinstance(obj, Body) for obj in gc.get_objects())
 
-    half_a_body = request("PUT", "/v1/kv/a", [("Content-Length", "10")]) + b"half"
+    truncated = request("PUT", "/v1/kv/a", [("Content-Length", "10")]) + b"half"
     before = bodies()
     for _ in range(3):
-        assert (await node.http.raw(half_a_body, half_close=True)).status == 400
+        assert (await node.http.raw(truncated, half_close=True)).status == 400
         assert (await node.http("PUT", "/v1/kv/a", b"v", {"Request-Id": "a b"})).status == 400
     await until(lambda: node.api.connections_open == 0)
     assert bodies() == before
@@ -766,12 +781,12 @@ LARGE = 100_000
 
 
 def batch_of(value: bytes) -> bytes:
-    """Includes one invalid line."""
+    """Returns a batch request that includes one invalid line."""
     return b'{"key": "a", "value": "%b"}\n%b' % (value, value)
 
 
 @pytest.mark.parametrize(
-    "sent",
+    "data",
     [
         request("PUT", "/v1/kv/a", body=b"a" * LARGE),
         request("PUT", "/v1/kv/a?if_revision=999", body=b"b" * LARGE),
@@ -782,12 +797,12 @@ def batch_of(value: bytes) -> bytes:
     ids=["value", "refused value", "bad transaction", "bad line", "half a batch"],
 )
 async def test_a_large_body_is_freed_with_its_request(
-    node: Node, sent: bytes, caplog: pytest.LogCaptureFixture
+    node: Node, data: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Waiting for the collector would let a few large bodies fill a container's memory."""
     caplog.set_level(logging.CRITICAL, "raftkv")  # caplog retains logged errors
-    with leaves_nothing_of(sent[-LARGE:]):
-        assert (await node.http.raw(sent, half_close=True)).status >= 200
+    with leaves_nothing_of(request_case[-LARGE:]):
+        assert (await node.http.raw(request_case, half_close=True)).status >= 200
         await until(lambda: not node.api.connections_open and not node.api._tasks)
 
 
@@ -805,7 +820,9 @@ async def test_an_abandoned_batch_leaks_no_memory(node: Node, monkeypatch: pytes
     """Its other writes still complete, but nothing would release their bytes afterwards."""
     proposed: list[tuple[Sequence[Command], Done]] = []
     monkeypatch.setattr(
-        node.consensus, "propose_soon", lambda commands, done, timeout_s: proposed.append((commands, done))
+        node.consensus,
+        "propose_soon",
+        lambda commands, callback, timeout_s: proposed.append((commands, callback)),
     )
     lines = b"".join(b'{"key": "%d", "value": "%b"}\n' % (number, b"v" * 400_000) for number in range(3))
     async with node.http.connect() as connection:
@@ -813,6 +830,6 @@ async def test_an_abandoned_batch_leaks_no_memory(node: Node, monkeypatch: pytes
         await until(lambda: len(proposed) == 3)
         reset(connection.writer.transport)
         await until(lambda: not node.api.connections)
-    for commands, done in proposed:
-        done([Applied(1, Written(1, created=True))] * len(commands))
+    for commands, callback in proposed:
+        callback([Applied(1, Written(1, created=True))] * len(commands))
         await until(lambda: node.api.memory.taken == 0)

@@ -1,6 +1,6 @@
-"""What a follower reports for a forwarded write, whatever happens to the leader's responses.
+"""The outcome that a follower reports for a forwarded write when the leader's response is lost or late.
 
-The follower is a real node. The leader is scripted, so that responses can be lost on demand.
+The follower is a real node. The leader is scripted, so that responses can be dropped on demand.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from tests.waiting import until
 
 LOST = Drop()
 REPLAYED = written(7, **{"Raftkv-Replayed": "true"})
-BY_A_WORKER = pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+WITH_AND_WITHOUT_WORKER = pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
 # Small single-key writes take the fast path, and all others the slow path.
 WRITES = {
     "plain": ("PUT", "/v1/kv/a", b"v"),
     "other": ("POST", "/v1/kv/a?op=append", b"v"),
     "transaction": ("POST", "/v1/txn", b'{"success": [{"put": {"key": "a", "value": "v"}}]}'),
 }
-REFUSALS = {
+REJECTIONS = {
     "overloaded": problem(429, "overloaded", retryable=True),
     "rate_limited": problem(429, "rate_limited", retryable=True),
     "draining": problem(503, "draining", retryable=True),
@@ -58,7 +58,7 @@ async def follower(fronted: bool) -> AsyncIterator[Node]:
     await node.close()
 
 
-def keys(leader: FakeNode) -> list[str | None]:
+def idempotency_keys(leader: FakeNode) -> list[str | None]:
     return [request.idempotency_key for request in leader.requests]
 
 
@@ -70,7 +70,7 @@ async def warm_up(follower: Node, leader: FakeNode) -> None:
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-@pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
+@pytest.mark.parametrize("refusal", REJECTIONS.values(), ids=REJECTIONS)
 async def test_a_rejection_after_a_lost_response_is_inconclusive(
     follower: Node, write: tuple[str, str, bytes], refusal: Reply
 ) -> None:
@@ -80,11 +80,11 @@ async def test_a_rejection_after_a_lost_response_is_inconclusive(
         reply = await follower.http(*write)
         assert (reply.status, reply.headers["raftkv-replayed"]) == (201, "true")
         assert len(leader.requests) == 3
-        assert len(set(keys(leader))) == 1
-        assert keys(leader)[0] is not None
+        assert len(set(idempotency_keys(leader))) == 1
+        assert idempotency_keys(leader)[0] is not None
 
 
-@pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
+@pytest.mark.parametrize("refusal", REJECTIONS.values(), ids=REJECTIONS)
 async def test_an_unresolved_write_has_an_unknown_outcome(follower: Node, refusal: Reply) -> None:
     async with FakeNode(written(), LOST, refusal) as leader:
         await warm_up(follower, leader)
@@ -105,7 +105,7 @@ async def test_a_state_machine_response_resolves_an_unknown_outcome(follower: No
 async def test_a_definite_rejection_is_relayed_immediately(follower: Node) -> None:
     """The client decides whether to wait for an overloaded node."""
     for code in ("overloaded", "unauthenticated", "quota_exceeded"):
-        async with FakeNode(written(), REFUSALS[code], written()) as leader:
+        async with FakeNode(written(), REJECTIONS[code], written()) as leader:
             await warm_up(follower, leader)
             reply = await follower.http("PUT", "/v1/kv/a", b"v")
             assert (reply.json["code"], reply.json["outcome"]) == (code, "not_applied")
@@ -116,17 +116,17 @@ async def test_the_clients_idempotency_key_is_preserved(follower: Node) -> None:
     async with FakeNode(written(), LOST, written()) as leader:
         await warm_up(follower, leader)
         await follower.http("PUT", "/v1/kv/a", b"v", {"Idempotency-Key": "mine"})
-        assert keys(leader) == ["mine", "mine"]
+        assert idempotency_keys(leader) == ["mine", "mine"]
 
 
-@BY_A_WORKER
-@pytest.mark.parametrize("refused", [False, True], ids=["at once", "after a refusal of its own"])
+@WITH_AND_WITHOUT_WORKER
+@pytest.mark.parametrize("refused", [False, True], ids=["immediately", "after a local rejection"])
 async def test_a_node_that_becomes_leader_retries_locally_with_the_same_key(
     follower: Node, refused: bool
 ) -> None:
     """A local rejection says as little about the lost attempt as a remote one."""
 
-    def lost_for_good(asked: Request) -> Drop:
+    def drop_and_become_leader(request: Request) -> Drop:
         follower.consensus.follow("n2", "http://127.0.0.1:1")
         follower.consensus.leadership = replace(follower.consensus.leadership, role="leader")
         if refused:
@@ -134,12 +134,12 @@ async def test_a_node_that_becomes_leader_retries_locally_with_the_same_key(
             asyncio.get_running_loop().call_later(0.1, setattr, follower.consensus, "propose_error", None)
         return LOST
 
-    async with FakeNode(written(), lost_for_good) as leader:
+    async with FakeNode(written(), drop_and_become_leader) as leader:
         await warm_up(follower, leader)
         assert (await follower.http("PUT", "/v1/kv/a", b"v")).status == 201
         (command,) = follower.consensus.proposed
         assert command.idempotency is not None
-        assert command.idempotency.key.decode() == keys(leader)[0]
+        assert command.idempotency.key.decode() == idempotency_keys(leader)[0]
 
 
 async def test_a_paused_leader_is_abandoned_for_a_new_one(follower: Node) -> None:
@@ -153,31 +153,31 @@ async def test_a_paused_leader_is_abandoned_for_a_new_one(follower: Node) -> Non
             await until(lambda: len(paused.requests) == 1)
             follower.consensus.follow("n3", leader.url)
             assert (await waiting).json == {"revision": 9}
-            assert keys(leader) == keys(paused)
+            assert idempotency_keys(leader) == idempotency_keys(paused)
 
 
-async def test_a_new_leader_is_reached_while_the_names_of_lost_ones_resolve_slowly(
+async def test_slow_dns_for_former_leaders_does_not_block_the_new_leader(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There are more slow lookups than the loop has resolver threads."""
-    there, system = threading.Event(), socket.getaddrinfo
+    unblocked, getaddrinfo = threading.Event(), socket.getaddrinfo
 
-    def lookup(host: str, *arguments: Any, **more: Any) -> Any:
+    def lookup(host: str, *arguments: Any, **options: Any) -> Any:
         if host.endswith(".test"):
-            there.wait(DEADLINE_S)
+            unblocked.wait(DEADLINE_S)
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return system(host, *arguments, **more)
+        return getaddrinfo(host, *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
     async with FakeNode(written()) as leader:
         try:
-            for at in range(40):
-                follower.consensus.follow("n1", f"http://lost{at}.test:1")
+            for number in range(40):
+                follower.consensus.follow("n1", f"http://lost{number}.test:1")
                 assert (await follower.http("PUT", "/v1/kv/a?timeout=10ms", b"v")).status in (503, 504)
             follower.consensus.follow("n1", leader.url.replace("127.0.0.1", "localhost"))
             assert (await follower.http("PUT", "/v1/kv/a?timeout=5s", b"v")).status == 201
         finally:
-            there.set()
+            unblocked.set()
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ async def test_a_request_without_idempotency_support_is_never_retried(
 
 
 async def test_a_request_forwarded_before_a_pause_is_not_retried(follower: Node) -> None:
-    """Its client has long since failed over to another node. See presence.py."""
+    """Its client has long since failed over to another node."""
     async with FakeNode(written(), Silence()) as paused, FakeNode(written()) as leader:
         await warm_up(follower, paused)
         async with follower.http.connect() as connection:
@@ -233,7 +233,7 @@ async def test_a_request_queued_before_a_pause_is_not_sent(follower: Node) -> No
 async def test_forwarded_requests_share_few_connections(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The process needs its files for its journal as well."""
+    """The process also needs file descriptors for its journal."""
     monkeypatch.setattr(pool, "SINGLE_MAX", 2)
     follower.api.pipeline.forwarder = Forwarder(follower.service, Limits())
     async with FakeNode(written()) as leader:
@@ -248,10 +248,10 @@ async def test_lock_waiters_do_not_block_other_requests(follower: Node) -> None:
     follower.api.pipeline.forwarder._connections._slots.most = 1
     follower.consensus.keep_history()
 
-    def answer(request: Request) -> Silence | Reply:
+    def respond(request: Request) -> Silence | Reply:
         return Silence() if "/locks/" in request.target else written()
 
-    async with FakeNode(answer) as leader:
+    async with FakeNode(respond) as leader:
         follower.consensus.follow("n1", leader.url)
         body = b'{"wait": "60s"}'
         waiting = asyncio.create_task(
@@ -262,11 +262,11 @@ async def test_lock_waiters_do_not_block_other_requests(follower: Node) -> None:
         waiting.cancel()
 
 
-@pytest.mark.parametrize("known", [True, False], ids=["at once", "after a connection was opened"])
-async def test_a_request_with_large_headers_gets_its_own_connection(follower: Node, known: bool) -> None:
+@pytest.mark.parametrize("warmed_up", [True, False], ids=["cold", "warmed up"])
+async def test_a_request_with_large_headers_gets_its_own_connection(follower: Node, warmed_up: bool) -> None:
     """The leader may reject the headers and close the connection, which would fail other clients' writes."""
     async with FakeNode(written()) as leader:
-        if known:
+        if warmed_up:
             await warm_up(follower, leader)
         else:
             follower.consensus.follow("n1", leader.url)
@@ -280,7 +280,9 @@ async def test_concurrent_forwarded_batches_are_bounded(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follower.api.pipeline.forwarder._connections._stream_slots.most = 1
-    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or an idle batch is evicted for the next
+    monkeypatch.setattr(
+        connections, "EVICTION_GRACE_S", math.inf
+    )  # otherwise an idle batch is evicted for the next one
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     line = b'{"key": "a", "value": "1"}\n'
@@ -311,40 +313,40 @@ async def test_a_forwarded_read_may_be_retried(follower: Node) -> None:
         assert (await follower.http("GET", "/v1/leases")).json == {"leases": []}
 
 
-@pytest.mark.parametrize("answers", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize("responds", [False, True], ids=["before", "after"])
 async def test_a_batch_ends_when_its_client_disconnects(
-    follower: Node, monkeypatch: pytest.MonkeyPatch, answers: bool
+    follower: Node, monkeypatch: pytest.MonkeyPatch, responds: bool
 ) -> None:
     """Otherwise it would hold its slot forever. The leader's response may or may not have started."""
     monkeypatch.setattr(pool, "STREAMS_MAX", 1)
     line = b'{"key": "a", "value": "1"}\n'
-    asked, gone = asyncio.Event(), asyncio.Event()
+    received, disconnected = asyncio.Event(), asyncio.Event()
 
-    async def lead(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve_as_leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(CONTINUE)
         await reader.readuntil(b"0\r\n\r\n")
-        asked.set()
-        await gone.wait()
+        received.set()
+        await disconnected.wait()
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
         await reader.read()
         writer.transport.abort()
 
-    async with await asyncio.start_server(lead, "127.0.0.1", 0) as leader:
+    async with await asyncio.start_server(serve_as_leader, "127.0.0.1", 0) as leader:
         follower.consensus.follow("n1", f"http://127.0.0.1:{leader.sockets[0].getsockname()[1]}")
         async with follower.http.connect() as connection:
             connection.send(request("POST", "/v1/batch", [], line))
-            await asked.wait()
-            if answers:
+            await received.wait()
+            if responds:
                 reset(connection.writer.transport)
             else:
                 follower.api.presence.seen_at -= 30
                 follower.api.check_timeouts()
         await until(lambda: follower.api.connections_open == 0)
-        if answers:
-            gone.set()
+        if responds:
+            disconnected.set()
         await until(lambda: not follower.api.pipeline.forwarder._connections._streams)
-        gone.set()
+        disconnected.set()
 
 
 @pytest.mark.parametrize("sent", [b"", b'{"key": "a", "value": "1"}\n'], ids=["nothing", "a line"])
@@ -385,34 +387,34 @@ async def test_a_batch_aborted_by_the_leader_is_aborted_for_the_client(
 
 
 async def test_a_batch_gets_a_response_when_the_leader_is_lost_midway(follower: Node) -> None:
-    async def lead(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve_as_leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(CONTINUE)
         await reader.read(1000)
         writer.transport.abort()
 
-    lines = b'{"key": "a", "value": "1"}\n' * 300_000  # more than the sockets hold
-    async with await asyncio.start_server(lead, "127.0.0.1", 0) as leader:
+    lines = b'{"key": "a", "value": "1"}\n' * 300_000  # more than the socket buffers hold
+    async with await asyncio.start_server(serve_as_leader, "127.0.0.1", 0) as leader:
         follower.consensus.follow("n1", f"http://127.0.0.1:{leader.sockets[0].getsockname()[1]}")
         reply = await follower.http("POST", "/v1/batch", lines)
     assert (reply.status, reply.json["outcome"]) == (504, "unknown")
 
 
-@pytest.mark.parametrize("ends", [True, False], ids=["closes", "is silent"])
+@pytest.mark.parametrize("closes", [True, False], ids=["closes", "is silent"])
 async def test_a_batch_without_100_continue_from_the_leader_is_not_applied(
-    follower: Node, monkeypatch: pytest.MonkeyPatch, ends: bool
+    follower: Node, monkeypatch: pytest.MonkeyPatch, closes: bool
 ) -> None:
     """A leader that shuts down may close a connection with a request in flight."""
     monkeypatch.setattr(pool, "SILENCE_S", 0.0)
     read = bytearray()
 
-    async def lead(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve_as_leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         read.extend(await reader.readuntil(b"\r\n\r\n"))
-        if not ends:
+        if not closes:
             read.extend(await reader.read())
         writer.transport.abort()
 
-    async with await asyncio.start_server(lead, "127.0.0.1", 0) as leader:
+    async with await asyncio.start_server(serve_as_leader, "127.0.0.1", 0) as leader:
         follower.consensus.follow("n1", f"http://127.0.0.1:{leader.sockets[0].getsockname()[1]}")
         reply = await follower.http("POST", "/v1/batch?timeout=10ms", b'{"key": "a", "value": "1"}\n')
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "no_leader", "not_applied")
@@ -444,10 +446,10 @@ async def test_a_write_response_is_not_older_than_the_write(follower: Node) -> N
         "a task": ("POST", "/v1/kv/a?op=append", b"1"),
         "a stream": ("POST", "/v1/batch", b'{"key": "a", "value": "1"}'),
     }
-    for what, (method, target, body) in requests.items():
+    for name, (method, target, body) in requests.items():
         before = leader.service.machine.revision
         revision = int((await follower.http(method, target, body)).headers["raftkv-revision"])
-        assert revision == (before if what == "a stream" else before + 1), what
+        assert revision == (before if name == "a stream" else before + 1), name
     assert (await follower.http("GET", "/v1/kv?consistency=stale")).headers["raftkv-revision"] == "0"
     await leader.api.close()
 
@@ -465,12 +467,12 @@ async def test_writes_of_one_connection_keep_their_order(follower: Node) -> None
 async def test_a_write_that_times_out_in_the_queue_is_not_forwarded(follower: Node) -> None:
     """Otherwise the last of 64 writes would wait for 64 times its timeout."""
 
-    def slowly(_: Request) -> Reply:
-        (served,) = follower.api.connections
-        served.unanswered[1].began -= 60
+    def respond_slowly(_: Request) -> Reply:
+        (server_side,) = follower.api.connections
+        server_side.unanswered[1].began -= 60
         return written()
 
-    async with FakeNode(slowly, written(2)) as leader:
+    async with FakeNode(respond_slowly, written(2)) as leader:
         follower.consensus.follow("n1", leader.url)
         async with follower.http.connect() as connection:
             connection.send(b"".join(request("PUT", "/v1/kv/a", [], value) for value in (b"1", b"2")))
@@ -480,7 +482,7 @@ async def test_a_write_that_times_out_in_the_queue_is_not_forwarded(follower: No
         assert [request.body for request in leader.requests] == [b"1"]
 
 
-@BY_A_WORKER
+@WITH_AND_WITHOUT_WORKER
 async def test_writes_of_one_connection_keep_their_order_when_this_node_becomes_leader(
     follower: Node,
 ) -> None:

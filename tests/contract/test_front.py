@@ -1,6 +1,6 @@
-"""Behaviour specific to worker processes (`--workers`): the state that a worker shares with its node, and
-what happens to requests when either dies.
+"""Behaviour specific to worker processes (`--workers`).
 
+These tests cover the state that a worker shares with its node, and what happens to requests when either dies.
 `conftest.py` also runs the general contract with a worker.
 """
 
@@ -34,7 +34,7 @@ from raftkv.workers.processes import Workers, listening_sockets
 from raftkv.workers.server import WorkerConnection
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
-from tests.contract.test_http_watch import LINES, followers, progress, watching
+from tests.contract.test_http_watch import LINES, progress, watch_streams, watching
 from tests.contract.tokens import admit, make, revoke
 from tests.waiting import until
 
@@ -47,7 +47,7 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """Records each write from the node to its workers. List this fixture before `node`."""
     writes: list[bytes] = []
 
-    class Noted:
+    class RecordingTransport:
         def __init__(self, transport: asyncio.Transport) -> None:
             self._transport = transport
 
@@ -61,7 +61,9 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
     connection_made = WorkerStream.connection_made
     monkeypatch.setattr(
-        WorkerStream, "connection_made", lambda self, transport: connection_made(self, Noted(transport))
+        WorkerStream,
+        "connection_made",
+        lambda self, transport: connection_made(self, RecordingTransport(transport)),
     )
     return writes
 
@@ -78,16 +80,16 @@ async def test_a_connection_may_mix_all_kinds_of_requests(node: Node) -> None:
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     transaction = b'{"success": [{"get": {"key": "a"}}]}'
     async with node.http.connect() as connection:
-        for number in range(3):  # the node serves what it must, and hands the connection back
+        for number in range(3):  # the node serves the requests that need it, and hands the connection back
             connection.send(request("PUT", "/v1/kv/a", headers, b"%d" % number))
             connection.send(request("GET", "/v1/kv/a", headers))
             connection.send(request("POST", "/v1/txn", headers, transaction))
             connection.send(request("GET", "/v1/kv?prefix=a", headers))
             assert (await connection.reply()).status in (200, 201)
             assert (await connection.reply()).body == b"%d" % number
-            done = await connection.reply()
-            assert done.status == 200, done.body
-            assert done.json["responses"][0]["value"] == str(number)
+            response = await connection.reply()
+            assert response.status == 200, response.body
+            assert response.json["responses"][0]["value"] == str(number)
             assert (await connection.reply()).json["items"][0]["value"] == str(number)
 
 
@@ -100,9 +102,9 @@ async def test_worker_responses_include_node_state() -> None:
     node.consensus.follow(None, None)
     await until(lambda: node.holder.service.leadership.leader is None)
     refused = await node.http("PUT", "/v1/kv/a", b"v")
-    with pytest.raises(NoLeader) as known:
+    with pytest.raises(NoLeader) as caught:
         node.service.check_leads()
-    assert (refused.status, refused.json["detail"]) == (503, str(known.value))
+    assert (refused.status, refused.json["detail"]) == (503, str(caught.value))
     await node.close()
 
 
@@ -150,21 +152,21 @@ async def test_values_of_any_size_can_be_read_in_a_row(node: Node) -> None:
             assert [len((await connection.reply()).body) for _ in range(PIPELINED)] == [size] * PIPELINED
 
 
-class SlowFront(asyncio.Transport):
+class SlowWorker(asyncio.Transport):
     """The worker's end of the link. It reads a megabyte, and then stalls until `link.resume`."""
 
     link: Link
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[int] = []  # the numbers of the completed reads
+        self.completed: list[int] = []  # the numbers of the completed reads
         self._frames = Frames()
 
     def write(self, data: Any) -> None:
         for _, payload in self._frames.take(data):
             message = decode(payload, type=ToWorker)
             if isinstance(message, Responses):
-                self.found += [number for number, _ in message.found]
+                self.completed += [number for number, _ in message.found]
         if len(data) >= 1 << 20:
             self.link.pause()
 
@@ -177,24 +179,24 @@ async def test_large_values_for_one_client_do_not_block_others() -> None:
     node = await start_node(Limits())
     for key, size in (("long", 1 << 20), ("short", 1)):
         assert (await node.http("PUT", f"/v1/kv/{key}", bytes(size))).status == 201
-    front = SlowFront()
-    link = front.link = Link(node.api, front)
+    worker = SlowWorker()
+    link = worker.link = Link(node.api, worker)
 
     def read(number: int, caller: str, key: bytes) -> None:
         link.take(encode(Requests(0, caller, [], [(number, 5.0, caller, key, None, False, True)])))
 
     for number in (-1, -2, -3):
         read(number, "one", b"long")
-    await until(lambda: front.found == [-1])
+    await until(lambda: worker.completed == [-1])
     read(-4, "one", b"long")
     read(-5, "other", b"long")
     read(-6, "other", b"short")
     await until(lambda: len(link._reached) == 3)
-    for answered in ([-6, -2], [-5], [-3], [-4]):
-        count = len(front.found)
+    for expected in ([-6, -2], [-5], [-3], [-4]):
+        count = len(worker.completed)
         link.resume()
-        await until(lambda: len(front.found) == count + len(answered))  # noqa: B023 (asked now)
-        assert front.found[count:] == answered
+        await until(lambda: len(worker.completed) == count + len(expected))  # noqa: B023 (called immediately)
+        assert worker.completed[count:] == expected
     link.lost()
     await node.api.close()
 
@@ -215,7 +217,7 @@ async def test_a_revoked_token_is_rejected_before_the_worker_learns_of_it(node: 
     assert node.api.admission.audit.denials["unauthenticated"] == 1
 
 
-async def test_the_node_knows_the_clients_of_its_workers() -> None:
+async def test_the_node_distinguishes_the_clients_of_its_workers() -> None:
     """This holds without tokens too. Otherwise a lone client would be throttled after each long request, as
     if its short ones came from another client."""
     for fronted in (False, True):
@@ -232,7 +234,7 @@ async def test_a_rate_limit_applies_across_workers(node: Node) -> None:
     assert 429 in statuses
 
 
-def change(node: Node, value: bytes = b"") -> int:
+def apply_put(node: Node, value: bytes = b"") -> int:
     """Writes without an HTTP request, and returns the revision."""
     machine = node.consensus.machine
     machine.apply(machine.applied_index + 1, 0, Put(b"a", value))
@@ -255,7 +257,7 @@ async def test_a_change_costs_one_message_for_any_number_of_watchers(
         for _ in range(3):
             await until(lambda: any(feed.waiting for feed in node.service.watches._feeds.values()))
             written.clear()
-            revision = change(node)
+            revision = apply_put(node)
             for stream in streams:
                 assert await stream.revisions(1) == [revision]
             assert len(written) == 1
@@ -265,13 +267,13 @@ async def test_large_changes_are_sent_to_a_worker_one_at_a_time(written: list[by
     """Short responses to other clients are interleaved."""
     headers = LINES | admit(make(("read", b"")), node).headers
     async with (
-        watching(node.http, "key=a", headers) as one,
+        watching(node.http, "key=a", headers) as first,
         watching(node.http, "prefix=a", headers) as other,
     ):
         await until(lambda: sum(len(feed.waiting) for feed in node.service.watches._feeds.values()) == 2)
         written.clear()
-        revision = change(node, b"v" * 100_000)
-        assert await one.revisions(1) == await other.revisions(1) == [revision]
+        revision = apply_put(node, b"v" * 100_000)
+        assert await first.revisions(1) == await other.revisions(1) == [revision]
         assert len(written) == 2
 
 
@@ -279,17 +281,17 @@ async def test_large_changes_are_sent_to_a_worker_one_at_a_time(written: list[by
 async def test_a_revoked_token_ends_its_watches(written: list[bytes], node: Node, changes: bool) -> None:
     token = admit(make(("read", b"")), node)
     async with watching(node.http, "", LINES | token.headers) as stream:
-        revision = change(node)
+        revision = apply_put(node)
         assert await stream.revisions(1) == [revision]
         await until(lambda: any(feed.waiting for feed in node.service.watches._feeds.values()))
         written.clear()
         revoke(token, node)
         if changes:
-            change(node)
+            apply_put(node)
         assert (await progress(node, stream))["code"] == "unauthenticated"
         assert await stream.data() == b""
         messages = [decode(payload)[0] for _, payload in Frames().take(written[0])]
-        assert messages == ["T", "N"], "the front has to know the tokens before it sends the change"
+        assert messages == ["T", "N"], "the worker must get the tokens before the change"
 
 
 async def test_a_watch_waits_for_a_client_that_was_behind_when_it_began(
@@ -306,29 +308,29 @@ async def test_a_watch_waits_for_a_client_that_was_behind_when_it_began(
         with monkeypatch.context() as patch:
             patch.setattr(LentClient, "hold", hold_behind)
             stream = await stack.enter_async_context(watching(node.http, "", headers))
-            await until(lambda: followers(node))
-        (follower,) = followers(node)
+            await until(lambda: watch_streams(node))
+        (follower,) = watch_streams(node)
         other = await stack.enter_async_context(watching(node.http, "", headers))
-        revision = change(node)
-        assert await other.revisions(1) == [revision]  # so both have had their turn
+        revision = apply_put(node)
+        assert await other.revisions(1) == [revision]  # both have now been scheduled
         assert follower.position < revision
         follower.resume_writing()
         assert await stream.revisions(1) == [revision]
 
 
 async def test_a_watch_ends_if_its_role_is_narrowed_before_the_first_change(node: Node) -> None:
-    def permit(prefix: bytes) -> None:
+    def set_role_prefix(prefix: bytes) -> None:
         machine = node.consensus.machine
         machine.apply(machine.applied_index + 1, 0, SetRole(Role("reader", (Grant("read", prefix),))))
 
-    permit(b"")
+    set_role_prefix(b"")
     async with watching(node.http, "", LINES | admit(make(("reader", b"")), node).headers) as stream:
-        permit(b"other")
-        change(node)
+        set_role_prefix(b"other")
+        apply_put(node)
         assert [line["code"] for line in await stream.lines(1)] == ["unauthenticated"]
 
 
-@pytest.mark.parametrize("lost", ["the link", "the front"])
+@pytest.mark.parametrize("lost", ["the link", "the worker"])
 async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node: Node, lost: str) -> None:
     """The client then knows that the write may have been applied."""
     headers = [*admit(make(("admin", b"")), node).headers.items()]
@@ -340,8 +342,8 @@ async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node
         node.consensus.hold()
         connection.send(request("PUT", "/v1/kv/a", headers, b"2"))
         await until(lambda: len(node.consensus.proposed) == 3)
-        ends = node.api.connections if lost == "the link" else node.fronted.front.connections
-        for link in [end for end in ends if isinstance(end, Link) or lost == "the front"]:
+        connections = node.api.connections if lost == "the link" else node.fronted.front.connections
+        for link in [end for end in connections if isinstance(end, Link) or lost == "the worker"]:
             link.drop()
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await connection.reply()
@@ -370,12 +372,12 @@ def test_a_worker_leaves_file_descriptors_for_handed_over_connections() -> None:
     assert 2 * share_of(Limits(), 1, open_files=1024).connections_max < 1024
 
 
-def test_a_machine_without_ipv6_has_workers_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_start_on_a_host_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     class Socket(socket.socket):
-        def __init__(self, family: int = -1, *rest: Any, **more: Any) -> None:
+        def __init__(self, family: int = -1, *rest: Any, **options: Any) -> None:
             if family == socket.AF_INET6:
                 raise OSError(errno.EAFNOSUPPORT, "no IPv6")
-            super().__init__(family, *rest, **more)
+            super().__init__(family, *rest, **options)
 
     monkeypatch.setattr(socket, "socket", Socket)
     ((listening,),) = listening_sockets("::", 0, 1)
@@ -406,47 +408,47 @@ async def test_metrics_shared_by_node_and_worker_are_counted_once(node: Node) ->
 
 async def test_a_dead_worker_does_not_block_metrics(node: Node) -> None:
     (link,) = [connection for connection in node.api.connections if isinstance(connection, Link)]
-    counting = asyncio.create_task(link.count())
+    scrape = asyncio.create_task(link.count())
     await asyncio.sleep(0)
     link.drop()
-    assert await counting is None
+    assert await scrape is None
 
 
-@pytest.mark.parametrize("answers", [True, False])
-async def test_a_hung_worker_is_replaced(answers: bool, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("responds", [True, False])
+async def test_a_hung_worker_is_replaced(responds: bool, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the kernel would keep assigning connections to it."""
     monkeypatch.setattr(processes, "LIVENESS_CHECK_S", 0)
     process = await asyncio.create_subprocess_exec("sleep", "60")
-    fronts = Workers(1, lambda address, sockets: b"")
-    fronts._processes[process.pid] = process
+    workers = Workers(1, lambda address, sockets: b"")
+    workers._processes[process.pid] = process
     (link,) = [connection for connection in node.api.connections if isinstance(connection, Link)]
-    fronts._links.add(link, process.pid)
-    fronts._links.last_report[link] = -math.inf
-    looks = 0
+    workers._links.add(link, process.pid)
+    workers._links.last_report[link] = -math.inf
+    probes = 0
 
     async def gather() -> None:
-        nonlocal looks
-        if answers:
-            await fronts._links.gather(node.api.pipeline.causes)
-        looks += 1
+        nonlocal probes
+        if responds:
+            await workers._links.gather(node.api.pipeline.causes)
+        probes += 1
 
-    looking = asyncio.create_task(fronts._end_hanging(gather))
-    if answers:
-        await until(lambda: looks > 1)
+    monitor = asyncio.create_task(workers._end_hanging(gather))
+    if responds:
+        await until(lambda: probes > 1)
         process.terminate()
-    assert await process.wait() == -(signal.SIGTERM if answers else signal.SIGKILL)
-    looking.cancel()
+    assert await process.wait() == -(signal.SIGTERM if responds else signal.SIGKILL)
+    monitor.cancel()
 
 
 async def test_a_node_whose_workers_cannot_start_is_not_ready() -> None:
     """Otherwise the ops port would keep reporting readiness, and clients would be routed to the node."""
     node = await start_node(Limits())
     assert (await node.http("GET", "/readyz")).status == 200
-    fronts = Workers(1, lambda address, sockets: b"")  # without settings, a worker ends at once
-    await fronts.start(node.api, "127.0.0.1", 0)
+    workers = Workers(1, lambda address, sockets: b"")  # without settings, a worker exits immediately
+    await workers.start(node.api, "127.0.0.1", 0)
     refused = await node.http("GET", "/readyz")
     assert (refused.status, "worker" in refused.json["detail"]) == (503, True)
-    await fronts.close()
+    await workers.close()
     await node.close()
 
 
@@ -456,11 +458,11 @@ async def test_workers_do_not_start_after_an_in_place_upgrade(
     """Such a worker would reset its connections forever. The kernel assigns them to the other workers."""
     node = await start_node(Limits())
     monkeypatch.setattr(processes, "_installed", lambda: "9.9")
-    fronts = Workers(1, lambda address, sockets: b"")
-    port = await fronts.start(node.api, "127.0.0.1", 0)
+    workers = Workers(1, lambda address, sockets: b"")
+    port = await workers.start(node.api, "127.0.0.1", 0)
     async with asyncio.timeout(DEADLINE_S):
-        await asyncio.wait(fronts._tasks)
+        await asyncio.wait(workers._tasks)
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection("127.0.0.1", port)
-    await fronts.close()
+    await workers.close()
     await node.close()

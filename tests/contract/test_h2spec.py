@@ -26,15 +26,15 @@ async def test_h2spec_passes(tmp_path: Path) -> None:
     install = await asyncio.create_subprocess_exec(
         "go", "install", H2SPEC, env={**os.environ, "GOBIN": str(tmp_path)}, stdout=PIPE, stderr=STDOUT
     )
-    said, _ = await install.communicate()
+    output, _ = await install.communicate()
     if install.returncode:
-        pytest.skip(f"h2spec can't be installed: {said.decode()}")
+        pytest.skip(f"h2spec could not be installed: {output.decode()}")
     node = await start_node(Limits(), security=Security(Certificates(tmp_path).api()))
     address = ["-h", "127.0.0.1", "-p", str(node.api.port), "-t", "-k", "-o", "20"]
     h2spec = await asyncio.create_subprocess_exec(tmp_path / "h2spec", *address, stdout=PIPE)
-    said, _ = await h2spec.communicate()
+    output, _ = await h2spec.communicate()
     await node.api.close()
-    counts = re.search(r"(\d+) tests, (\d+) passed, (\d+) skipped, (\d+) failed", said.decode())
+    counts = re.search(r"(\d+) tests, (\d+) passed, (\d+) skipped, (\d+) failed", output.decode())
     assert counts is not None
     assert int(counts[1]) > 140
-    assert counts.groups()[1:] == (counts[1], "0", "0"), said.decode().partition("Failures:")[2]
+    assert counts.groups()[1:] == (counts[1], "0", "0"), output.decode().partition("Failures:")[2]

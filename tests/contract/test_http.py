@@ -1,4 +1,4 @@
-"""The HTTP contract, call by call, over real sockets; runs against a cluster too (`CONTRACT_URL`)."""
+"""The HTTP API's contract, tested over real sockets. Set `CONTRACT_URL` to run it against a cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def path(key: str) -> str:
     return "/v1/kv/" + quote(key, safe="")
 
 
-# --- one key ---------------------------------------------------------------------------------------------
+# --- Single keys -----------------------------------------------------------------------------------------
 
 
 async def test_a_value_round_trips_with_its_content_type(http: Http, name: str) -> None:
@@ -33,11 +33,11 @@ async def test_a_value_round_trips_with_its_content_type(http: Http, name: str) 
     assert put.status == 201
     revision = put.json["revision"]
     assert put.headers["etag"] == f'"{revision}"'
-    got = await http("GET", path(name))
-    assert (got.status, got.body, got.headers["content-type"]) == (200, value, "image/png")
-    assert got.headers["etag"] == f'"{revision}"'
-    assert got.headers["raftkv-consistency"] == "linearizable"
-    assert all(header in got.headers for header in RESPONSE_HEADERS)
+    response = await http("GET", path(name))
+    assert (response.status, response.body, response.headers["content-type"]) == (200, value, "image/png")
+    assert response.headers["etag"] == f'"{revision}"'
+    assert response.headers["raftkv-consistency"] == "linearizable"
+    assert all(header in response.headers for header in RESPONSE_HEADERS)
 
 
 async def test_reads_are_not_cacheable_by_proxies(http: Http, name: str) -> None:
@@ -47,7 +47,7 @@ async def test_reads_are_not_cacheable_by_proxies(http: Http, name: str) -> None
         assert (await http("GET", target)).headers["cache-control"] == "no-cache"
 
 
-async def test_a_second_put_replaces_and_counts_versions(http: Http, name: str) -> None:
+async def test_a_second_put_replaces_the_value_and_increments_the_version(http: Http, name: str) -> None:
     first = (await http("PUT", path(name), b"1")).json["revision"]
     second = await http("PUT", path(name), b"2")
     assert second.status == 200
@@ -70,22 +70,26 @@ async def test_head_is_get_without_the_body(http: Http, name: str) -> None:
     assert (missing.status, missing.body) == (404, b"")
 
 
-async def test_an_empty_value_is_a_value_with_its_type(http: Http, name: str) -> None:
+async def test_an_empty_value_keeps_its_content_type(http: Http, name: str) -> None:
     assert (await http("PUT", path(name), b"")).status == 201
-    got = await http("GET", path(name))
-    assert (got.status, got.body, got.headers["content-type"]) == (200, b"", "application/octet-stream")
+    response = await http("GET", path(name))
+    assert (response.status, response.body, response.headers["content-type"]) == (
+        200,
+        b"",
+        "application/octet-stream",
+    )
     await http("PUT", path(name), b"", {"Content-Type": "text/plain"})
     for method in ("GET", "HEAD"):
         assert (await http(method, path(name))).headers["content-type"] == "text/plain"
-    nothing = await http("GET", f"/v1/kv?prefix={name}/", headers={"Accept": "application/x-ndjson"})
-    assert (nothing.body, nothing.headers["content-type"]) == (b"", "application/x-ndjson")
+    empty = await http("GET", f"/v1/kv?prefix={name}/", headers={"Accept": "application/x-ndjson"})
+    assert (empty.body, empty.headers["content-type"]) == (b"", "application/x-ndjson")
 
 
 async def test_a_missing_key_returns_a_problem(http: Http, name: str) -> None:
-    got = await http("GET", path(name))
-    assert (got.status, got.json["code"]) == (404, "key_not_found")
-    assert got.headers["content-type"] == "application/problem+json"
-    assert got.json["request_id"] == got.headers["request-id"]
+    response = await http("GET", path(name))
+    assert (response.status, response.json["code"]) == (404, "key_not_found")
+    assert response.headers["content-type"] == "application/problem+json"
+    assert response.json["request_id"] == response.headers["request-id"]
 
 
 async def test_curls_default_content_type_is_ignored(http: Http, name: str) -> None:
@@ -93,11 +97,11 @@ async def test_curls_default_content_type_is_ignored(http: Http, name: str) -> N
     assert (await http("GET", path(name))).headers["content-type"] == "application/octet-stream"
 
 
-async def test_a_value_that_a_browser_would_run_is_sandboxed(http: Http, name: str) -> None:
+async def test_active_content_is_sandboxed(http: Http, name: str) -> None:
     await http("PUT", path(name), b"<script>", {"Content-Type": "text/html"})
-    got = await http("GET", path(name))
-    assert "sandbox" in got.headers["content-security-policy"]
-    assert got.headers["x-content-type-options"] == "nosniff"
+    response = await http("GET", path(name))
+    assert "sandbox" in response.headers["content-security-policy"]
+    assert response.headers["x-content-type-options"] == "nosniff"
 
 
 @pytest.mark.parametrize(
@@ -124,9 +128,7 @@ async def test_a_value_that_a_browser_would_run_is_sandboxed(http: Http, name: s
         ("a;b=c,d@e:f!$&'()*~", "a;b=c,d@e:f!$&'()*~"),
     ],
 )
-async def test_the_key_is_the_decoded_rest_of_the_path_and_nothing_else(
-    http: Http, name: str, raw: str, key: str
-) -> None:
+async def test_the_key_is_the_percent_decoded_path_suffix(http: Http, name: str, raw: str, key: str) -> None:
     await http("PUT", f"/v1/kv/{name}/{raw}", b"v")
     envelope = (await http("GET", f"/v1/kv/{name}/{raw}?format=json")).json
     assert envelope["key"] == f"{name}/{key}"
@@ -172,8 +174,8 @@ async def test_put_with_prev_returns_the_old_value(http: Http, name: str) -> Non
 async def test_delete_returns_the_count(http: Http, name: str) -> None:
     await http("PUT", path(name), b"v")
     assert (await http("DELETE", path(name))).json["deleted"] == 1
-    again = await http("DELETE", path(name))
-    assert (again.status, again.json["deleted"]) == (200, 0)
+    repeated = await http("DELETE", path(name))
+    assert (repeated.status, repeated.json["deleted"]) == (200, 0)
 
 
 async def test_append_creates_and_extends(http: Http, name: str) -> None:
@@ -184,9 +186,13 @@ async def test_append_creates_and_extends(http: Http, name: str) -> None:
 
 async def test_append_stops_at_the_value_limit(http: Http, name: str) -> None:
     await http("PUT", path(name), b"v" * (1 << 20))
-    over = await http("POST", path(name) + "?op=append", b"x")
-    assert (over.status, over.json["code"], over.json["outcome"]) == (413, "value_too_large", "not_applied")
-    assert over.json["size"] == (1 << 20) + 1
+    too_large = await http("POST", path(name) + "?op=append", b"x")
+    assert (too_large.status, too_large.json["code"], too_large.json["outcome"]) == (
+        413,
+        "value_too_large",
+        "not_applied",
+    )
+    assert too_large.json["size"] == (1 << 20) + 1
 
 
 async def test_incr_counts_and_rejects_non_numbers(http: Http, name: str) -> None:
@@ -216,12 +222,12 @@ async def test_if_none_match_star_creates_once(http: Http, name: str) -> None:
     assert (await http("GET", path(name))).body == b"1"
 
 
-async def test_if_match_writes_over_one_revision(http: Http, name: str) -> None:
-    tag = (await http("PUT", path(name), b"1")).headers["etag"]
-    assert (await http("PUT", path(name), b"2", {"If-Match": tag})).status == 200
-    assert (await http("PUT", path(name), b"3", {"If-Match": tag})).status == 412
-    assert (await http("DELETE", path(name), None, {"If-Match": tag})).status == 412
-    assert (await http("POST", path(name) + "?op=append", b"x", {"If-Match": tag})).status == 412
+async def test_if_match_overwrites_only_the_given_revision(http: Http, name: str) -> None:
+    etag = (await http("PUT", path(name), b"1")).headers["etag"]
+    assert (await http("PUT", path(name), b"2", {"If-Match": etag})).status == 200
+    assert (await http("PUT", path(name), b"3", {"If-Match": etag})).status == 412
+    assert (await http("DELETE", path(name), None, {"If-Match": etag})).status == 412
+    assert (await http("POST", path(name) + "?op=append", b"x", {"If-Match": etag})).status == 412
     assert (await http("GET", path(name))).body == b"2"
 
 
@@ -234,19 +240,19 @@ async def test_if_match_star_requires_the_key_to_exist(http: Http, name: str) ->
 
 
 async def test_if_match_takes_a_list(http: Http, name: str) -> None:
-    tag = (await http("PUT", path(name), b"1")).headers["etag"]
-    assert (await http("PUT", path(name), b"2", {"If-Match": f'"999999999", {tag}'})).status == 200
-    assert (await http("PUT", path(name), b"3", {"If-Match": f'"999999999", {tag}'})).status == 412
+    etag = (await http("PUT", path(name), b"1")).headers["etag"]
+    assert (await http("PUT", path(name), b"2", {"If-Match": f'"999999999", {etag}'})).status == 200
+    assert (await http("PUT", path(name), b"3", {"If-Match": f'"999999999", {etag}'})).status == 412
 
 
 async def test_a_keyed_write_with_a_list_of_etags_is_replayed(http: Http, name: str) -> None:
-    tag = (await http("PUT", path(name), b"1")).headers["etag"]
-    headers = {"If-Match": f'"999999999", {tag}', "Idempotency-Key": name}
+    etag = (await http("PUT", path(name), b"1")).headers["etag"]
+    headers = {"If-Match": f'"999999999", {etag}', "Idempotency-Key": name}
     first = await http("PUT", path(name), b"2", headers)
-    again = await http("PUT", path(name), b"2", headers)
-    assert (first.status, again.status) == (200, 200)
-    assert again.json == first.json
-    assert again.headers["raftkv-replayed"] == "true"
+    repeated = await http("PUT", path(name), b"2", headers)
+    assert (first.status, repeated.status) == (200, 200)
+    assert repeated.json == first.json
+    assert repeated.headers["raftkv-replayed"] == "true"
 
 
 async def test_if_revision_is_equivalent_to_if_match(http: Http, name: str) -> None:
@@ -257,83 +263,83 @@ async def test_if_revision_is_equivalent_to_if_match(http: Http, name: str) -> N
     assert (await http("DELETE", path(name) + f"?if_revision={created.json['revision']}")).status == 200
 
 
-async def test_304_on_if_none_match_weak_or_in_a_list(http: Http, name: str) -> None:
-    tag = (await http("PUT", path(name), b"1")).headers["etag"]
-    for value in (tag, f"W/{tag}", f'"x", {tag}', "*"):
-        got = await http("GET", path(name), None, {"If-None-Match": value})
-        assert (got.status, got.body, got.headers["etag"]) == (304, b"", tag)
-        assert all(header in got.headers for header in RESPONSE_HEADERS)
+async def test_if_none_match_returns_304_for_weak_and_listed_etags(http: Http, name: str) -> None:
+    etag = (await http("PUT", path(name), b"1")).headers["etag"]
+    for value in (etag, f"W/{etag}", f'"x", {etag}', "*"):
+        response = await http("GET", path(name), None, {"If-None-Match": value})
+        assert (response.status, response.body, response.headers["etag"]) == (304, b"", etag)
+        assert all(header in response.headers for header in RESPONSE_HEADERS)
     assert (await http("GET", path(name), None, {"If-None-Match": '"1x"'})).status == 200
 
 
-async def test_if_match_on_a_read(http: Http, name: str) -> None:
-    tag = (await http("PUT", path(name), b"1")).headers["etag"]
-    assert (await http("GET", path(name), None, {"If-Match": tag})).status == 200
+async def test_if_match_applies_to_reads(http: Http, name: str) -> None:
+    etag = (await http("PUT", path(name), b"1")).headers["etag"]
+    assert (await http("GET", path(name), None, {"If-Match": etag})).status == 200
     assert (await http("GET", path(name), None, {"If-Match": '"999999999"'})).status == 412
 
 
-# --- many keys -------------------------------------------------------------------------------------------
+# --- Ranges ----------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-async def many(http: Http, name: str) -> list[str]:
+async def sample_keys(http: Http, name: str) -> list[str]:
     keys = [f"{name}/{letter}/{number}" for letter in "abc" for number in range(5)]
     for key in keys:
         assert (await http("PUT", path(key), key.encode())).status == 201
     return keys
 
 
-async def test_a_prefix_is_listed_in_key_order(http: Http, name: str, many: list[str]) -> None:
+async def test_a_prefix_is_listed_in_key_order(http: Http, name: str, sample_keys: list[str]) -> None:
     page = (await http("GET", f"/v1/kv?prefix={name}/")).json
-    assert [item["key"] for item in page["items"]] == many
-    assert page["items"][0]["value"] == many[0]
+    assert [item["key"] for item in page["items"]] == sample_keys
+    assert page["items"][0]["value"] == sample_keys[0]
     assert page["next_cursor"] is None
     assert page["revision"] >= page["items"][-1]["mod_revision"]
 
 
-async def test_pages_follow_by_cursor(http: Http, name: str, many: list[str]) -> None:
-    found, cursor = [], None
+async def test_a_cursor_returns_the_next_page(http: Http, name: str, sample_keys: list[str]) -> None:
+    listed, cursor = [], None
     for _ in range(10):
         target = f"/v1/kv?prefix={name}/&limit=4" + (f"&cursor={cursor}" if cursor else "")
         page = (await http("GET", target)).json
         assert len(page["items"]) <= 4
-        found += [item["key"] for item in page["items"]]
+        listed += [item["key"] for item in page["items"]]
         cursor = page["next_cursor"]
         if cursor is None:
             break
-    assert found == many
+    assert listed == sample_keys
 
 
-async def test_a_full_last_page_has_no_cursor(http: Http, name: str, many: list[str]) -> None:
-    assert (await http("GET", f"/v1/kv?prefix={name}/&limit={len(many)}")).json["next_cursor"] is None
+async def test_a_full_last_page_has_no_cursor(http: Http, name: str, sample_keys: list[str]) -> None:
+    assert (await http("GET", f"/v1/kv?prefix={name}/&limit={len(sample_keys)}")).json["next_cursor"] is None
 
 
-async def test_a_cursor_belongs_to_its_range(http: Http, name: str, many: list[str]) -> None:
+async def test_a_cursor_is_valid_only_for_its_range(http: Http, name: str, sample_keys: list[str]) -> None:
     cursor = (await http("GET", f"/v1/kv?prefix={name}/&limit=2")).json["next_cursor"]
     other = await http("GET", f"/v1/kv?prefix={name}/a&limit=2&cursor={cursor}")
     assert (other.status, other.json["code"]) == (400, "bad_request")
 
 
-async def test_start_and_end_bound_the_range(http: Http, name: str, many: list[str]) -> None:
+async def test_start_and_end_bound_the_range(http: Http, name: str, sample_keys: list[str]) -> None:
     page = (await http("GET", f"/v1/kv?prefix={name}/&start={name}/a/3&end={name}/b/2")).json
     assert [item["key"][len(name) :] for item in page["items"]] == ["/a/3", "/a/4", "/b/0", "/b/1"]
 
 
-async def test_empty_bounds_are_ignored(http: Http, name: str, many: list[str]) -> None:
+async def test_empty_bounds_are_ignored(http: Http, name: str, sample_keys: list[str]) -> None:
     page = (await http("GET", f"/v1/kv?prefix={name}/&start=&end=&delimiter=")).json
-    assert len(page["items"]) == len(many)
+    assert len(page["items"]) == len(sample_keys)
 
 
-async def test_keys_only_leaves_values_out(http: Http, name: str, many: list[str]) -> None:
+async def test_keys_only_leaves_values_out(http: Http, name: str, sample_keys: list[str]) -> None:
     body = json.dumps({"success": [{"get": {"prefix": f"{name}/", "keys_only": True}}]}).encode()
-    (within,) = (await http("POST", "/v1/txn", body)).json["responses"]
+    (nested,) = (await http("POST", "/v1/txn", body)).json["responses"]
     listed = (await http("GET", f"/v1/kv?prefix={name}/&keys_only")).json
-    for item in (listed["items"][0], within["items"][0]):
+    for item in (listed["items"][0], nested["items"][0]):
         assert "value" not in item
-        assert (item["key"], item["version"]) == (many[0], 1)
+        assert (item["key"], item["version"]) == (sample_keys[0], 1)
 
 
-async def test_a_delimiter_groups_keys(http: Http, name: str, many: list[str]) -> None:
+async def test_a_delimiter_groups_keys(http: Http, name: str, sample_keys: list[str]) -> None:
     await http("PUT", path(f"{name}/plain"), b"v")
     page = (await http("GET", f"/v1/kv?prefix={name}/&delimiter=/")).json
     assert page["prefixes"] == [f"{name}/{letter}/" for letter in "abc"]
@@ -346,14 +352,16 @@ async def test_a_delimiter_groups_keys(http: Http, name: str, many: list[str]) -
     assert rest["next_cursor"] is None
 
 
-async def test_ndjson_has_one_item_per_line(http: Http, name: str, many: list[str]) -> None:
+async def test_ndjson_has_one_item_per_line(http: Http, name: str, sample_keys: list[str]) -> None:
     reply = await http("GET", f"/v1/kv?prefix={name}/&limit=10", None, {"Accept": "application/x-ndjson"})
     assert reply.headers["content-type"] == "application/x-ndjson"
-    assert [line["key"] for line in reply.lines[:-1]] == many[:10]
+    assert [line["key"] for line in reply.lines[:-1]] == sample_keys[:10]
     assert reply.lines[-1] == {"next_cursor": reply.headers["raftkv-next-cursor"]}
 
 
-async def test_a_long_list_has_the_form_of_a_short_one(http: Http, name: str, many: list[str]) -> None:
+async def test_long_and_short_lists_have_the_same_format(
+    http: Http, name: str, sample_keys: list[str]
+) -> None:
     """A long list is streamed."""
     values = {f"{name}/{number:02}": f"{number}" * 20_000 for number in range(40)}
     for key, value in values.items():
@@ -371,7 +379,7 @@ async def test_a_long_list_has_the_form_of_a_short_one(http: Http, name: str, ma
     ]
 
 
-async def test_a_prefix_is_deleted_in_batches(http: Http, name: str, many: list[str]) -> None:
+async def test_a_prefix_is_deleted_in_batches(http: Http, name: str, sample_keys: list[str]) -> None:
     first = (await http("DELETE", f"/v1/kv?prefix={name}/&limit=10")).json
     assert (first["deleted"], first["more"]) == (10, True)
     second = (await http("DELETE", f"/v1/kv?prefix={name}/")).json
@@ -382,8 +390,8 @@ async def test_a_prefix_is_deleted_in_batches(http: Http, name: str, many: list[
 async def transact(http: Http, **body: object) -> dict[str, object]:
     reply = await http("POST", "/v1/txn", json.dumps(body).encode(), {"Content-Type": "application/json"})
     assert reply.status == 200, reply.body
-    made: dict[str, object] = reply.json
-    return made
+    parsed: dict[str, object] = reply.json
+    return parsed
 
 
 async def test_a_transaction_runs_one_branch(http: Http, name: str) -> None:
@@ -423,18 +431,18 @@ async def test_a_transaction_runs_one_branch(http: Http, name: str) -> None:
     assert second["responses"][0]["prev"]["value"] == "50"  # type: ignore[index]
 
 
-async def test_every_target_compares(http: Http, name: str) -> None:
+async def test_all_comparison_targets_are_supported(http: Http, name: str) -> None:
     revision = (await http("PUT", path(name), b"b")).json["revision"]
-    holds = [
+    true_cases = [
         ("value", "==", "b"), ("value", "!=", "a"), ("value", "<", "c"), ("value", ">", "a"),
         ("mod_revision", "==", revision), ("create_revision", "<", revision + 1), ("version", ">", 0),
         ("exists", "==", True), ("exists", "!=", False),
     ]  # fmt: skip
-    compare = [{"key": name, "target": t, "op": op, "value": v} for t, op, v in holds]
+    compare = [{"key": name, "target": t, "op": op, "value": v} for t, op, v in true_cases]
     assert (await transact(http, compare=compare))["succeeded"] is True
-    for one in compare:
-        opposite = {"==": "!=", "!=": "==", "<": ">", ">": "<"}[str(one["op"])]
-        assert (await transact(http, compare=[{**one, "op": opposite}]))["succeeded"] is False
+    for comparison in compare:
+        opposite = {"==": "!=", "!=": "==", "<": ">", ">": "<"}[str(comparison["op"])]
+        assert (await transact(http, compare=[{**comparison, "op": opposite}]))["succeeded"] is False
 
 
 async def test_a_failing_operation_rolls_back_the_transaction(http: Http, name: str) -> None:
@@ -445,12 +453,12 @@ async def test_a_failing_operation_rolls_back_the_transaction(http: Http, name: 
     assert (await http("GET", path(name + "-other"))).status == 404
 
 
-async def test_a_document_is_stored_as_it_was_written(http: Http, name: str) -> None:
+async def test_a_json_document_is_stored_verbatim(http: Http, name: str) -> None:
     await http(
         "POST", "/v1/txn", b'{"success": [{"put": {"key": "%b", "json": {"a":  [1,2.50]}}}]}' % name.encode()
     )
-    got = await http("GET", path(name))
-    assert (got.body, got.headers["content-type"]) == (b'{"a":  [1,2.50]}', "application/json")
+    response = await http("GET", path(name))
+    assert (response.body, response.headers["content-type"]) == (b'{"a":  [1,2.50]}', "application/json")
 
 
 # --- batch and export ------------------------------------------------------------------------------------
@@ -461,8 +469,8 @@ async def batch(http: Http, *lines: object, headers: dict[str, str] | None = Non
     reply = await http("POST", "/v1/batch", body, {"Content-Type": "application/x-ndjson", **(headers or {})})
     assert reply.status == 200, reply.body
     assert reply.ended
-    made: list[dict[str, object]] = reply.lines
-    return made
+    parsed: list[dict[str, object]] = reply.lines
+    return parsed
 
 
 async def test_batch_results_are_in_line_order(http: Http, name: str) -> None:
@@ -517,8 +525,8 @@ async def test_a_batch_returns_a_result_before_the_next_line_is_sent(http: Http,
             line = json.dumps({"op": "incr", "key": name}).encode() + b"\n"
             connection.send(b"%x\r\n%b\r\n" % (len(line), line))
             if number == 0:
-                status, answer_headers = await asyncio.wait_for(connection._head(), 20)
-                assert (status, answer_headers["transfer-encoding"]) == (200, "chunked")
+                status, response_headers = await asyncio.wait_for(connection._head(), 20)
+                assert (status, response_headers["transfer-encoding"]) == (200, "chunked")
             size = int(await asyncio.wait_for(connection.reader.readuntil(b"\r\n"), 20), 16)
             response = json.loads(await connection.reader.readexactly(size))
             await connection.reader.readexactly(2)
@@ -538,27 +546,27 @@ async def test_lines_with_idempotency_keys_are_applied_once(http: Http, name: st
     line = {"op": "incr", "key": name, "idempotency_key": name + "/1"}
     first, second = await batch(http, line, {"op": "get", "key": name})
     assert (first["value"], second["value"]) == (1, "1")
-    (again,) = await batch(http, line)
-    assert again == {**first, "replayed": True}
+    (repeated,) = await batch(http, line)
+    assert repeated == {**first, "replayed": True}
 
 
 async def test_a_batch_level_key_makes_the_batch_idempotent(http: Http, name: str) -> None:
     lines = [{"op": "incr", "key": name}] * 5
     first = await batch(http, *lines, headers={"Idempotency-Key": name})
-    again = await batch(http, *lines, headers={"Idempotency-Key": name})
+    repeated = await batch(http, *lines, headers={"Idempotency-Key": name})
     assert [result["value"] for result in first] == [1, 2, 3, 4, 5]
-    assert again == [{**result, "replayed": True} for result in first]
+    assert repeated == [{**result, "replayed": True} for result in first]
 
 
-async def test_each_line_of_a_long_batch_has_a_key_of_its_own(http: Http, name: str) -> None:
+async def test_each_line_of_a_long_batch_has_a_distinct_idempotency_key(http: Http, name: str) -> None:
     """Line numbers continue across the parts into which the batch is split."""
     lines: list[object] = [{"op": "incr", "key": name}] * (2 * PART_LINES_MAX + 10)
     lines[PART_LINES_MAX - 5] = {"op": "get", "key": name}
     first = await batch(http, *lines, headers={"Idempotency-Key": name})
     assert not any("replayed" in result for result in first)
     assert first[-1]["value"] == len(lines) - 1
-    again = await batch(http, *lines, headers={"Idempotency-Key": name})
-    assert [result["value"] for result in again[-20:]] == [result["value"] for result in first[-20:]]
+    repeated = await batch(http, *lines, headers={"Idempotency-Key": name})
+    assert [result["value"] for result in repeated[-20:]] == [result["value"] for result in first[-20:]]
 
 
 async def test_a_line_whose_key_is_in_flight_is_reported(http: Http, name: str) -> None:
@@ -594,37 +602,37 @@ async def test_a_truncated_batch_applies_the_lines_received(node: Node, name: st
     assert (await http("GET", path(name))).body == b"1"
 
 
-async def test_an_export_is_a_batch(http: Http, name: str, many: list[str]) -> None:
+async def test_an_export_can_be_imported_as_a_batch(http: Http, name: str, sample_keys: list[str]) -> None:
     await http("PUT", path(name + "/bytes"), b"\xff\x00", {"Content-Type": "x/y"})
     exported = await http("GET", f"/v1/export?prefix={name}/")
-    assert (await http("DELETE", f"/v1/kv?prefix={name}/")).json["deleted"] == len(many) + 1
-    back = await http("POST", "/v1/batch", exported.body)
-    assert [line["status"] for line in back.lines] == [201] * (len(many) + 1) + [200]
-    got = await http("GET", path(name + "/bytes"))
-    assert (got.body, got.headers["content-type"]) == (b"\xff\x00", "x/y")
+    assert (await http("DELETE", f"/v1/kv?prefix={name}/")).json["deleted"] == len(sample_keys) + 1
+    imported = await http("POST", "/v1/batch", exported.body)
+    assert [line["status"] for line in imported.lines] == [201] * (len(sample_keys) + 1) + [200]
+    response = await http("GET", path(name + "/bytes"))
+    assert (response.body, response.headers["content-type"]) == (b"\xff\x00", "x/y")
 
 
-async def test_an_export_ends_with_its_checksum(http: Http, name: str, many: list[str]) -> None:
+async def test_an_export_ends_with_its_checksum(http: Http, name: str, sample_keys: list[str]) -> None:
     reply = await http("GET", f"/v1/export?prefix={name}/")
     *items, end = reply.body.splitlines(keepends=True)
     last = json.loads(end)
-    assert [json.loads(item)["key"] for item in items] == many
-    assert (last["_end"], last["count"]) == (True, len(many))
+    assert [json.loads(item)["key"] for item in items] == sample_keys
+    assert (last["_end"], last["count"]) == (True, len(sample_keys))
     assert last["sha256"] == hashlib.sha256(b"".join(items)).hexdigest()
     assert last["revision"] >= 1
 
 
-# --- exactly once ----------------------------------------------------------------------------------------
+# --- Idempotency keys ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("form", ["{}", "{}/1", "any words of {}!"])
 async def test_a_repeated_request_gets_the_original_response(http: Http, name: str, form: str) -> None:
     headers = {"Idempotency-Key": form.format(name)}
     first = await http("POST", path(name) + "?op=incr", b"", headers)
-    again = await http("POST", path(name) + "?op=incr", b"", headers)
-    assert first.json == again.json
+    repeated = await http("POST", path(name) + "?op=incr", b"", headers)
+    assert first.json == repeated.json
     assert "raftkv-replayed" not in first.headers
-    assert again.headers["raftkv-replayed"] == "true"
+    assert repeated.headers["raftkv-replayed"] == "true"
     assert (await http("GET", path(name))).body == b"1"
 
 
@@ -657,8 +665,8 @@ async def test_an_error_reports_whether_it_came_from_the_state_machine(http: Htt
 async def test_an_error_is_replayed_too(http: Http, name: str) -> None:
     headers = {"Idempotency-Key": name, "If-Match": '"999999999"'}
     assert (await http("PUT", path(name), b"1", headers)).status == 412
-    again = await http("PUT", path(name), b"1", headers)
-    assert (again.status, again.headers["raftkv-replayed"]) == (412, "true")
+    repeated = await http("PUT", path(name), b"1", headers)
+    assert (repeated.status, repeated.headers["raftkv-replayed"]) == (412, "true")
 
 
 @pytest.mark.parametrize(
@@ -673,7 +681,7 @@ async def test_an_error_is_replayed_too(http: Http, name: str) -> None:
         ("DELETE", "", None, {}),
     ],
 )
-async def test_a_key_with_a_different_request_is_refused(
+async def test_reusing_an_idempotency_key_for_a_different_request_is_rejected(
     http: Http, name: str, method: str, suffix: str, body: bytes | None, headers: dict[str, str]
 ) -> None:
     assert (await http("PUT", path(name), b"1", {"Idempotency-Key": name})).status == 201
@@ -688,31 +696,35 @@ async def test_a_key_with_a_different_request_is_refused(
 async def test_a_sequence_number_below_the_window_is_rejected(http: Http, name: str) -> None:
     for number in (1, 5000):
         await http("PUT", path(name), b"v", {"Idempotency-Key": f"{name}/{number}"})
-    late = await http("PUT", path(name), b"v", {"Idempotency-Key": f"{name}/2"})
-    assert (late.status, late.json["code"], late.json["outcome"]) == (422, "idempotency_expired", "unknown")
-    assert "3977" in late.json["detail"]
+    expired = await http("PUT", path(name), b"v", {"Idempotency-Key": f"{name}/2"})
+    assert (expired.status, expired.json["code"], expired.json["outcome"]) == (
+        422,
+        "idempotency_expired",
+        "unknown",
+    )
+    assert "3977" in expired.json["detail"]
 
 
-# --- reading ---------------------------------------------------------------------------------------------
+# --- Read consistency ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [1, LONG_BYTES + 1])
 async def test_stale_reads_report_their_staleness(http: Http, name: str, size: int) -> None:
     revision = (await http("PUT", path(name), b"v" * size)).json["revision"]
-    got = await http("GET", path(name) + f"?consistency=stale&min_revision={revision}")
-    assert len(got.body) == size
-    assert got.headers["raftkv-consistency"] == "stale"
-    assert int(got.headers["raftkv-applied-revision"]) >= revision
+    response = await http("GET", path(name) + f"?consistency=stale&min_revision={revision}")
+    assert len(response.body) == size
+    assert response.headers["raftkv-consistency"] == "stale"
+    assert int(response.headers["raftkv-applied-revision"]) >= revision
 
 
-async def test_min_revision_beyond_the_store_times_out_unready(http: Http, name: str) -> None:
-    got = await http("GET", path(name) + "?min_revision=999999999&timeout=50ms")
-    assert (got.status, got.json["code"]) == (503, "not_ready")
-    assert "999999999" in got.json["detail"]
-    assert got.headers["retry-after"]
+async def test_a_future_min_revision_times_out_as_not_ready(http: Http, name: str) -> None:
+    response = await http("GET", path(name) + "?min_revision=999999999&timeout=50ms")
+    assert (response.status, response.json["code"]) == (503, "not_ready")
+    assert "999999999" in response.json["detail"]
+    assert response.headers["retry-after"]
 
 
-# --- the node --------------------------------------------------------------------------------------------
+# --- Node endpoints --------------------------------------------------------------------------------------
 
 
 async def test_status_has_the_documented_fields(http: Http) -> None:
@@ -760,7 +772,7 @@ async def test_probes_respond(http: Http, probe: str) -> None:
     assert all(check["ok"] for check in verbose["checks"])
 
 
-async def test_a_snapshot_is_an_operation(http: Http, name: str) -> None:
+async def test_creating_a_snapshot_starts_an_operation(http: Http, name: str) -> None:
     await http("PUT", path(name), b"v")
     started = await http("POST", "/v1/snapshots", b"")
     assert started.status == 202
@@ -797,11 +809,11 @@ async def test_the_docs_page_is_self_contained(http: Http) -> None:
 
 
 async def test_the_request_id_is_echoed(http: Http, name: str) -> None:
-    got = await http("GET", path(name), None, {"Request-Id": "mine-4711"})
-    assert got.headers["request-id"] == "mine-4711"
-    assert got.json["request_id"] == "mine-4711"
-    one, other = await http("GET", "/livez"), await http("GET", "/livez")
-    assert one.headers["request-id"] != other.headers["request-id"]
+    response = await http("GET", path(name), None, {"Request-Id": "mine-4711"})
+    assert response.headers["request-id"] == "mine-4711"
+    assert response.json["request_id"] == "mine-4711"
+    first, second = await http("GET", "/livez"), await http("GET", "/livez")
+    assert first.headers["request-id"] != second.headers["request-id"]
 
 
 async def test_pipelined_responses_are_in_order(http: Http, name: str) -> None:
@@ -817,13 +829,13 @@ async def test_pipelined_responses_are_in_order(http: Http, name: str) -> None:
 
 async def test_a_hundred_pipelined_requests_in_one_write(http: Http, name: str) -> None:
     async with http.connect() as connection:
-        one = request("POST", path(name) + "?op=append", [*http.headers], b"0123456789")
-        connection.send(one * 100)
+        append = request("POST", path(name) + "?op=append", [*http.headers], b"0123456789")
+        connection.send(append * 100)
         lengths = [(await connection.reply()).json["length"] for _ in range(100)]
         assert lengths == [10 * number for number in range(1, 101)]
 
 
-async def test_requests_byte_by_byte(http: Http, name: str) -> None:
+async def test_a_request_may_arrive_byte_by_byte(http: Http, name: str) -> None:
     async with http.connect() as connection:
         for data in (request("PUT", path(name), [*http.headers], b"abc"), request("GET", path(name))):
             for byte in data:
@@ -832,7 +844,7 @@ async def test_requests_byte_by_byte(http: Http, name: str) -> None:
             assert (await connection.reply()).status in (200, 201)
 
 
-async def test_chunked_bodies_and_what_follows_them(http: Http, name: str) -> None:
+async def test_a_request_may_follow_a_chunked_body(http: Http, name: str) -> None:
     async with http.connect() as connection:
         head = request("PUT", path(name), [*http.headers, ("Transfer-Encoding", "chunked")])
         body = b"3\r\nabc\r\n4;ext=1\r\ndefg\r\n0\r\n\r\n"

@@ -47,51 +47,51 @@ async def http(node: Node) -> Http2:
 
 @pytest.fixture
 async def client(node: Node) -> AsyncIterator[Client]:
-    async with Client("127.0.0.1", node.api.port) as made:
-        yield made
+    async with Client("127.0.0.1", node.api.port) as client:
+        yield client
 
 
-# --- the same answers ------------------------------------------------------------------------------------
+# --- Parity with HTTP/1.1 --------------------------------------------------------------------------------
 
 VOLATILE = re.compile(rb'("request_id":")[^"]*')
 
 
 def comparable(status: int, headers: Mapping[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
     """Returns a response without the parts that always differ or are specific to HTTP/1.1."""
-    own = {"date", "request-id", "connection", "transfer-encoding", ":status"}
+    ignored = {"date", "request-id", "connection", "transfer-encoding", ":status"}
     if headers.get("content-type") == PROBLEM:
-        own.add("content-length")  # the request's id is in the body
-    kept = {name: value for name, value in headers.items() if name not in own}
-    return status, kept, VOLATILE.sub(rb"\1", body)
+        ignored.add("content-length")  # the request's id is in the body
+    remaining = {name: value for name, value in headers.items() if name not in ignored}
+    return status, remaining, VOLATILE.sub(rb"\1", body)
 
 
 async def test_both_versions_return_the_same_response(both: tuple[Node, Node]) -> None:
-    """Each request of the tables in `test_connections.py`."""
-    one, other = both
-    compared, different = 0, {}
+    """Covers each request in the tables of `test_connections.py`."""
+    http1_node, http2_node = both
+    compared, mismatches = 0, {}
     for case in [*SAME, *BROKEN]:
         request = translated(case.data)
         if request is None or case.half_close:
             continue
-        expected = await one.http.raw(case.data, method=case.method)
-        async with Client("127.0.0.1", other.api.port) as client:
+        expected = await http1_node.http.raw(case.data, method=case.method)
+        async with Client("127.0.0.1", http2_node.api.port) as client:
             try:
                 response = await client.ask(*request)
             except ConnectionResetError:  # HTTP/2 protocol errors get no response
                 if expected.status not in (400, 413):
-                    different[case.what] = expected, None
+                    mismatches[case.name] = expected, None
                 continue
         compared += 1
-        same = comparable(expected.status, expected.headers, expected.body)
-        if comparable(response.status, response.headers, response.body) != same:
-            different[case.what] = expected, response
-    assert different == {}
+        normalized = comparable(expected.status, expected.headers, expected.body)
+        if comparable(response.status, response.headers, response.body) != normalized:
+            mismatches[case.name] = expected, response
+    assert mismatches == {}
     assert compared > 200
-    assert one.service.machine.state_hash == other.service.machine.state_hash
+    assert http1_node.service.machine.state_hash == http2_node.service.machine.state_hash
 
 
-def request_headers(method: str, path: str, *more: tuple[str, str]) -> Headers:
-    return [(":method", method), (":scheme", "http"), (":authority", "test"), (":path", path), *more]
+def request_headers(method: str, path: str, *extra: tuple[str, str]) -> Headers:
+    return [(":method", method), (":scheme", "http"), (":authority", "test"), (":path", path), *extra]
 
 
 async def test_a_watch_delivers_changes_alongside_other_streams(node: Node, client: Client) -> None:
@@ -141,22 +141,22 @@ async def test_a_larger_window_is_acknowledged_before_it_is_used(client: Client)
 
 async def test_curl_speaks_http2_with_and_without_tls(tmp_path: Path, node: Node) -> None:
     certificates = Certificates(tmp_path)
-    secured = await start_node(Limits(), security=Security(certificates.api()))
+    tls_node = await start_node(Limits(), security=Security(certificates.api()))
     for url, options in (
         (f"http://127.0.0.1:{node.api.port}", ["--http2-prior-knowledge"]),
-        (f"https://127.0.0.1:{secured.api.port}", ["--cacert", str(certificates.ca)]),
+        (f"https://127.0.0.1:{tls_node.api.port}", ["--cacert", str(certificates.ca)]),
     ):
         command = ["curl", "-sS", *options, "-w", " %{http_version} %{http_code}", f"{url}/v1/kv/a"]
         curl = await asyncio.create_subprocess_exec(*command, "-T", "-", stdin=PIPE, stdout=PIPE)
         assert (await curl.communicate(b"value"))[0].endswith(b" 2 201")
         curl = await asyncio.create_subprocess_exec(*command, stdout=PIPE)
         assert (await curl.communicate())[0] == b"value 2 200"
-    await secured.api.close()
+    await tls_node.api.close()
 
 
-# --- what a client may cost ------------------------------------------------------------------------------
+# --- Resource limits -------------------------------------------------------------------------------------
 
-CALM = 11  # ENHANCE_YOUR_CALM
+ENHANCE_YOUR_CALM = 11
 BLOCK = Encoder().encode(grpc_headers("/t/Never"))
 
 
@@ -169,37 +169,37 @@ def settings(number: int) -> bytes:
 
 
 def rapid_reset(number: int) -> bytes:
-    """CVE-2023-44487."""
+    """Returns the frames of a rapid reset attack (CVE-2023-44487)."""
     stream = 2 * number + 1
     return frames.header_frames(stream, BLOCK, ends=True) + frames.reset(stream, frames.CANCEL)
 
 
 def continuation(number: int) -> bytes:
-    """CVE-2024-27316."""
+    """Returns the frames of a CONTINUATION flood (CVE-2024-27316)."""
     kind = frames.CONTINUATION if number else frames.HEADERS
     return frames.frame(kind, 0, 1, b"" if number else BLOCK)
 
 
 def empty_data(number: int) -> bytes:
-    """CVE-2019-9518."""
+    """Returns the frames of an empty DATA flood (CVE-2019-9518)."""
     first = b"" if number else frames.header_frames(1, BLOCK, ends=False)
     return first + frames.frame(frames.DATA, 0, 1)
 
 
 @pytest.mark.parametrize("flood", [ping, settings, rapid_reset, continuation, empty_data])
 async def test_a_flood_ends_the_connection(node: Node, client: Client, flood: Callable[[int], bytes]) -> None:
-    begun = 0
+    started = 0
 
-    async def never(stream: Stream) -> None:
-        nonlocal begun
-        begun += 1
+    async def hang(stream: Stream) -> None:
+        nonlocal started
+        started += 1
         await asyncio.Event().wait()
 
-    node.api.grpc = Grpc(serve=never)
+    node.api.grpc = Grpc(serve=hang)
     client.writer.write(b"".join(map(flood, range(20_000))))
-    assert await client.closed() in (CALM, None)  # None if a reset overtook the GOAWAY
+    assert await client.closed() in (ENHANCE_YOUR_CALM, None)  # None if a reset overtook the GOAWAY
     await until(lambda: not node.api._tasks and not node.api.connections_open)
-    assert begun <= 1000
+    assert started <= 1000
 
 
 async def read_frames(client: Client, kind: int, flags: int, count: int) -> None:
@@ -213,7 +213,7 @@ async def read_frames(client: Client, kind: int, flags: int, count: int) -> None
 
 @pytest.fixture
 def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A connection gets no credit from the passing of time, so a slow machine hides nothing."""
+    """Stops the flood budget from refilling over time, so that a slow machine cannot mask a failure."""
     monkeypatch.setattr(Http2Connection, "check_timeouts", lambda self, now: None)
 
 
@@ -261,7 +261,7 @@ async def test_a_header_bomb_ends_the_connection(client: Client) -> None:
     first = encoder.encode([*request_headers("GET", "/v1/kv/a"), ("x", "v" * 3900)], huffman=False)
     client.writer.write(frames.header_frames(1, first, ends=True))
     client.writer.write(frames.header_frames(3, first[:4] + b"\xbe" * 10_000, ends=True))
-    assert await client.closed() in (CALM, None)
+    assert await client.closed() in (ENHANCE_YOUR_CALM, None)
 
 
 async def test_too_many_streams_are_refused_one_by_one(node: Node, client: Client) -> None:
@@ -276,19 +276,19 @@ async def test_too_many_streams_are_refused_one_by_one(node: Node, client: Clien
     assert node.api.requests_in_flight == STREAMS_MAX
 
 
-LATE = 1000.0  # seconds; more than every limit
+PAST_ALL_TIMEOUTS_S = 1000.0
 
 
-async def served_by(node: Node) -> Http2Connection:
+async def server_connection(node: Node) -> Http2Connection:
     """Returns the server side of the only connection."""
     await until(lambda: any(isinstance(connection, Http2Connection) for connection in node.api.connections))
-    (served,) = node.api.connections
-    assert isinstance(served, Http2Connection)
-    return served
+    (server_side,) = node.api.connections
+    assert isinstance(server_side, Http2Connection)
+    return server_side
 
 
 @pytest.mark.parametrize(
-    "begun",
+    "started",
     [
         frames.frame(frames.HEADERS, 0, 1, BLOCK),
         frames.frame(frames.HEADERS, 0, 1, BLOCK)[:-1],
@@ -296,14 +296,14 @@ async def served_by(node: Node) -> Http2Connection:
     ],
     ids=["a header block", "a request", "a frame"],
 )
-async def test_incomplete_input_times_out(node: Node, client: Client, begun: bytes) -> None:
-    served = await served_by(node)
-    client.writer.write(begun)
-    await until(lambda: bool(served._unparsed or served._block_stream))
-    served.check_timeouts(monotonic() + 5)
-    assert not served._closed
-    served.check_timeouts(monotonic() + LATE)
-    assert await client.closed() == CALM
+async def test_incomplete_input_times_out(node: Node, client: Client, started: bytes) -> None:
+    server_side = await server_connection(node)
+    client.writer.write(started)
+    await until(lambda: bool(server_side._unparsed or server_side._block_stream))
+    server_side.check_timeouts(monotonic() + 5)
+    assert not server_side._closed
+    server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
+    assert await client.closed() == ENHANCE_YOUR_CALM
 
 
 async def test_a_unary_call_whose_body_does_not_end_is_reset(node: Node, client: Client) -> None:
@@ -311,7 +311,7 @@ async def test_a_unary_call_whose_body_does_not_end_is_reset(node: Node, client:
     stream = client.open(grpc_headers("/t/Never"))
     await client.send(stream, b"x" * 10_000)
     await until(lambda: node.api.memory.taken == 10_000)
-    (await served_by(node)).check_timeouts(monotonic() + LATE)
+    (await server_connection(node)).check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     with pytest.raises(ConnectionResetError):
         await client.answer(stream)
     assert (node.api.memory.taken, node.api.requests_in_flight) == (0, 0)
@@ -322,10 +322,10 @@ async def test_a_response_blocked_by_flow_control_is_reset(node: Node, client: C
     client.reads_bodies = False
     stream = client.open(grpc_headers("/t/Large"), ends=True)
     await client.event(DataReceived, stream)
-    served = await served_by(node)
-    served.check_timeouts(monotonic())
-    assert len(served._streams) == 1
-    served.check_timeouts(monotonic() + LATE)
+    server_side = await server_connection(node)
+    server_side.check_timeouts(monotonic())
+    assert len(server_side._streams) == 1
+    server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     with pytest.raises(ConnectionResetError):
         await client.answer(stream)
 
@@ -338,16 +338,16 @@ async def test_an_early_response_is_delivered_in_full(client: Client) -> None:
     assert (await client.ask(request_headers("GET", "/v1/kv/absent"))).status == 404
 
 
-# --- the end of a connection -----------------------------------------------------------------------------
+# --- Closing a connection --------------------------------------------------------------------------------
 
 
 async def test_an_idle_connection_gets_goaway_and_is_closed(node: Node, client: Client) -> None:
-    served = await served_by(node)
-    served.check_timeouts(monotonic() + LATE)
-    client.open(request_headers("PUT", "/v1/kv/a"))  # before the client knows
+    server_side = await server_connection(node)
+    server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
+    client.open(request_headers("PUT", "/v1/kv/a"))  # before the client sees the GOAWAY
     assert (await client.event(ConnectionTerminated)).last_stream_id == 0  # so it may retry elsewhere
-    await until(lambda: served._newest == 1)
-    served.check_timeouts(monotonic())
+    await until(lambda: server_side._newest == 1)
+    server_side.check_timeouts(monotonic())
     assert await client.closed() is None
     assert node.consensus.proposed == []
 
@@ -369,7 +369,7 @@ async def test_an_endless_stream_is_notified_of_shutdown(node: Node, client: Cli
     client.open(request_headers("GET", "/v1/watch"), ends=True)
     await client.event(DataReceived)
     node.api.retire()
-    (await served_by(node)).check_timeouts(monotonic())
+    (await server_connection(node)).check_timeouts(monotonic())
     seen = b""
     while frames.goaway(1, frames.NO_ERROR, "") not in seen:
         seen += await client.reader.read(1 << 16)
@@ -431,26 +431,26 @@ async def test_a_stream_is_full_duplex(node: Node, client: Client) -> None:
 
 
 async def test_a_handler_ends_when_its_client_resets_the_stream(node: Node, client: Client) -> None:
-    begun, over = asyncio.Event(), asyncio.Event()
+    started, finished = asyncio.Event(), asyncio.Event()
 
     async def wait(stream: Stream) -> None:
-        begun.set()
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
-            over.set()
+            finished.set()
 
     node.api.grpc = Grpc(serve=wait)
     stream = client.open(grpc_headers("/t/Wait"))
-    await begun.wait()
+    await started.wait()
     client.h2.reset_stream(stream)
     client.flush()
     async with asyncio.timeout(60):
-        await over.wait()
+        await finished.wait()
 
 
 async def test_a_large_value_is_freed_with_its_stream(node: Node, http: Http2) -> None:
-    """As over HTTP/1.1 (`test_connections.py`)."""
+    """`test_connections.py` checks the same for HTTP/1.1."""
     value = bytes(100_000)
     with leaves_nothing_of(value):
         assert (await http("PUT", "/v1/kv/a", value)).status == 201

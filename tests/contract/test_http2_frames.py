@@ -24,13 +24,13 @@ from tests.contract.local import LocalConsensus
 from tests.fuzz.http import Wire
 
 
-class World:
-    """A node, and a series of connections to it."""
+class Harness:
+    """A node, and the connections that a test opens to it."""
 
     def __init__(self) -> None:
-        self.complaints: list[object] = []
+        self.loop_errors: list[object] = []
         self.loop = asyncio.new_event_loop()
-        self.loop.set_exception_handler(lambda _, context: self.complaints.append(context))
+        self.loop.set_exception_handler(lambda _, context: self.loop_errors.append(context))
         consensus = LocalConsensus()
         consensus.machine.apply(1, 0, Put(b"a", b"v" * 100_000))
         self.api = ApiServer(KVService(consensus, name="n1"), limits=Limits())
@@ -41,10 +41,10 @@ class World:
 
     def connect(self) -> Http2Connection:
         self.wire = Wire(self.loop)
-        served = self.api.speak_http2(ops=False)
-        self.wire.protocol = served
-        served.connection_made(self.wire)
-        return served
+        server_side = self.api.speak_http2(ops=False)
+        self.wire.protocol = server_side
+        server_side.connection_made(self.wire)
+        return server_side
 
     async def echo(self, stream: Stream) -> None:
         while data := await stream.read():
@@ -65,28 +65,28 @@ class World:
             while self.api.connections_open or self.api.requests_in_flight or self.api._tasks:  # noqa: ASYNC110
                 await asyncio.sleep(0)
         assert self.api.memory.taken == 0
-        assert self.complaints == []
+        assert self.loop_errors == []
 
-    def told(self) -> list[tuple[int, int, int, bytes]]:
+    def sent_frames(self) -> list[tuple[int, int, int, bytes]]:
         """Returns the frames that the node has sent, as (type, flags, stream, payload)."""
-        return list(split(bytes(self.wire.written)))
+        return list(split_frames(bytes(self.wire.written)))
 
 
-def split(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
-    at = 0
-    while at < len(data):
-        high, low, kind, flags, stream = HEAD.unpack_from(data, at)
-        end = at + HEAD_BYTES + (high << 8 | low)
-        assert end <= len(data), "half a frame"
-        yield kind, flags, stream, data[at + HEAD_BYTES : end]
-        at = end
+def split_frames(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
+    offset = 0
+    while offset < len(data):
+        high, low, kind, flags, stream = HEAD.unpack_from(data, offset)
+        end = offset + HEAD_BYTES + (high << 8 | low)
+        assert end <= len(data), "truncated frame"
+        yield kind, flags, stream, data[offset + HEAD_BYTES : end]
+        offset = end
 
 
 @pytest.fixture(scope="module")
-def world() -> Iterator[World]:
-    world = World()
-    yield world
-    world.loop.close()
+def harness() -> Iterator[Harness]:
+    harness = Harness()
+    yield harness
+    harness.loop.close()
 
 
 numbers = st.sampled_from([0, 1, 1, 1, 3, 3, 5, 7, 2, 99])
@@ -131,49 +131,49 @@ events = st.sampled_from(["turn", "settle", "pause", "resume", "look"])
 @settings(max_examples=400)
 @given(st.lists(st.one_of(known_frame, requests, events, any_frame), max_size=30), st.integers(1, 40_000))
 def test_a_connection_continues_or_closes_on_any_frames(
-    world: World, steps: list[bytes | tuple[str, str, tuple[tuple[str, str], ...], bool] | str], size: int
+    harness: Harness, steps: list[bytes | tuple[str, str, tuple[tuple[str, str], ...], bool] | str], size: int
 ) -> None:
-    async def live() -> None:
-        served, encoder, newest = world.connect(), Encoder(), -1
-        served.data_received(PREFACE + frames.settings({}))
+    async def scenario() -> None:
+        server_side, encoder, newest = harness.connect(), Encoder(), -1
+        server_side.data_received(PREFACE + frames.settings({}))
         for step in steps:
             if isinstance(step, tuple):
-                method, path, more, ends = step
+                method, path, extra_headers, ends = step
                 newest += 2
                 head = [
                     (":method", method),
                     (":scheme", "http"),
                     (":path", path),
                     (":authority", "n1"),
-                    *more,
+                    *extra_headers,
                 ]
                 step = frames.header_frames(newest, encoder.encode(head), ends=ends)
             if isinstance(step, bytes):
-                for at in range(0, len(step), size):
+                for offset in range(0, len(step), size):
                     if (
-                        served._has_backlog
+                        server_side._has_backlog
                     ):  # it has paused reading, so a real transport would deliver nothing
                         await asyncio.sleep(0)
-                    if not world.wire.is_closing() and not served._has_backlog:
-                        served.data_received(step[at : at + size])
+                    if not harness.wire.is_closing() and not server_side._has_backlog:
+                        server_side.data_received(step[offset : offset + size])
             else:
-                await happen(world, served, step)
-            assert len(served._unparsed) <= HEAD_BYTES + frames.PAYLOAD_BYTES_MAX + size
-            assert len(served._streams) <= STREAMS_MAX
-            unread = sum(sum(map(len, stream._incoming)) for stream in served._streams.values())
+                await inject(harness, server_side, step)
+            assert len(server_side._unparsed) <= HEAD_BYTES + frames.PAYLOAD_BYTES_MAX + size
+            assert len(server_side._streams) <= STREAMS_MAX
+            unread = sum(sum(map(len, stream._incoming)) for stream in server_side._streams.values())
             assert unread <= CLIENT_ROOM_BYTES
-        await world.end()
-        assert all(kind <= frames.CONTINUATION for kind, *_ in world.told())
+        await harness.end()
+        assert all(kind <= frames.CONTINUATION for kind, *_ in harness.sent_frames())
 
-    world.loop.run_until_complete(live())
+    harness.loop.run_until_complete(scenario())
 
 
 class Client:
     """A conforming client that tracks its pending responses."""
 
-    def __init__(self, served: Http2Connection, size: int) -> None:
-        """Its bytes arrive in pieces of `size`."""
-        self.served = served
+    def __init__(self, server_side: Http2Connection, size: int) -> None:
+        """The client's bytes arrive in chunks of `size`."""
+        self.served = server_side
         self.size = size
         self.newest = -1
         self.sending: list[int] = []  # streams whose bodies have not ended
@@ -182,33 +182,39 @@ class Client:
         self.send(PREFACE + frames.settings({}))
 
     def send(self, data: bytes) -> None:
-        for at in range(0, len(data), self.size):
-            self.served.data_received(data[at : at + self.size])
+        for offset in range(0, len(data), self.size):
+            self.served.data_received(data[offset : offset + self.size])
 
-    def open(self, method: str, path: str, more: tuple[tuple[str, str], ...], ends: bool) -> None:
+    def open(self, method: str, path: str, extra_headers: tuple[tuple[str, str], ...], ends: bool) -> None:
         self.newest += 2
         self.waiting.append(self.newest)
         if not ends:
             self.sending.append(self.newest)
-        head = [(":method", method), (":scheme", "http"), (":path", path), (":authority", "n1"), *more]
+        head = [
+            (":method", method),
+            (":scheme", "http"),
+            (":path", path),
+            (":authority", "n1"),
+            *extra_headers,
+        ]
         self.send(frames.header_frames(self.newest, self._encoder.encode(head), ends=ends))
 
-    def body(self, which: int, size: int, ends: bool) -> None:
+    def body(self, choice: int, size: int, ends: bool) -> None:
         if self.sending:
-            stream = self.sending[which % len(self.sending)]
+            stream = self.sending[choice % len(self.sending)]
             if ends:
                 self.sending.remove(stream)
             self.send(frame(frames.DATA, frames.END_STREAM if ends else 0, stream, b"\n" * size))
 
-    def reset(self, which: int) -> None:
+    def reset(self, choice: int) -> None:
         if self.waiting:
-            stream = self.waiting.pop(which % len(self.waiting))
+            stream = self.waiting.pop(choice % len(self.waiting))
             if stream in self.sending:
                 self.sending.remove(stream)
             self.send(frames.reset(stream, frames.CANCEL))
 
-    def widen(self, which: int, size: int) -> None:
-        stream = self.waiting[which % len(self.waiting)] if self.waiting and which else 0
+    def grow_window(self, choice: int, size: int) -> None:
+        stream = self.waiting[choice % len(self.waiting)] if self.waiting and choice else 0
         self.send(frames.window_update(stream, size))
 
 
@@ -236,51 +242,53 @@ valid_steps = st.one_of(
 
 @settings(max_examples=400)
 @given(st.lists(valid_steps, max_size=40), st.integers(1, 40_000))
-def test_a_conforming_client_gets_every_response(world: World, steps: list[Any], size: int) -> None:
-    async def live() -> None:
-        client = Client(world.connect(), size)
+def test_a_conforming_client_gets_every_response(harness: Harness, steps: list[Any], size: int) -> None:
+    async def scenario() -> None:
+        client = Client(harness.connect(), size)
         for step in steps:
             if isinstance(step, tuple):
                 getattr(client, step[0])(*step[1:])
             else:
-                await happen(world, client.served, step)
+                await inject(harness, client.served, step)
         client.served.resume_writing()
-        client.widen(0, 100_000_000)
+        client.grow_window(0, 100_000_000)
         while client.sending:
             client.body(0, 0, True)
         for stream in client.waiting:
             client.send(frames.window_update(stream, 10_000_000))
-        await world.settle()
-        for stream in world.waiting:
+        await harness.settle()
+        for stream in harness.waiting:
             stream.respond(b"late")
         async with asyncio.timeout(60):
-            while not ended(world.told()) >= set(client.waiting):  # noqa: ASYNC110
+            while not completed_streams(harness.sent_frames()) >= set(client.waiting):  # noqa: ASYNC110
                 await asyncio.sleep(0)
         assert not client.served._streams
-        assert not [frame for frame in world.told() if frame[0] in (frames.GOAWAY, frames.RST_STREAM)]
-        await world.end()
+        assert not [
+            frame for frame in harness.sent_frames() if frame[0] in (frames.GOAWAY, frames.RST_STREAM)
+        ]
+        await harness.end()
 
-    world.loop.run_until_complete(live())
+    harness.loop.run_until_complete(scenario())
 
 
-def ended(told: list[tuple[int, int, int, bytes]]) -> set[int]:
+def completed_streams(sent: list[tuple[int, int, int, bytes]]) -> set[int]:
     """Returns the streams whose responses are complete."""
     return {
         stream
-        for kind, flags, stream, _ in told
+        for kind, flags, stream, _ in sent
         if kind in (frames.DATA, frames.HEADERS) and flags & frames.END_STREAM
     }
 
 
-async def happen(world: World, served: Http2Connection, event: str) -> None:
+async def inject(harness: Harness, server_side: Http2Connection, event: str) -> None:
     if event == "pause":
-        served.pause_writing()
+        server_side.pause_writing()
     elif event == "resume":
-        served.resume_writing()
+        server_side.resume_writing()
     elif event == "look":
-        served.check_timeouts(monotonic())
+        server_side.check_timeouts(monotonic())
     elif event == "settle":
-        await world.settle()
+        await harness.settle()
     else:
         await asyncio.sleep(0)
 
@@ -288,27 +296,27 @@ async def happen(world: World, served: Http2Connection, event: str) -> None:
 @settings(max_examples=200)
 @given(st.lists(st.binary(max_size=60), max_size=10), st.booleans())
 def test_a_connection_continues_or_closes_on_any_bytes(
-    world: World, pieces: list[bytes], begins: bool
+    harness: Harness, chunks: list[bytes], with_preface: bool
 ) -> None:
-    async def live() -> None:
-        served = world.connect()
-        for piece in [PREFACE, *pieces] if begins else pieces:
-            if not world.wire.is_closing():
-                served.data_received(piece)
-        await world.end()
+    async def scenario() -> None:
+        server_side = harness.connect()
+        for chunk in [PREFACE, *chunks] if with_preface else chunks:
+            if not harness.wire.is_closing():
+                server_side.data_received(chunk)
+        await harness.end()
 
-    world.loop.run_until_complete(live())
+    harness.loop.run_until_complete(scenario())
 
 
-def test_nothing_is_written_after_the_connection_is_lost(world: World) -> None:
+def test_nothing_is_written_after_the_connection_is_lost(harness: Harness) -> None:
     """uvloop raises on such a write, which kept the other connections of that flush from being flushed."""
 
     async def run() -> None:
-        served = world.connect()  # queues its SETTINGS, and schedules a flush
-        served.connection_lost(None)
+        server_side = harness.connect()  # queues its SETTINGS, and schedules a flush
+        server_side.connection_lost(None)
         writes: list[bytes] = []
-        world.wire.write = writes.append
-        await world.settle()
+        harness.wire.write = writes.append
+        await harness.settle()
         assert writes == []
 
-    world.loop.run_until_complete(run())
+    harness.loop.run_until_complete(run())

@@ -40,11 +40,11 @@ async def post(http: Http, target: str, body: object = None, **headers: str) -> 
     return await http("POST", target, data, JSON | headers)
 
 
-async def gone(http: Http, key: str) -> None:
+async def wait_for_deletion(http: Http, key: str) -> None:
     """Waits for the deletion with a long poll."""
     async with asyncio.timeout(DEADLINE_S):
-        while (at := await http("GET", f"/v1/kv/{key}")).status == 200:
-            revision = int(at.headers["etag"].strip('"'))
+        while (response := await http("GET", f"/v1/kv/{key}")).status == 200:
+            revision = int(response.headers["etag"].strip('"'))
             await http("GET", f"/v1/kv/{key}?after={revision}&timeout=10s")
 
 
@@ -57,7 +57,7 @@ async def test_a_key_expires_unless_it_is_rewritten(node: Node) -> None:
     assert int(item["lease"], 16) > 0
     await http("PUT", "/v1/kv/b", b"stays")
     node.consensus.pass_time(60.1)
-    await gone(http, "a")
+    await wait_for_deletion(http, "a")
     (last,) = (await http("GET", "/v1/history?key=a&limit=1")).json["changes"]
     assert (last["type"], last["cause"]) == ("delete", "expired")
     assert "lease" not in (await http("GET", "/v1/kv/b?format=json")).json
@@ -73,12 +73,12 @@ async def test_keys_live_and_expire_with_their_lease(node: Node) -> None:
     for _ in range(5):
         node.consensus.pass_time(20)
         assert (await post(http, f"/v1/leases/{lease}/keepalive")).json == {"ttl_ms": 60_000}
-    one = (await http("GET", f"/v1/leases/{lease}")).json
-    assert (one["keys"], one["keys_total"], one["ttl_ms"]) == (["a", "b"], 2, 60_000)
-    assert 0 < one["expires_in_ms"] <= 60_000
+    described = (await http("GET", f"/v1/leases/{lease}")).json
+    assert (described["keys"], described["keys_total"], described["ttl_ms"]) == (["a", "b"], 2, 60_000)
+    assert 0 < described["expires_in_ms"] <= 60_000
     assert [lease["id"] for lease in (await http("GET", "/v1/leases")).json["leases"]] == [lease]
     node.consensus.pass_time(60.1)
-    await gone(http, "a")
+    await wait_for_deletion(http, "a")
     assert (await http("GET", "/v1/kv/b")).status == 404
     changes = (await http("GET", "/v1/history?prefix=&limit=2")).json["changes"]
     assert len({change["revision"] for change in changes}) == 1
@@ -95,8 +95,8 @@ async def test_durations_may_be_plain_numbers(node: Node) -> None:
     """A computed remaining time has up to 17 digits."""
     http = node.http
     assert (await post(http, "/v1/leases", {"ttl": 1.1 + 2.2})).json["ttl_ms"] == 3300
-    held = await post(http, "/v1/locks/jobs", {"ttl": 60 - 0.1 - 0.2, "wait": 0.0})
-    assert held.json["ttl_ms"] == 59_700
+    acquired = await post(http, "/v1/locks/jobs", {"ttl": 60 - 0.1 - 0.2, "wait": 0.0})
+    assert acquired.json["ttl_ms"] == 59_700
     for wait in (0.1 + 0.2, 3e-05):
         assert (await post(http, "/v1/locks/jobs", {"wait": wait})).json["code"] == "lock_held"
     refused = (await post(http, "/v1/locks/jobs", {"wait": 60.5})).json
@@ -109,8 +109,8 @@ async def test_a_historical_value_does_not_expire(node: Node) -> None:
     revision = (await node.http("PUT", f"/v1/kv/a?lease={lease}", b"1")).json["revision"]
     assert "expires_in_ms" in (await node.http("GET", "/v1/kv/a?format=json")).json
     await node.http("PUT", "/v1/kv/a", b"2")
-    then = (await node.http("GET", f"/v1/kv/a?format=json&revision={revision}")).json
-    assert (then["value"], then["lease"], "expires_in_ms" in then) == ("1", lease, False)
+    historical = (await node.http("GET", f"/v1/kv/a?format=json&revision={revision}")).json
+    assert (historical["value"], historical["lease"], "expires_in_ms" in historical) == ("1", lease, False)
 
 
 async def test_a_lease_can_be_revoked_and_have_a_chosen_id(node: Node) -> None:
@@ -121,8 +121,8 @@ async def test_a_lease_can_be_revoked_and_have_a_chosen_id(node: Node) -> None:
     }
     assert (await post(http, "/v1/leases", {"ttl": 60, "id": "beef"})).json["code"] == "lease_exists"
     await http("PUT", "/v1/kv/a?lease=beef", b"")
-    ended = await http("DELETE", "/v1/leases/beef")
-    assert (ended.status, ended.json["deleted"]) == (200, 1)
+    revoked = await http("DELETE", "/v1/leases/beef")
+    assert (revoked.status, revoked.json["deleted"]) == (200, 1)
     assert (await http("GET", "/v1/kv/a")).status == 404
 
 
@@ -149,9 +149,9 @@ async def test_a_lock_is_granted_in_request_order(node: Node) -> None:
         assert not any(other.done() for other in waiting if other is task)
         released = await http("DELETE", f"/v1/locks/jobs?token={token}")
         assert released.json["released"]
-        held = (await task).json
-        assert held["token"] > token
-        token = held["token"]
+        acquired = (await task).json
+        assert acquired["token"] > token
+        token = acquired["token"]
     await http("DELETE", f"/v1/locks/jobs?token={token}")
     assert (await http("GET", "/v1/locks/jobs")).json == {
         "token": None,
@@ -178,8 +178,10 @@ async def test_a_write_can_require_holding_a_lock(node: Node) -> None:
     )
     for method, target, body in writes:
         headers = JSON if "txn" in target else {}
-        lost = await http(method, f"{target}lock=jobs&token={old}", body, headers)
-        assert (lost.status, lost.json["code"], lost.json["token"]) == (412, "lock_lost", new), target
+        rejected = await http(method, f"{target}lock=jobs&token={old}", body, headers)
+        assert (rejected.status, rejected.json["code"], rejected.json["token"]) == (412, "lock_lost", new), (
+            target
+        )
     assert (await http("GET", "/v1/kv/a")).body == b"1"
     for method, target, body in writes:
         headers = JSON if "txn" in target else {}
@@ -193,17 +195,17 @@ async def test_a_batch_can_require_holding_a_lock(node: Node) -> None:
     own = {"key": "b", "value": "1", "lock": "other", "token": other}
     lines = b"".join(json.dumps(line).encode() + b"\n" for line in ({"key": "a", "value": "1"}, own))
     headers = {"Content-Type": "application/x-ndjson"}
-    for asked, statuses in ((token, [201, 201]), (token + 1, [412, 200])):
-        response = await node.http("POST", f"/v1/batch?lock=jobs&token={asked}", lines, headers)
+    for fencing_token, statuses in ((token, [201, 201]), (token + 1, [412, 200])):
+        response = await node.http("POST", f"/v1/batch?lock=jobs&token={fencing_token}", lines, headers)
         assert [json.loads(line)["status"] for line in response.body.splitlines()] == statuses
     assert (await node.http("POST", "/v1/batch?lock=jobs", lines, headers)).status == 400
 
 
 async def test_a_retry_with_the_same_key_keeps_its_queue_position(node: Node) -> None:
-    one = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
-    again = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
-    assert one.json == again.json
-    assert ("raftkv-replayed" in one.headers, again.headers["raftkv-replayed"]) == (False, "true")
+    first = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
+    repeated = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
+    assert first.json == repeated.json
+    assert ("raftkv-replayed" in first.headers, repeated.headers["raftkv-replayed"]) == (False, "true")
     other = await post(node.http, "/v1/locks/jobs", {"value": "other"}, **{"Idempotency-Key": "me"})
     assert (other.status, other.json["code"]) == (422, "idempotency_mismatch")
 
@@ -212,7 +214,7 @@ async def test_a_lock_on_an_existing_lease_lasts_as_long_as_the_lease(node: Node
     """The lease is renewed while its owner waits, and no response promises a longer TTL."""
     http = node.http
     lease = (await post(http, "/v1/leases", {"ttl": "2s"})).json["id"]
-    held = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
+    acquired = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
     body = {"lease": lease, "ttl": "60s", "wait": "50s"}
     waiting = asyncio.create_task(post(http, "/v1/locks/jobs", body))
     async with asyncio.timeout(DEADLINE_S):
@@ -221,9 +223,9 @@ async def test_a_lock_on_an_existing_lease_lasts_as_long_as_the_lease(node: Node
             while left_ms < 1900:
                 left_ms = (await http("GET", f"/v1/leases/{lease}")).json["expires_in_ms"]
             node.consensus.pass_time(1)
-    await http("DELETE", f"/v1/locks/jobs?token={held}")
-    got = await waiting
-    assert (got.status, got.json["lease"], got.json["ttl_ms"]) == (200, lease, 2000)
+    await http("DELETE", f"/v1/locks/jobs?token={acquired}")
+    response = await waiting
+    assert (response.status, response.json["lease"], response.json["ttl_ms"]) == (200, lease, 2000)
 
 
 async def test_lock_keys_obey_the_key_length_limit(node: Node) -> None:
@@ -234,17 +236,19 @@ async def test_lock_keys_obey_the_key_length_limit(node: Node) -> None:
     assert (refused.status, refused.json["code"]) == (414, "key_too_large")
 
 
-async def test_one_idempotency_key_for_two_locks_is_two_requests(node: Node) -> None:
-    one, two = [await post(node.http, f"/v1/locks/{n}", {}, **{"Idempotency-Key": "me"}) for n in range(2)]
-    assert one.json["lease"] != two.json["lease"]
+async def test_an_idempotency_key_is_scoped_to_its_lock(node: Node) -> None:
+    first, second = [
+        await post(node.http, f"/v1/locks/{n}", {}, **{"Idempotency-Key": "me"}) for n in range(2)
+    ]
+    assert first.json["lease"] != second.json["lease"]
 
 
 async def test_a_retried_lock_request_writes_nothing(node: Node) -> None:
-    held = await post(node.http, "/v1/locks/jobs", {"lease": "a"})
+    acquired = await post(node.http, "/v1/locks/jobs", {"lease": "a"})
     assert (await post(node.http, "/v1/locks/jobs", {"lease": "b"})).status == 409
     written = len(node.consensus.proposed)
     assert (await post(node.http, "/v1/locks/jobs", {"lease": "b"})).status == 409
-    assert (await post(node.http, "/v1/locks/jobs", {"lease": "a"})).json == held.json
+    assert (await post(node.http, "/v1/locks/jobs", {"lease": "a"})).json == acquired.json
     assert len(node.consensus.proposed) == written
 
 
@@ -267,8 +271,8 @@ async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch
     http = node.http
     monkeypatch.setattr(calls, "RANGE_KEYS_LONG", 2)
     monkeypatch.setattr(calls, "SECONDS_PER_KEY", 1)
-    kept: list[float] = []
-    monkeypatch.setattr(node.api.pipeline.turns, "keep", kept.append)
+    charges: list[float] = []
+    monkeypatch.setattr(node.api.pipeline.turns, "keep", charges.append)
     monkeypatch.setattr(node.api.pipeline.turns, "spent", lambda caller, seconds: None)
     for name in ("a/1", "b/1", "b/2", "b/3"):
         assert (await http("PUT", f"/v1/kv/{name}", b"")).status == 201
@@ -292,8 +296,8 @@ async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch
         data = json.dumps(body).encode() if isinstance(body, dict) else body
         kind = JSON if isinstance(body, dict) else {}
         assert (await http(method, target, data, kind)).status in (200, 412)
-        assert kept == counts, (target, body)
-        kept.clear()
+        assert charges == counts, (target, body)
+        charges.clear()
 
 
 async def test_a_waiter_is_sent_to_another_node_when_this_one_shuts_down(node: Node) -> None:
@@ -311,20 +315,20 @@ async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a thousand waiters would repeatedly scan a million claims."""
-    looks, kept = 0, 0
-    often = asyncio.Event()
-    look, keep = coordination.claim_records, node.consensus.keep_lease
+    scans, keepalives = 0, 0
+    renewed_often = asyncio.Event()
+    claim_records, keep = coordination.claim_records, node.consensus.keep_lease
 
-    def claims(*asked: Any) -> Any:
-        nonlocal looks
-        looks += 1
-        return look(*asked)
+    def claims(*arguments: Any) -> Any:
+        nonlocal scans
+        scans += 1
+        return claim_records(*arguments)
 
     def keep_lease(lease: int) -> int | None:
-        nonlocal kept
-        kept += 1
-        if kept == 20:
-            often.set()
+        nonlocal keepalives
+        keepalives += 1
+        if keepalives == 20:
+            renewed_often.set()
         return keep(lease)
 
     await post(node.http, "/v1/locks/jobs", {"ttl": "60s"})
@@ -333,8 +337,8 @@ async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     monkeypatch.setattr(locks, "RENEWALS_PER_TTL", 10_000)
     waiting = asyncio.create_task(post(node.http, "/v1/locks/jobs", {"wait": "50s", "ttl": "60s"}))
     async with asyncio.timeout(DEADLINE_S):
-        await often.wait()
-    assert looks == 2  # to validate the lock, and to find the predecessor
+        await renewed_often.wait()
+    assert scans == 2  # to validate the lock, and to find the predecessor
     waiting.cancel()
 
 
@@ -357,16 +361,18 @@ async def test_lease_ids_are_unpredictable(node: Node) -> None:
     """Anyone who knows the id of a lease without keys can revoke it or attach keys to it."""
     first, second = [int((await post(node.http, "/v1/leases", {"ttl": 60})).json["id"], 16) for _ in range(2)]
     assert abs(first - second) > 1 << 32
-    again = [await post(node.http, "/v1/leases", {"ttl": 60}, **{"Idempotency-Key": "me"}) for _ in range(2)]
-    assert again[0].json == again[1].json
+    repeated = [
+        await post(node.http, "/v1/leases", {"ttl": 60}, **{"Idempotency-Key": "me"}) for _ in range(2)
+    ]
+    assert repeated[0].json == repeated[1].json
 
 
 async def test_an_export_with_leased_keys_can_be_imported(node: Node) -> None:
     await node.http("PUT", "/v1/kv/a?ttl=60s", b"1")
     lines = (await node.http("GET", "/v1/export")).body
     for body in (lines, lines.splitlines()[0]):
-        done = await node.http("POST", "/v1/batch", body, {"Content-Type": "application/x-ndjson"})
-        assert json.loads(done.body.splitlines()[0])["status"] == 200
+        response = await node.http("POST", "/v1/batch", body, {"Content-Type": "application/x-ndjson"})
+        assert json.loads(response.body.splitlines()[0])["status"] == 200
     assert "lease" not in (await node.http("GET", "/v1/kv/a?format=json")).json
 
 
@@ -385,20 +391,20 @@ async def test_a_batch_line_accepts_the_options_of_a_single_write(node: Node) ->
         ({"key": "x", "value": "1", "ttl": "60s", "lease": lease}, 400),
         ({"op": "append", "key": "x", "value": "1", "ttl": "60s"}, 400),
     ]
-    for together in (False, True):
+    for in_one_batch in (False, True):
         bodies = [b"\n".join(json.dumps(line).encode() for line, _ in lines)]
-        if not together:
+        if not in_one_batch:
             bodies = [json.dumps(line).encode() for line, _ in lines]
         replies = [await http("POST", "/v1/batch", body) for body in bodies]
-        found = [line["status"] for reply in replies for line in reply.lines]
-        assert found == [200 if together and status == 201 else status for _, status in lines]
-    lost = replies[0].lines[4]
-    assert (lost["code"], lost["token"]) == ("lock_lost", token)
+        statuses = [line["status"] for reply in replies for line in reply.lines]
+        assert statuses == [200 if in_one_batch and status == 201 else status for _, status in lines]
+    rejected = replies[0].lines[4]
+    assert (rejected["code"], rejected["token"]) == ("lock_lost", token)
     leased = (await http("GET", "/v1/kv/leased?format=json")).json
     assert leased["lease"] == lease
     node.consensus.pass_time(60.1)
-    await gone(http, "leased")
-    await gone(http, "short")
+    await wait_for_deletion(http, "leased")
+    await wait_for_deletion(http, "short")
 
 
 async def test_a_batch_with_leases_requires_support_from_all_members(node: Node) -> None:
@@ -435,7 +441,7 @@ async def test_a_client_that_disconnected_early_gets_no_lock(node: Node) -> None
     assert (await node.http("GET", "/v1/locks/jobs")).json["token"] is None
 
 
-async def test_an_election_is_won_followed_and_resigned(node: Node) -> None:
+async def test_an_election_can_be_won_observed_and_resigned(node: Node) -> None:
     http = node.http
     won = await post(http, "/v1/elections/db", {"value": "node-a"})
     assert (await http("GET", "/v1/elections/db")).json["value"] == "node-a"
@@ -471,7 +477,7 @@ async def test_transactions_compare_ranges_and_nest(http: Http, name: str) -> No
             {"get": {"prefix": f"{name}/", "order": "create_revision", "descending": True, "limit": 1}}
         ],
     }
-    done = await post(
+    response = await post(
         http,
         "/v1/txn",
         {
@@ -479,8 +485,8 @@ async def test_transactions_compare_ranges_and_nest(http: Http, name: str) -> No
             "success": [{"delete": {"prefix": f"{name}/0", "prev": True}}, {"txn": inner}],
         },
     )
-    assert done.status == 200, done.body
-    deleted, nested = done.json["responses"]
+    assert response.status == 200, response.body
+    deleted, nested = response.json["responses"]
     assert (deleted["deleted"], deleted["prevs"][0]["value"]) == (1, "free")
     assert nested["succeeded"]
     assert nested["responses"][0]["count"] == 2
@@ -496,7 +502,7 @@ async def test_a_range_without_bounds_is_not_deleted_by_mistake(http: Http, name
     assert (await http("GET", f"/v1/kv/{name}")).status == 200
 
 
-async def test_a_key_is_touched_in_each_way_that_it_is_written(node: Node) -> None:
+async def test_touch_works_through_every_write_api(node: Node) -> None:
     await node.http("PUT", "/v1/kv/session?ttl=30s", b"alice")
     line = b'{"op": "touch", "key": "session", "ttl": "2m"}'
     body = b'{"success": [{"touch": {"key": "session"}}]}'

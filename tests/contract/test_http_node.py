@@ -33,14 +33,14 @@ from tests.waiting import until
 DEFAULT = Limits()
 
 
-# --- which node answers ----------------------------------------------------------------------------------
+# --- Routing ---------------------------------------------------------------------------------------------
 
 REDIRECT = {"Raftkv-Route": "redirect"}
 
 
 @pytest.fixture
 async def pair() -> AsyncIterator[tuple[Node, Node]]:
-    """A follower, and the leader that it knows."""
+    """Provides a follower and its leader."""
     leader = await start_node(DEFAULT, "n1")
     follower = await start_node(DEFAULT, "n2")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
@@ -104,7 +104,7 @@ async def test_a_body_sent_despite_a_redirect_is_discarded(pair: tuple[Node, Nod
         assert (await connection.reply()).status == 200
 
 
-async def test_local_gets_503_rather_than_a_hop(pair: tuple[Node, Node]) -> None:
+async def test_the_local_route_returns_503_instead_of_forwarding(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     reply = await follower.http("PUT", "/v1/kv/a", b"v", {"Raftkv-Route": "local"})
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "not_leader", "not_applied")
@@ -117,8 +117,8 @@ async def test_forward_preserves_the_key(pair: tuple[Node, Node], key: str) -> N
     follower, leader = pair
     reply = await follower.http("PUT", "/v1/kv/" + key, b"v", {"Content-Type": "x/y"})
     assert (reply.status, reply.json) == (201, {"revision": 1})
-    got = await leader.http("GET", "/v1/kv/" + key)
-    assert (got.body, got.headers["content-type"]) == (b"v", "x/y")
+    response = await leader.http("GET", "/v1/kv/" + key)
+    assert (response.body, response.headers["content-type"]) == (b"v", "x/y")
 
 
 async def test_forward_relays_conditions_and_errors(pair: tuple[Node, Node]) -> None:
@@ -158,7 +158,7 @@ async def test_a_forwarded_request_is_never_forwarded_again(pair: tuple[Node, No
     assert (marked.status, marked.json["code"]) == (503, "not_leader")
 
 
-async def test_a_forward_to_a_node_that_is_gone_is_not_applied(pair: tuple[Node, Node]) -> None:
+async def test_a_forward_to_an_unreachable_node_is_not_applied(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     await leader.api.close()
     reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")
@@ -188,15 +188,15 @@ async def test_a_forward_does_not_wait_for_dns_of_a_former_leader(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follower, leader = pair
-    there = threading.Event()
+    unblocked = threading.Event()
     requests: list[str] = []
-    known = socket.getaddrinfo
+    getaddrinfo = socket.getaddrinfo
 
-    def lookup(host: str, *rest: Any, **more: Any) -> Any:
+    def lookup(host: str, *rest: Any, **options: Any) -> Any:
         if host == "127.0.0.1":
-            return known(host, *rest, **more)
+            return getaddrinfo(host, *rest, **options)
         requests.append(host)
-        there.wait(60)
+        unblocked.wait(60)
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
@@ -207,7 +207,7 @@ async def test_a_forward_does_not_wait_for_dns_of_a_former_leader(
     try:
         assert (await waiting).status == 201
     finally:
-        there.set()
+        unblocked.set()
 
 
 async def test_a_batch_is_streamed_through(pair: tuple[Node, Node]) -> None:
@@ -240,7 +240,7 @@ async def test_without_a_leader_a_write_is_rejected_immediately(node: Node) -> N
     assert (status.status, status.json["leader"]) == (200, None)
 
 
-# --- reading ---------------------------------------------------------------------------------------------
+# --- Read consistency ------------------------------------------------------------------------------------
 
 
 async def test_a_read_fails_without_quorum_confirmation(node: Node) -> None:
@@ -279,7 +279,9 @@ async def test_min_revision_waits_for_the_write(node: Node) -> None:
 @pytest.mark.parametrize(
     ("allowed", "wanted", "cap"), [(1000, 10_000, 680), (50_000, 10_000, 10_000), (100, 50, 50)]
 )
-def test_the_connection_cap_leaves_files_for_the_node(allowed: int, wanted: int, cap: int) -> None:
+def test_the_connection_cap_reserves_file_descriptors_for_the_node(
+    allowed: int, wanted: int, cap: int
+) -> None:
     assert connections_within(replace(DEFAULT, connections_max=wanted), allowed).connections_max == cap
 
 
@@ -299,10 +301,10 @@ async def test_a_slow_export_stays_at_one_revision(node: Node) -> None:
     assert (end["count"], end["revision"]) == (3000, 3000)
 
 
-# --- exactly once ----------------------------------------------------------------------------------------
+# --- Idempotency keys ------------------------------------------------------------------------------------
 
 
-async def test_a_duplicate_key_while_the_first_request_is_in_flight(node: Node) -> None:
+async def test_a_duplicate_idempotency_key_is_rejected_while_in_flight(node: Node) -> None:
     node.consensus.hold()
     headers = {"Idempotency-Key": "k"}
     first = asyncio.create_task(node.http("PUT", "/v1/kv/a", b"1", headers))
@@ -320,8 +322,12 @@ async def test_a_duplicate_key_while_the_first_request_is_in_flight(node: Node) 
 async def test_a_timed_out_write_can_be_retried(node: Node) -> None:
     node.consensus.hold()
     headers = {"Idempotency-Key": "k"}
-    lost = await node.http("PUT", "/v1/kv/a?timeout=50ms", b"1", headers)
-    assert (lost.status, lost.json["code"], lost.json["outcome"]) == (504, "commit_timeout", "unknown")
+    timed_out = await node.http("PUT", "/v1/kv/a?timeout=50ms", b"1", headers)
+    assert (timed_out.status, timed_out.json["code"], timed_out.json["outcome"]) == (
+        504,
+        "commit_timeout",
+        "unknown",
+    )
     node.consensus.release()
     assert (await node.http("PUT", "/v1/kv/a", b"1", headers)).status == 201
 
@@ -346,7 +352,7 @@ CHANGES: list[tuple[str, str, bytes]] = [
 ]
 
 
-async def change(node: Node) -> list[tuple[int, bytes]]:
+async def send_changes(node: Node) -> list[tuple[int, bytes]]:
     """Returns the responses to all changes, without the replay markers."""
     replies = [
         await node.http(method, target, body, {"Idempotency-Key": f"k{number}"})
@@ -358,9 +364,9 @@ async def change(node: Node) -> list[tuple[int, bytes]]:
 async def test_applied_writes_are_replayed_when_the_outcome_table_is_full(node: Node) -> None:
     """This holds on every path. After a rejection, the client would repeat the write once its key expired."""
     node.consensus.keep_history()
-    first = await change(node)
+    first = await send_changes(node)
     node.service.writes.keys.outcomes_max = 0
-    assert await change(node) == first
+    assert await send_changes(node) == first
     assert (await node.http("GET", "/v1/kv/a")).body == b"12344"
     assert len(node.consensus.proposed) == len(CHANGES) + 1  # two lines of the batch
 
@@ -369,11 +375,11 @@ async def test_a_retry_matches_on_a_node_with_different_settings(node: Node) -> 
     node.consensus.keep_history()
     other = await start_node(replace(DEFAULT, value_bytes_max=5000, delete_keys_max=5, list_items_max=5))
     other.consensus.machine = node.consensus.machine
-    assert await change(other) == await change(node)
+    assert await send_changes(other) == await send_changes(node)
     await other.api.close()
 
 
-# --- what goes wrong -------------------------------------------------------------------------------------
+# --- Errors and limits -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -460,7 +466,9 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, exports_max=1)])
 async def test_exports_over_the_limit_are_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or a slow export is evicted for the next
+    monkeypatch.setattr(
+        connections, "EVICTION_GRACE_S", math.inf
+    )  # otherwise a slow export is evicted for the next one
     for number in range(6000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
     async with node.http.connect() as connection:
@@ -499,7 +507,7 @@ async def test_headers_have_a_deadline(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, header_seconds_max=1)])
-async def test_the_deadline_of_headers_starts_with_each_request(node: Node) -> None:
+async def test_the_header_deadline_restarts_with_each_request(node: Node) -> None:
     async with node.http.connect() as connection:
         connection.send(request("GET", "/livez") + b"GET /livez HTTP/1.1\r\n")
         assert (await connection.reply()).status == 200
@@ -510,9 +518,9 @@ async def test_the_deadline_of_headers_starts_with_each_request(node: Node) -> N
 async def test_slow_headers_time_out_from_their_first_byte(node: Node) -> None:
     loop = asyncio.get_running_loop()
     async with node.http.connect() as connection:
-        began = loop.time()
+        started_at = loop.time()
         connection.send(b"P")
-        await until(lambda: any(served._unparsed for served in node.api.connections))
+        await until(lambda: any(server_side._unparsed for server_side in node.api.connections))
         reply = asyncio.create_task(connection.reply())
         for byte in b"UT /v1/kv/a HTTP/1.1\r\nHost: a-host-with-a-long-name":
             connection.send(bytes([byte]))
@@ -520,7 +528,7 @@ async def test_slow_headers_time_out_from_their_first_byte(node: Node) -> None:
             if reply.done():
                 break
         assert (await reply).status == 408
-        assert loop.time() - began >= 2
+        assert loop.time() - started_at >= 2
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, header_seconds_max=1)])
@@ -543,17 +551,17 @@ async def test_an_idle_connection_is_closed(node: Node) -> None:
 @pytest.mark.parametrize("limits", [replace(DEFAULT, connections_max=3)])
 async def test_connections_over_the_cap_get_an_error(node: Node) -> None:
     node.consensus.hold()
-    held = [node.http.connect() for _ in range(3)]
-    for connection in held:
+    connections = [node.http.connect() for _ in range(3)]
+    for connection in connections:
         await connection.__aenter__()
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
     await until(lambda: node.service.writes.in_flight == 3)
-    async with node.http.connect() as one_more:
-        reply = await one_more.reply()
+    async with node.http.connect() as extra:
+        reply = await extra.reply()
         assert (reply.status, reply.json["code"]) == (429, "overloaded")
-        assert await one_more.closed()
+        assert await extra.closed()
     node.consensus.release()
-    for connection in held:
+    for connection in connections:
         assert (await connection.reply()).status in (200, 201)
         await connection.__aexit__()
     await until(lambda: node.api.connections_open == 0)
@@ -562,16 +570,16 @@ async def test_connections_over_the_cap_get_an_error(node: Node) -> None:
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, connections_max=3)])
 async def test_the_oldest_idle_connection_is_evicted_at_the_cap(node: Node) -> None:
-    held = [node.http.connect() for _ in range(3)]
-    for number, connection in enumerate(held, 1):
+    connections = [node.http.connect() for _ in range(3)]
+    for number, connection in enumerate(connections, 1):
         await connection.__aenter__()
         await until(lambda number=number: node.api.connections_open == number)  # type: ignore[misc]
     assert (await node.http("GET", "/livez")).status == 200
-    assert await held[0].closed()
-    for connection in held[1:]:
+    assert await connections[0].closed()
+    for connection in connections[1:]:
         connection.send(request("GET", "/livez"))
         assert (await connection.reply()).status == 200
-    for connection in held:
+    for connection in connections:
         await connection.__aexit__()
 
 
@@ -593,7 +601,7 @@ async def test_probes_are_served_over_the_cap() -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, buffered_body_bytes_max=1 << 20)])
-async def test_bodies_in_memory_are_bounded_together(node: Node) -> None:
+async def test_buffered_bodies_share_one_memory_limit(node: Node) -> None:
     node.consensus.hold()
     first = asyncio.create_task(node.http("PUT", "/v1/kv/a", b"v" * 800_000))
     await until(lambda: node.service.writes.in_flight == 1)
@@ -606,9 +614,9 @@ async def test_bodies_in_memory_are_bounded_together(node: Node) -> None:
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, batch_line_bytes_max=2000)])
 async def test_an_oversized_line_does_not_affect_others(node: Node) -> None:
-    long = b'{"key": "a", "value": "' + b"x" * 300_000 + b'"}\n'
-    good = b'{"key": "b", "value": "1"}\n'
-    reply = await node.http("POST", "/v1/batch", good + long + good + long[:-1])
+    oversized = b'{"key": "a", "value": "' + b"x" * 300_000 + b'"}\n'
+    valid = b'{"key": "b", "value": "1"}\n'
+    reply = await node.http("POST", "/v1/batch", valid + oversized + valid + oversized[:-1])
     assert [line["status"] for line in reply.lines] == [201, 413, 200, 413]
     assert "--batch-line-bytes-max" in reply.lines[1]["detail"]
 
@@ -622,12 +630,12 @@ async def test_a_page_is_bounded_in_bytes(node: Node) -> None:
     assert page["next_cursor"]
 
 
-# --- the end ---------------------------------------------------------------------------------------------
+# --- Shutdown --------------------------------------------------------------------------------------------
 
 
 async def test_a_draining_node_completes_accepted_requests(node: Node) -> None:
     node.consensus.hold()
-    taken = asyncio.create_task(node.http("PUT", "/v1/kv/a", b"v"))
+    accepted = asyncio.create_task(node.http("PUT", "/v1/kv/a", b"v"))
     await until(lambda: node.service.writes.in_flight == 1)
     draining = asyncio.create_task(node.api.drain())
     await until(lambda: node.consensus.drained)
@@ -637,7 +645,7 @@ async def test_a_draining_node_completes_accepted_requests(node: Node) -> None:
     assert (ready.status, ready.json["checks"][0]["ok"]) == (503, False)
     assert (await node.http("GET", "/livez")).status == 200
     node.consensus.release()
-    reply = await taken
+    reply = await accepted
     assert (reply.status, reply.headers["connection"]) == (201, "close")
     await draining
 
@@ -708,7 +716,7 @@ async def test_a_failed_stream_is_aborted_without_a_terminator(
         (request("GET", "/v1/export"), 0),
         (request("PUT", "/v1/kv/a", [], b"v") + b"GET /half", 1),
     ],
-    ids=["half a body", "half a batch", "an export", "half a head"],
+    ids=["partial body", "partial batch", "export", "partial headers"],
 )
 @pytest.mark.parametrize("reset", [False, True])
 async def test_a_client_disconnect_is_not_an_error(
@@ -735,8 +743,8 @@ async def test_a_failed_snapshot_reports_the_cause(node: Node) -> None:
     started = await node.http("POST", "/v1/snapshots", b"")
 
     async def state() -> dict[str, str]:
-        made: dict[str, str] = (await node.http("GET", started.headers["location"])).json
-        return made
+        failed: dict[str, str] = (await node.http("GET", started.headers["location"])).json
+        return failed
 
     async with asyncio.timeout(DEADLINE_S):
         while (operation := await state())["state"] == "running":
@@ -744,7 +752,7 @@ async def test_a_failed_snapshot_reports_the_cause(node: Node) -> None:
     assert (operation["state"], operation["detail"]) == ("failed", "the store is away")
 
 
-async def test_one_snapshot_at_a_time(node: Node) -> None:
+async def test_only_one_snapshot_runs_at_a_time(node: Node) -> None:
     node.consensus.hold()
     first = await node.http("POST", "/v1/snapshots", b"")
     second = await node.http("POST", "/v1/snapshots", b"")
@@ -756,7 +764,7 @@ async def test_one_snapshot_at_a_time(node: Node) -> None:
 async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
     """A disconnect closes the generator at a yield, which is not a failure of its tasks."""
 
-    async def one_line_and_no_end() -> AsyncIterator[bytes]:
+    async def stalled_body() -> AsyncIterator[bytes]:
         yield b'{"key": "a", "value": "1"}\n'
         await asyncio.Event().wait()
 
@@ -770,7 +778,7 @@ async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
         admission=node.api.admission,
         caller=ANYONE,
         may_forward=False,
-        body=SimpleNamespace(pieces=one_line_and_no_end, keep=lambda size: None),
+        body=SimpleNamespace(pieces=stalled_body, keep=lambda size: None),
     )
     results = cast(AsyncGenerator[bytes, None], Batch(cast(Any, call)).responses())
     assert b'"status":201' in await anext(results)

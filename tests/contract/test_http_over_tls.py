@@ -72,7 +72,7 @@ async def test_a_half_close_ends_the_connection(node: Node, caplog: pytest.LogCa
 # --- the handshake ----------------------------------------------------------------------------------------
 
 
-async def test_plain_http_and_old_tls_are_refused_and_counted(
+async def test_plain_http_and_old_tls_are_rejected_and_counted(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     api = node.api.security.api
@@ -109,18 +109,18 @@ async def test_handshakes_and_connections_share_one_bound(node: Node) -> None:
         ]
         assert await silent[0].closed()  # the oldest was evicted
         assert await silent[1].closed()
-        good = await stack.enter_async_context(node.http.connect())  # and the next oldest for this one
-        good.send(request("GET", "/livez"))
-        assert (await good.reply()).status == 200
+        client = await stack.enter_async_context(node.http.connect())  # this one evicts the next oldest
+        client.send(request("GET", "/livez"))
+        assert (await client.reply()).status == 200
 
 
 @pytest.mark.parametrize(
-    "begun",
+    "sent",
     [b"", b"GET /livez HT", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 900000\r\n\r\n"],
-    ids=["idle", "half a head", "half a request"],
+    ids=["idle", "partial headers", "partial request"],
 )
 async def test_an_unfinished_tls_shutdown_does_not_block_new_clients(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: bytes
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     """Evicted connections must be aborted, not just notified."""
     monkeypatch.setattr("raftkv.http.listeners.TLS_CONNECTIONS_SPARE", 2)
@@ -128,23 +128,23 @@ async def test_an_unfinished_tls_shutdown_does_not_block_new_clients(
     tls = client_context(certificates.ca)
     node = await start_node(Limits(connections_max=10), tls=tls, security=Security(certificates.api()))
 
-    def hold() -> ssl.SSLSocket:
+    def open_silent_connection() -> ssl.SSLSocket:
         """Opens a connection that never responds."""
         plain = socket.create_connection(("127.0.0.1", node.api.port), source_address=("127.0.0.2", 0))
-        secured = tls.wrap_socket(plain, server_hostname="127.0.0.1")
-        secured.sendall(begun)
-        return secured
+        tls_socket = tls.wrap_socket(plain, server_hostname="127.0.0.1")
+        tls_socket.sendall(sent)
+        return tls_socket
 
-    held = [await asyncio.to_thread(hold) for _ in range(10)]
+    sockets = [await asyncio.to_thread(open_silent_connection) for _ in range(10)]
     (port,) = node.api.listeners._open
     assert isinstance(port, SecurePort)
     async with AsyncExitStack() as stack:
         for _ in range(5):
             await until(lambda: sum(sock.fileno() >= 0 for sock in port._open) < 12)
-            good = await stack.enter_async_context(node.http.connect())
-            good.send(request("GET", "/livez"))
-            assert (await good.reply()).status == 200
-    for sock in held:
+            client = await stack.enter_async_context(node.http.connect())
+            client.send(request("GET", "/livez"))
+            assert (await client.reply()).status == 200
+    for sock in sockets:
         sock.close()
     await node.api.close()
 
@@ -191,27 +191,27 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
     watcher.start()
     statuses: list[int] = []
     seen: set[bytes] = set()
-    ended = False
+    stopped = False
 
     async def load(worker: int) -> None:
-        while not ended:
+        while not stopped:
             async with node.http.connect() as connection:
                 tls = connection.writer.get_extra_info("ssl_object")
                 seen.add(tls.getpeercert(binary_form=True))
                 connection.send(request("PUT", f"/v1/kv/{worker}", [], b"v"))
                 statuses.append((await connection.reply()).status)
 
-    async def kept() -> None:
+    async def load_one_connection() -> None:
         """Uses one connection throughout, which no renewal may close."""
         async with node.http.connect() as connection:
-            while not ended:
+            while not stopped:
                 connection.send(request("GET", "/v1/kv/0?consistency=stale"))
                 assert (await connection.reply()).status in (200, 404)
 
     async with asyncio.TaskGroup() as group:
         for worker in range(4):
             group.create_task(load(worker))
-        group.create_task(kept())
+        group.create_task(load_one_connection())
         for number in range(1, 11):
             pair = certificates.authority.node("api")
             cert.write_bytes(pair.certificate)  # not atomically, like a manual update
@@ -219,7 +219,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
             await until(lambda number=number: api.reloads >= number and not api.problem)  # type: ignore[misc]
             before = len(statuses)
             await until(lambda before=before: len(statuses) > before + 8)  # type: ignore[misc]
-        ended = True
+        stopped = True
     watcher.stop()
     await node.api.close()
     assert set(statuses) <= {200, 201}
@@ -237,26 +237,26 @@ async def test_a_slow_reader_gets_the_complete_response(node: Node, ending: str)
     reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
     link = await asyncio.to_thread(node.tls.wrap_socket, reader, server_hostname="127.0.0.1")
 
-    def take(count: int) -> bytes:
+    def receive(count: int) -> bytes:
         received = bytearray()
         while len(received) < count:
-            piece = link.recv(count - len(received))
-            assert piece, "the answer was cut"
-            received += piece
+            chunk = link.recv(count - len(received))
+            assert chunk, "the response was truncated"
+            received += chunk
         return bytes(received)
 
     with link:
         link.sendall(read_together([f"large/{number}" for number in range(8)], headers))
-        head, _, body = (await asyncio.to_thread(take, 4096)).partition(b"\r\n\r\n")
+        head, _, body = (await asyncio.to_thread(receive, 4096)).partition(b"\r\n\r\n")
         assert b"200 OK" in head
         (length,) = re.findall(rb"Content-Length: (\d+)", head)
-        left = int(length) - len(body)
+        remaining = int(length) - len(body)
         for _ in range(4):
             for connection in node.api.connections:
                 connection._active_at = -math.inf  # its idle timeout has expired
             node.api.check_timeouts()
-            left -= len(await asyncio.to_thread(take, 500_000))
-        await asyncio.to_thread(take, left)
+            remaining -= len(await asyncio.to_thread(receive, 500_000))
+        await asyncio.to_thread(receive, remaining)
 
 
 async def test_probes_have_a_plain_http_port_and_can_check_the_api(

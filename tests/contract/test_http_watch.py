@@ -28,7 +28,7 @@ LINES = {"Accept": "application/x-ndjson"}
 
 @dataclass
 class Stream:
-    """An open watch."""
+    """The client side of an open watch."""
 
     connection: Connection
     status: int
@@ -42,30 +42,30 @@ class Stream:
             return data[:-2]
 
     async def lines(self, count: int) -> list[Any]:
-        found: list[Any] = []
-        while len(found) < count:
+        received: list[Any] = []
+        while len(received) < count:
             data = await self.data()
-            assert data, f"the stream ended after {found}"
-            found += map(json.loads, data.splitlines())
-        return found
+            assert data, f"the stream ended after {received}"
+            received += map(json.loads, data.splitlines())
+        return received
 
     async def revisions(self, count: int) -> list[int]:
         """Returns the revisions of the next changes, skipping progress messages."""
-        found: list[int] = []
-        while len(found) < count:
-            found += [line["revision"] for line in await self.lines(1) if "changes" in line]
-        return found
+        received: list[int] = []
+        while len(received) < count:
+            received += [line["revision"] for line in await self.lines(1) if "changes" in line]
+        return received
 
 
 @asynccontextmanager
 async def watching(http: Http, query: str, headers: dict[str, str] = LINES) -> AsyncIterator[Stream]:
     async with http.connect() as connection:
         connection.send(request("GET", f"/v1/watch?{query}", headers=list(headers.items())))
-        status, found = await connection._head()
-        yield Stream(connection, status, dict(found))
+        status, response_headers = await connection._head()
+        yield Stream(connection, status, dict(response_headers))
 
 
-def followers(node: Node) -> list[watch.WatchStream]:
+def watch_streams(node: Node) -> list[watch.WatchStream]:
     return list(node.holder.followers)
 
 
@@ -84,7 +84,7 @@ async def put(http: Http, key: str, value: str) -> int:
     return revision
 
 
-def told(message: Any) -> list[tuple[str, str, str | None]]:
+def summarize(message: Any) -> list[tuple[str, str, str | None]]:
     return [(change["type"], change["key"], change.get("value")) for change in message["changes"]]
 
 
@@ -95,12 +95,14 @@ async def test_a_watch_sends_one_message_per_new_revision(http: Http, name: str)
         first = await put(http, f"{name}/a", "1")
         await put(http, f"{name}-other", "1")
         body = {"success": [{"put": {"key": f"{name}/b", "value": "2"}}, {"delete": {"key": f"{name}/a"}}]}
-        done = await http("POST", "/v1/txn", json.dumps(body).encode(), {"Content-Type": "application/json"})
-        one, two = await stream.lines(2)
-        assert (one["revision"], told(one)) == (first, [("put", f"{name}/a", "1")])
-        assert two["revision"] == done.json["revision"]
-        assert told(two) == [("put", f"{name}/b", "2"), ("delete", f"{name}/a", None)]
-        assert two["changes"][1]["cause"] == "deleted"
+        response = await http(
+            "POST", "/v1/txn", json.dumps(body).encode(), {"Content-Type": "application/json"}
+        )
+        put_message, txn_message = await stream.lines(2)
+        assert (put_message["revision"], summarize(put_message)) == (first, [("put", f"{name}/a", "1")])
+        assert txn_message["revision"] == response.json["revision"]
+        assert summarize(txn_message) == [("put", f"{name}/b", "2"), ("delete", f"{name}/a", None)]
+        assert txn_message["changes"][1]["cause"] == "deleted"
 
 
 async def test_events_have_the_revision_as_their_id(http: Http, name: str) -> None:
@@ -108,8 +110,8 @@ async def test_events_have_the_revision_as_their_id(http: Http, name: str) -> No
         assert stream.headers["content-type"] == "text/event-stream"
         assert await stream.data() == b": changes follow\nid: %d\n\n" % int(stream.headers["raftkv-revision"])
         revision = await put(http, name, "1")
-        place, event, data, *rest = (await stream.data()).decode().split("\n")
-        assert (place, event, rest) == (f"id: {revision}", "event: change", ["", ""])
+        id_line, event, data, *rest = (await stream.data()).decode().split("\n")
+        assert (id_line, event, rest) == (f"id: {revision}", "event: change", ["", ""])
         assert json.loads(data.removeprefix("data: "))["revision"] == revision
 
 
@@ -120,8 +122,8 @@ async def test_a_watch_resumes_after_a_revision(http: Http, name: str, resume: s
     headers = LINES | ({} if resume == "after" else {"Last-Event-ID": str(revisions[1])})
     async with watching(http, query, headers) as stream:
         assert await stream.revisions(3) == revisions[2:]
-        again = await put(http, f"{name}/0", "again")
-        assert await stream.revisions(1) == [again]
+        next_revision = await put(http, f"{name}/0", "again")
+        assert await stream.revisions(1) == [next_revision]
 
 
 async def test_initial_sends_the_current_state_and_then_changes(http: Http, name: str) -> None:
@@ -129,21 +131,21 @@ async def test_initial_sends_the_current_state_and_then_changes(http: Http, name
     for key, value in expected.items():
         last = await put(http, key, value)
     async with watching(http, f"prefix={name}/&initial=true") as stream:
-        one, two, ready = await stream.lines(3)
-        assert {item["key"]: item["value"] for page in (one, two) for item in page["items"]} == expected
-        assert ready == {"revision": one["revision"], "ready": True}
+        first, second, ready = await stream.lines(3)
+        assert {item["key"]: item["value"] for page in (first, second) for item in page["items"]} == expected
+        assert ready == {"revision": first["revision"], "ready": True}
         assert ready["revision"] >= last
         change = await put(http, f"{name}/a", "1")
         assert await stream.revisions(1) == [change]
 
 
-async def test_previous_and_types(http: Http, name: str) -> None:
+async def test_a_watch_can_filter_by_type_and_include_previous_values(http: Http, name: str) -> None:
     await put(http, name, "1")
     async with watching(http, f"key={name}&previous=true&types=delete") as stream:
         await put(http, name, "2")
-        gone = (await http("DELETE", f"/v1/kv/{name}")).json["revision"]
+        deleted_at = (await http("DELETE", f"/v1/kv/{name}")).json["revision"]
         (message,) = await stream.lines(1)
-        assert (message["revision"], message["changes"][0]["previous"]["value"]) == (gone, "2")
+        assert (message["revision"], message["changes"][0]["previous"]["value"]) == (deleted_at, "2")
 
 
 async def test_revision_0_precedes_the_first_change_until_compaction(node: Node) -> None:
@@ -172,11 +174,11 @@ async def test_a_compacted_revision_returns_410_or_ends_an_open_stream(node: Nod
         assert (len(items["items"]), ready["ready"]) == (10, True)
     async with watching(node.http, "prefix=k&after=9") as stream:
         assert await stream.revisions(2) == [10, 11]
-        for follower in followers(node):
+        for follower in watch_streams(node):
             follower.pause_writing()
         await put(node.http, "k", "")
         await node.service.write(Compact(12), timeout_s=5)
-        for follower in followers(node):
+        for follower in watch_streams(node):
             follower.resume_writing()
         (end,) = await stream.lines(1)
         assert (end["code"], end["oldest_revision"]) == ("compacted", 12)
@@ -193,10 +195,10 @@ async def test_progress_reports_the_last_delivered_revision(node: Node) -> None:
 async def test_a_slow_reader_blocks_nobody_and_misses_nothing(node: Node) -> None:
     node.consensus.keep_history(1 << 30)
     value = "x" * 50_000
-    async with watching(node.http, "prefix=") as slow, watching(node.http, "prefix=") as quick:
+    async with watching(node.http, "prefix=") as slow, watching(node.http, "prefix=") as fast:
         slow.connection.reader._transport.pause_reading()  # type: ignore[attr-defined]
         count = 200
-        reading = asyncio.create_task(quick.revisions(count))
+        reading = asyncio.create_task(fast.revisions(count))
         for n in range(count):
             await put(node.http, f"k{n}", value)
         assert await reading == list(range(2, count + 2))
@@ -205,21 +207,21 @@ async def test_a_slow_reader_blocks_nobody_and_misses_nothing(node: Node) -> Non
 
 
 async def test_stalled_readers_share_the_response_memory_limit() -> None:
-    """Each has a range of its own, and so messages of its own."""
+    """Each reader watches a different range, so they share no messages."""
     limit = 16 << 20
     limits = Limits(value_bytes_max=4 << 20, buffered_body_bytes_max=limit)
     node = await start_node(limits, away_s=math.inf)
     node.consensus.keep_history(1 << 30)
-    followers, memory = node.api.followers, node.api.memory
+    watch_streams, memory = node.api.followers, node.api.memory
     with ExitStack() as stack:
         for number in range(8):
-            deaf = stack.enter_context(socket.socket())
-            deaf.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            deaf.connect(("127.0.0.1", node.api.port))
-            deaf.sendall(request("GET", f"/v1/watch?start=a&end=b{number}"))
-        await until(lambda: len(followers) == 8)
+            stalled = stack.enter_context(socket.socket())
+            stalled.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            stalled.connect(("127.0.0.1", node.api.port))
+            stalled.sendall(request("GET", f"/v1/watch?start=a&end=b{number}"))
+        await until(lambda: len(watch_streams) == 8)
         await node.http("PUT", "/v1/kv/a", b"x" * (4 << 20))
-        await until(lambda: len(followers) <= limit // (4 << 20))
+        await until(lambda: len(watch_streams) <= limit // (4 << 20))
         assert 0 < memory.taken <= limit
     await until(lambda: not memory.taken)
     await node.api.close()
@@ -251,10 +253,10 @@ async def test_each_watch_is_drained_before_shutdown(node: Node, monkeypatch: py
 
 async def test_a_disconnected_watcher_is_removed(node: Node) -> None:
     node.consensus.keep_history()
-    held = node.holder.service.watches
+    watches = node.holder.service.watches
     async with watching(node.http, "prefix="):
-        await until(lambda: held.count == 1)
-    await until(lambda: not held.count)
+        await until(lambda: watches.count == 1)
+    await until(lambda: not watches.count)
     assert not len(node.holder.followers)
 
 
@@ -284,7 +286,7 @@ async def test_only_a_large_initial_state_needs_reserved_memory(
     assert not node.service.exports.count
 
 
-async def test_a_watch_on_a_node_that_is_cut_off_ends_with_an_error(
+async def test_a_watch_on_a_partitioned_node_ends_with_an_error(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.consensus.keep_history()
@@ -314,15 +316,15 @@ async def test_changes_begin_after_the_initial_items(node: Node, monkeypatch: py
         assert [await put(node.http, "b", "")] == await stream.revisions(1)
 
 
-# --- the long poll ---------------------------------------------------------------------------------------
+# --- Long polls ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/{}?", "/v1/kv?prefix={}&"])
 async def test_a_long_poll_returns_on_the_first_change(http: Http, name: str, target: str) -> None:
-    at = target.format(name)
+    url = target.format(name)
     revision = await put(http, name, "1")
-    assert (await http("GET", f"{at}after={revision - 1}")).status == 200
-    waiting = asyncio.create_task(http("GET", f"{at}after={revision}&timeout=20s"))
+    assert (await http("GET", f"{url}after={revision - 1}")).status == 200
+    waiting = asyncio.create_task(http("GET", f"{url}after={revision}&timeout=20s"))
     await put(http, name + "0" if "prefix" in target else "other" + name, "1")
     await put(http, name, "2")
     response = await waiting
@@ -330,10 +332,10 @@ async def test_a_long_poll_returns_on_the_first_change(http: Http, name: str, ta
     assert b"2" in response.body or b'"1"' in response.body
 
 
-async def test_a_long_poll_without_a_change_is_304_and_of_a_deleted_key_404(http: Http, name: str) -> None:
+async def test_a_long_poll_returns_304_without_a_change_and_404_after_a_delete(http: Http, name: str) -> None:
     revision = await put(http, name, "1")
-    same = await http("GET", f"/v1/kv/{name}?after={revision}&timeout=10ms")
-    assert (same.status, same.body) == (304, b"")
+    unchanged = await http("GET", f"/v1/kv/{name}?after={revision}&timeout=10ms")
+    assert (unchanged.status, unchanged.body) == (304, b"")
     await http("DELETE", f"/v1/kv/{name}")
     assert (await http("GET", f"/v1/kv/{name}?after={revision}&timeout=20s")).status == 404
 

@@ -46,36 +46,43 @@ TOKENS_ON = Security(auth="tokens")
 
 @pytest.fixture(scope="module")
 def issuer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Issuer]:
-    with running(tmp_path_factory.mktemp("issuer")) as made:
-        made.add("curve", ec.generate_private_key(ec.SECP256R1()))
-        yield made
+    with running(tmp_path_factory.mktemp("issuer")) as issuer:
+        issuer.add("curve", ec.generate_private_key(ec.SECP256R1()))
+        yield issuer
 
 
 @dataclass
-class World:
+class Deployment:
     node: Node
     issuer: Issuer
     admin: Made
     now: float = 1000.0
 
-    async def create(self, subject: str = SUBJECT, by: Made | None = None, **more: Any) -> Reply:
+    async def create(self, subject: str = SUBJECT, creator: Made | None = None, **fields: Any) -> Reply:
         identity = {"issuer": self.issuer.url, "subject": subject}
-        body = {"name": "api", "grants": [{"role": "read", "prefix": "shop/"}], "identity": identity, **more}
-        headers = (by or self.admin).headers
+        body = {
+            "name": "api",
+            "grants": [{"role": "read", "prefix": "shop/"}],
+            "identity": identity,
+            **fields,
+        }
+        headers = (creator or self.admin).headers
         return await self.node.http("POST", "/v1/tokens", json.dumps(body).encode(), headers)
 
-    async def ask(self, shown: str, target: str = "/v1/kv?prefix=shop/") -> Reply:
-        return await self.node.http("GET", target, headers={"Authorization": f"Bearer {shown}"})
+    async def get(self, bearer: str, target: str = "/v1/kv?prefix=shop/") -> Reply:
+        return await self.node.http("GET", target, headers={"Authorization": f"Bearer {bearer}"})
 
 
 @pytest.fixture
-async def world(issuer: Issuer) -> AsyncIterator[World]:
-    issuers = Issuers({issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca, monotonic=lambda: world.now)
+async def deployment(issuer: Issuer) -> AsyncIterator[Deployment]:
+    issuers = Issuers(
+        {issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca, monotonic=lambda: deployment.now
+    )
     node = await start_node(Limits(), security=TOKENS_ON, issuers=issuers)
     node.consensus.keep_history()
     node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
-    world = World(node, issuer, admit(make(("admin", b"")), node))
-    yield world
+    deployment = Deployment(node, issuer, admit(make(("admin", b"")), node))
+    yield deployment
     await node.api.close()
 
 
@@ -85,55 +92,59 @@ async def test_a_worker_resolves_an_identity_to_its_token(issuer: Issuer) -> Non
     node = await start_node(Limits(), fronted=True, security=TOKENS_ON, issuers=issuers)
     node.consensus.keep_history()
     node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
-    world = World(node, issuer, admit(make(("admin", b"")), node))
-    assert (await world.create()).status == 201
-    shown, answered = issuer.sign(), node.holder.metrics.times(KEY_TEMPLATE, "GET").statuses
+    deployment = Deployment(node, issuer, admit(make(("admin", b"")), node))
+    assert (await deployment.create()).status == 201
+    bearer, statuses = issuer.sign(), node.holder.metrics.times(KEY_TEMPLATE, "GET").statuses
     async with asyncio.timeout(DEADLINE_S):
-        while not answered:
-            assert (await world.ask(shown, "/v1/kv/shop/a")).status == 404
+        while not statuses:
+            assert (await deployment.get(bearer, "/v1/kv/shop/a")).status == 404
     await node.close()
 
 
-async def test_an_identity_has_what_its_token_permits_until_that_is_revoked(world: World) -> None:
-    signed = world.issuer.sign()
-    refused = await world.ask(signed)
+async def test_an_identity_has_its_tokens_permissions_until_revocation(deployment: Deployment) -> None:
+    signed = deployment.issuer.sign()
+    refused = await deployment.get(signed)
     assert (refused.status, SUBJECT in refused.json["detail"]) == (401, True)  # it is bound to no token
-    created = await world.create()
+    created = await deployment.create()
     assert (created.status, "token" in created.json) == (201, False)
-    assert created.json["identity"] == {"issuer": world.issuer.url, "subject": SUBJECT}
-    for token in (signed, world.issuer.sign("curve", "ES256"), world.issuer.sign(aud=AUDIENCE)):
-        assert (await world.ask(token)).status == 200
-        assert (await world.ask(token, "/v1/kv?prefix=other/")).status == 403
-    assert (await world.ask(world.issuer.sign(sub="system:serviceaccount:shop:other"))).status == 401
-    own = (await world.ask(signed, "/v1/tokens/self")).json
-    assert own["id"] == created.json["id"]
-    assert (await world.ask(f"rkv_{created.json['id']}_{'x' * 64}")).status == 401  # it has no secret
-    assert (await world.create()).json["code"] == "token_exists"
-    gone = await world.node.http("DELETE", f"/v1/tokens/{created.json['id']}", headers=world.admin.headers)
-    assert gone.status == 200
-    assert (await world.ask(signed)).status == 401
+    assert created.json["identity"] == {"issuer": deployment.issuer.url, "subject": SUBJECT}
+    for token in (signed, deployment.issuer.sign("curve", "ES256"), deployment.issuer.sign(aud=AUDIENCE)):
+        assert (await deployment.get(token)).status == 200
+        assert (await deployment.get(token, "/v1/kv?prefix=other/")).status == 403
+    assert (
+        await deployment.get(deployment.issuer.sign(sub="system:serviceaccount:shop:other"))
+    ).status == 401
+    described = (await deployment.get(signed, "/v1/tokens/self")).json
+    assert described["id"] == created.json["id"]
+    assert (await deployment.get(f"rkv_{created.json['id']}_{'x' * 64}")).status == 401  # it has no secret
+    assert (await deployment.create()).json["code"] == "token_exists"
+    revoked = await deployment.node.http(
+        "DELETE", f"/v1/tokens/{created.json['id']}", headers=deployment.admin.headers
+    )
+    assert revoked.status == 200
+    assert (await deployment.get(signed)).status == 401
 
 
 def forged(issuer: Issuer) -> dict[str, str]:
     """Returns invalid tokens, keyed by their defect."""
-    now, good = int(time.time()), issuer.sign()
-    head, body, signature = good.split(".")
-    stranger = rsa.generate_private_key(public_exponent=65537, key_size=2048)
-    claims = jwt.decode(good, options={"verify_signature": False})
+    now, valid = int(time.time()), issuer.sign()
+    head, body, signature = valid.split(".")
+    foreign_key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    claims = jwt.decode(valid, options={"verify_signature": False})
     public = (
         issuer.keys["first"]
         .public_key()
         .public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     )
 
-    def packed(part: Any) -> str:
+    def encode_part(part: Any) -> str:
         return base64.urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=").decode()
 
-    def as_secret(secret: bytes) -> str:
-        """HMAC with the public key for a secret, which a careless verifier would accept."""
-        signed = f"{packed({'alg': 'HS256', 'typ': 'JWT', 'kid': 'first'})}.{body}"
-        made = jwt.get_algorithm_by_name("HS256").sign(signed.encode(), secret)
-        return f"{signed}.{base64.urlsafe_b64encode(made).rstrip(b'=').decode()}"
+    def sign_with_hmac(secret: bytes) -> str:
+        """Signs with HMAC, using the public key as the secret, which a naive verifier would accept."""
+        signed = f"{encode_part({'alg': 'HS256', 'typ': 'JWT', 'kid': 'first'})}.{body}"
+        mac = jwt.get_algorithm_by_name("HS256").sign(signed.encode(), secret)
+        return f"{signed}.{base64.urlsafe_b64encode(mac).rstrip(b'=').decode()}"
 
     deep = base64.urlsafe_b64encode(b"[" * 20_000).decode().rstrip("=")
     return {
@@ -146,39 +157,39 @@ def forged(issuer: Issuer) -> dict[str, str]:
         "not yet valid": issuer.sign(nbf=now + LEEWAY_S + 30),
         "too long": issuer.sign(exp=now + LIFETIME_S_MAX + 60),
         "too long, without a start": issuer.sign(iat=None, nbf=None, exp=now + LIFETIME_S_MAX + 600),
-        "signed by another, without a key id": jwt.encode(claims, stranger, "RS256"),
+        "signed by another, without a key id": jwt.encode(claims, foreign_key, "RS256"),
         "no subject": issuer.sign(sub=None),
-        "signed by another": jwt.encode(claims, stranger, "RS256", headers={"kid": "first"}),
-        "unknown key": jwt.encode(claims, stranger, "RS256", headers={"kid": "mine"}),
+        "signed by another": jwt.encode(claims, foreign_key, "RS256", headers={"kid": "first"}),
+        "unknown key": jwt.encode(claims, foreign_key, "RS256", headers={"kid": "mine"}),
         "key in its own head": issuer.sign(header={"kid": "mine", "jwk": {"kty": "RSA"}}),
         "another key's name": issuer.sign(header={"kid": "curve"}),
         "no signature": f"{head}.{body}.",
-        "cut": good[:-5],
-        "changed": f"{head}.{packed({**claims, 'sub': 'system:serviceaccount:shop:admin'})}.{signature}",
-        "algorithm none": f"{packed({'alg': 'none', 'kid': 'first'})}.{body}.",
-        "public key as secret": as_secret(public),
-        "empty secret": as_secret(b""),
+        "cut": valid[:-5],
+        "changed": f"{head}.{encode_part({**claims, 'sub': 'system:serviceaccount:shop:admin'})}.{signature}",
+        "algorithm none": f"{encode_part({'alg': 'none', 'kid': 'first'})}.{body}.",
+        "public key as secret": sign_with_hmac(public),
+        "empty secret": sign_with_hmac(b""),
         "no json": "a.b.c",
         "too deep": f"{head}.{deep}.{signature}",
     }
 
 
-async def test_invalid_credentials_are_rejected(world: World) -> None:
+async def test_invalid_credentials_are_rejected(deployment: Deployment) -> None:
     for subject in (SUBJECT, "system:serviceaccount:shop:admin"):
-        assert (await world.create(subject)).status == 201
-    assert (await world.ask(world.issuer.sign())).status == 200
-    let_in = {}
-    for what, shown in forged(world.issuer).items():
+        assert (await deployment.create(subject)).status == 201
+    assert (await deployment.get(deployment.issuer.sign())).status == 200
+    accepted = {}
+    for defect, bearer in forged(deployment.issuer).items():
         for _ in range(2):
-            reply = await world.ask(shown)
+            reply = await deployment.get(bearer)
             if reply.status != 401:
-                let_in[what] = reply.status
-    assert not let_in
+                accepted[defect] = reply.status
+    assert not accepted
 
 
-async def test_tokens_that_providers_and_the_specifications_allow_are_accepted(world: World) -> None:
-    await world.create()
-    issuer, now = world.issuer, int(time.time())
+async def test_all_standard_token_variants_are_accepted(deployment: Deployment) -> None:
+    await deployment.create()
+    issuer, now = deployment.issuer, int(time.time())
     claims = jwt.decode(issuer.sign(), options={"verify_signature": False})
     tokens = {
         "an Azure managed identity": issuer.sign(iat=now - 300, exp=now + 24 * 3600),
@@ -188,7 +199,7 @@ async def test_tokens_that_providers_and_the_specifications_allow_are_accepted(w
         "no key id, and another key": jwt.encode(claims, issuer.keys["curve"], "ES256"),
         **{algorithm: issuer.sign(algorithm=algorithm) for algorithm in ("RS512", "PS256", "PS384")},
     }
-    statuses = {name: (await world.ask(token)).status for name, token in tokens.items()}
+    statuses = {name: (await deployment.get(token)).status for name, token in tokens.items()}
     assert statuses == dict.fromkeys(tokens, 200)
 
 
@@ -202,16 +213,16 @@ async def test_tokens_that_providers_and_the_specifications_allow_are_accepted(w
         pytest.param([{"use": "enc"}, {"n": "other"}], False, id="the key is for encryption"),
     ],
 )
-async def test_a_key_set_decides_which_signatures_count(
-    world: World, tmp_path: Path, key_set: list[dict[str, Any]], accepted: bool
+async def test_the_key_set_determines_which_signatures_are_valid(
+    deployment: Deployment, tmp_path: Path, key_set: list[dict[str, Any]], accepted: bool
 ) -> None:
-    first = world.issuer.document("/keys")["keys"][0]
+    first = deployment.issuer.document("/keys")["keys"][0]
     other_modulus = first["n"][:100] + first["n"][100:110][::-1] + first["n"][110:]
     keys = [first | changes | ({"n": other_modulus} if "n" in changes else {}) for changes in key_set]
     file = tmp_path / "keys.json"
     file.write_text(json.dumps({"keys": [{k: v for k, v in key.items() if v is not None} for key in keys]}))
-    verifier = Issuers({world.issuer.url: str(file)}, audience=AUDIENCE)
-    identify = verifier.identify(world.issuer.sign(), world.node.api.hasher, "test")
+    verifier = Issuers({deployment.issuer.url: str(file)}, audience=AUDIENCE)
+    identify = verifier.identify(deployment.issuer.sign(), deployment.node.api.hasher, "test")
     if accepted:
         assert (await identify).subject == SUBJECT
     else:
@@ -219,28 +230,32 @@ async def test_a_key_set_decides_which_signatures_count(
             await identify
 
 
-async def test_a_cached_token_expires_on_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    await world.create()
-    signed = world.issuer.sign()
-    assert (await world.ask(signed)).status == 200
-    guard = world.node.api.admission.guard
+async def test_a_cached_token_expires_on_time(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await deployment.create()
+    signed = deployment.issuer.sign()
+    assert (await deployment.get(signed)).status == 200
+    guard = deployment.node.api.admission.guard
     assert guard is not None
     for after_s, status in ((600 + LEEWAY_S - 5, 200), (600 + LEEWAY_S + 1, 401)):
         monkeypatch.setattr(guard, "_clock", lambda after_s=after_s: time.time() + after_s)
-        assert (await world.ask(signed)).status == status
+        assert (await deployment.get(signed)).status == status
 
 
-async def test_new_keys_are_fetched_and_unknown_key_ids_do_not_flood_the_issuer(world: World) -> None:
-    await world.create()
-    issuer = world.issuer
-    assert (await world.ask(issuer.sign())).status == 200
+async def test_new_keys_are_fetched_and_unknown_key_ids_do_not_flood_the_issuer(
+    deployment: Deployment,
+) -> None:
+    await deployment.create()
+    issuer = deployment.issuer
+    assert (await deployment.get(issuer.sign())).status == 200
     requests_before = len(issuer.requests)
     for number in range(20):
-        assert (await world.ask(issuer.sign(header={"kid": f"made-up-{number}"}))).status == 401
+        assert (await deployment.get(issuer.sign(header={"kid": f"made-up-{number}"}))).status == 401
     assert len(issuer.requests) == requests_before
     issuer.add("second", rsa.generate_private_key(public_exponent=65537, key_size=2048))
-    world.now += PAUSE_S + 1
-    assert (await world.ask(issuer.sign("second"))).status == 200
+    deployment.now += PAUSE_S + 1
+    assert (await deployment.get(issuer.sign("second"))).status == 200
     assert len(issuer.requests) == requests_before + 2
 
 
@@ -248,19 +263,19 @@ async def test_an_unavailable_issuer_blocks_no_request(
     issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This holds while an unknown key id is looked up, and after the cached keys become stale."""
-    answers, now = threading.Event(), 1000.0
+    unblocked, now = threading.Event(), 1000.0
 
-    def read(place: str) -> Any:
-        answers.wait()
-        return issuer.document(urlsplit(place).path)
+    def read(url: str) -> Any:
+        unblocked.wait()
+        return issuer.document(urlsplit(url).path)
 
     keys = Keys(issuer.url, "", read, lambda: now)
-    answers.set()
+    unblocked.set()
     await keys.get("first")
-    answers.clear()
+    unblocked.clear()
     try:
         now += PAUSE_S + 1
-        stranger = asyncio.create_task(keys.get("made-up"))
+        foreign_key = asyncio.create_task(keys.get("made-up"))
         await asyncio.sleep(0)
         async with asyncio.timeout(20):
             await keys.get("first")
@@ -270,9 +285,9 @@ async def test_an_unavailable_issuer_blocks_no_request(
             monkeypatch.setattr(issuers, "READ_SECONDS_MAX", 60.0)
             await keys.get("first")
     finally:
-        answers.set()
+        unblocked.set()
     with pytest.raises(jwt.InvalidKeyError):
-        await stranger
+        await foreign_key
 
 
 def test_a_renewed_ca_is_trusted_without_a_restart(issuer: Issuer, tmp_path: Path) -> None:
@@ -289,9 +304,9 @@ async def test_an_issuer_cannot_point_to_local_files(issuer: Issuer, tmp_path: P
     file = tmp_path / "keys.json"
     file.write_text(json.dumps(issuer.document("/keys")))
 
-    def read(place: str) -> Any:
+    def read(url: str) -> Any:
         discovery = {"issuer": issuer.url, "jwks_uri": str(file)}
-        return discovery if place.startswith("https://") else json.loads(Path(place).read_text())
+        return discovery if url.startswith("https://") else json.loads(Path(url).read_text())
 
     keys = Keys(issuer.url, "", read, lambda: 1000.0)
     with pytest.raises(NotReady):
@@ -305,55 +320,60 @@ async def test_only_the_first_issuer_sees_the_nodes_token(
     """The token is a secret between that issuer and the node."""
     file = tmp_path / "token"
     file.write_text("secret")
-    places = {issuer.url: ""} if first else {"https://example.com": "", issuer.url: ""}
+    key_locations = {issuer.url: ""} if first else {"https://example.com": "", issuer.url: ""}
     node = await start_node(
         Limits(),
         security=TOKENS_ON,
-        issuers=Issuers(places, audience=AUDIENCE, ca_file=issuer.ca, token_file=file),
+        issuers=Issuers(key_locations, audience=AUDIENCE, ca_file=issuer.ca, token_file=file),
     )
     await node.http("GET", "/v1/status", headers={"Authorization": f"Bearer {issuer.sign()}"})
     assert issuer.authorization == ("Bearer secret" if first else None)
     await node.api.close()
 
 
-async def test_only_a_global_administrator_binds_identities_to_tokens(world: World) -> None:
+async def test_only_a_global_administrator_binds_identities_to_tokens(deployment: Deployment) -> None:
     """Whoever binds an identity first excludes everyone else."""
-    part = admit(make(("admin", b"shop/")), world.node)
-    assert (await world.create(by=part)).status == 403
-    assert (await world.create(identity={"issuer": "", "subject": "x"})).status == 400
-    assert (await world.create(identity={"issuer": "x"})).status == 400
+    part = admit(make(("admin", b"shop/")), deployment.node)
+    assert (await deployment.create(creator=part)).status == 403
+    assert (await deployment.create(identity={"issuer": "", "subject": "x"})).status == 400
+    assert (await deployment.create(identity={"issuer": "x"})).status == 400
 
 
-@pytest.mark.parametrize("place", ["a file", "nowhere"])
-async def test_keys_in_a_file(issuer: Issuer, tmp_path: Path, place: str) -> None:
+@pytest.mark.parametrize("url", ["a file", "nowhere"])
+async def test_issuer_keys_can_be_loaded_from_a_file(issuer: Issuer, tmp_path: Path, url: str) -> None:
     """While the keys are missing the client may retry, because it is not at fault."""
     file = tmp_path / "keys.json"
-    if place == "a file":
+    if url == "a file":
         file.write_text(json.dumps(issuer.document("/keys")))
     node = await start_node(
         Limits(), security=TOKENS_ON, issuers=Issuers({issuer.url: str(file)}, audience=AUDIENCE)
     )
     reply = await node.http("GET", "/v1/status", headers={"Authorization": f"Bearer {issuer.sign()}"})
-    assert reply.status == (401 if place == "a file" else 503)
+    assert reply.status == (401 if url == "a file" else 503)
     await node.api.close()
 
 
 async def test_a_watch_continues_after_token_renewal(
-    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in a pod, the file is replaced long before the old token expires."""
     monkeypatch.setattr(environment, "TOKEN_READ_SECONDS", 0.0)
-    await world.create(grants=[{"role": "read", "prefix": "shop/"}, {"role": "write", "prefix": "shop/"}])
+    await deployment.create(
+        grants=[{"role": "read", "prefix": "shop/"}, {"role": "write", "prefix": "shop/"}]
+    )
     file = tmp_path / "token"
-    file.write_text(world.issuer.sign())
-    guard = world.node.api.admission.guard
+    file.write_text(deployment.issuer.sign())
+    guard = deployment.node.api.admission.guard
     assert guard is not None
-    async with asyncio.timeout(20), Client(f"http://127.0.0.1:{world.node.api.port}", token=file) as client:
+    async with (
+        asyncio.timeout(20),
+        Client(f"http://127.0.0.1:{deployment.node.api.port}", token=file) as client,
+    ):
         watch = client.watch(prefix="shop/", initial=True)
         await client.put("shop/0", "")
         assert (await anext(watch)).key == "shop/0"
-        await world.create("another")  # a change of other tokens doesn't disturb it
-        file.write_text(world.issuer.sign(exp=int(time.time()) + 7200))
+        await deployment.create("another")  # changes to other tokens do not affect it
+        file.write_text(deployment.issuer.sign(exp=int(time.time()) + 7200))
         monkeypatch.setattr(guard, "_clock", lambda: time.time() + 3600)
         for number in range(1, 4):
             await client.put(f"shop/{number}", "")

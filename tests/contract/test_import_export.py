@@ -17,8 +17,8 @@ RELEASED_EXPORTS = sorted((Path(__file__).parents[1] / "golden/exports").iterdir
 
 @pytest.fixture
 def kv(client):
-    return lambda *words, stdin=None: run(
-        "kv", *map(str, words), "--endpoints", client.endpoints[0], stdin=stdin
+    return lambda *arguments, stdin=None: run(
+        "kv", *map(str, arguments), "--endpoints", client.endpoints[0], stdin=stdin
     )
 
 
@@ -36,11 +36,11 @@ def test_every_format_round_trips_through_a_node(kv, client, data):
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, f"out.{format}")
             options = ["--with-end"] if format == "ndjson" else []
-            done = kv(
+            result = kv(
                 "export", "--prefix=from/", "--strip-prefix", "--format", format, "--file", path, *options
             )
-            if format == "env" and done.exit_code == 2:
-                assert "is binary" in done.stderr or "would both be" in done.stderr
+            if format == "env" and result.exit_code == 2:
+                assert "is binary" in result.stderr or "would both be" in result.stderr
                 assert not path.exists()
                 continue
             options = ["--format=json"] if format == "json" else []
@@ -58,8 +58,8 @@ def test_content_types_round_trip(kv, client, tmp_path, format):
 
 @pytest.mark.parametrize("path", RELEASED_EXPORTS, ids=lambda path: path.stem)
 def test_an_export_of_a_released_version_imports(kv, client, path):
-    done = kv("import", path)
-    assert (done.exit_code, done.stderr) == (0, "")
+    result = kv("import", path)
+    assert (result.exit_code, result.stderr) == (0, "")
     assert stored(client) == {"city": "Zürich\n".encode(), "logo": b"\0\xff", "test": b"abcd", "z/empty": b""}
     assert client.get("logo").content_type == "image/png"
 
@@ -74,10 +74,10 @@ def test_an_export_of_a_released_version_imports(kv, client, path):
 )
 def test_a_damaged_export_writes_nothing(kv, client, tmp_path, damage, code, message):
     (tmp_path / "export").write_bytes(damage(RELEASED_EXPORTS[0].read_bytes()))
-    done = kv("import", tmp_path / "export")
-    assert done.exit_code == code
-    assert message in done.stderr
-    assert "Nothing was written" in done.stderr
+    result = kv("import", tmp_path / "export")
+    assert result.exit_code == code
+    assert message in result.stderr
+    assert "Nothing was written" in result.stderr
     assert stored(client) == {}
 
 
@@ -97,23 +97,23 @@ def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
     for key, value in before.items():
         client.put(key, value)
     text = f"same: 1\nport: 443\nlong: {'x' * 100}new\nhost: db\n".encode()
-    done = kv("import", "-", "--prefix", "app/", "--dry-run", stdin=text)
-    assert done.stdout.splitlines()[1:] == [
+    result = kv("import", "-", "--prefix", "app/", "--dry-run", stdin=text)
+    assert result.stdout.splitlines()[1:] == [
         "changed\tapp/port\t80\t443",
         f"changed\tapp/long\t…{'x' * 20}old\t…{'x' * 20}new",
         "created\tapp/host\t\tdb",
     ]
-    assert "1 created, 2 changed, 1 unchanged" in done.stderr
+    assert "1 created, 2 changed, 1 unchanged" in result.stderr
     lines = b'{"op":"delete","key":"app/port"}\n{"key":"app/port","json":[1]}\n'
-    done = kv("import", "-", "--dry-run", "-o", "json", stdin=lines)
-    assert [json.loads(line)["change"] for line in done.stdout.splitlines()] == ["deleted", "created"]
+    result = kv("import", "-", "--dry-run", "-o", "json", stdin=lines)
+    assert [json.loads(line)["change"] for line in result.stdout.splitlines()] == ["deleted", "created"]
     assert stored(client) == before
 
 
 def test_a_rejected_record_is_reported_by_its_line_in_the_file(kv):
-    done = kv("import", "-", stdin=b"# note\n\nkey,value\na,1\n,2\n")
-    assert done.exit_code == 2
-    assert "line 5: " in done.stderr
+    result = kv("import", "-", stdin=b"# note\n\nkey,value\na,1\n,2\n")
+    assert result.exit_code == 2
+    assert "line 5: " in result.stderr
 
 
 def test_piped_rows_are_unambiguous_for_any_key_and_value(kv, client):

@@ -13,7 +13,7 @@ from raftkv.client import Append, Compare, Delete, Get, LineResult, Put, SyncCli
 from raftkv.client.responses import key_bytes
 from tests.seeds import seeds
 
-PIECES = (
+FRAGMENTS = (
     b"a",
     b"b/",
     b"\xff",
@@ -31,8 +31,8 @@ PIECES = (
 def keys(request: pytest.FixtureRequest) -> list[str]:
     """Returns keys in byte order, which is the store's order. Only some are valid UTF-8."""
     random = Random(request.param)
-    made = {b"".join(random.choices(PIECES, k=random.randrange(1, 6))) for _ in range(40)}
-    return [raw.decode(errors="surrogateescape") for raw in sorted({*made, b"text", b"\xff\xfe"})]
+    generated = {b"".join(random.choices(FRAGMENTS, k=random.randrange(1, 6))) for _ in range(40)}
+    return [raw.decode(errors="surrogateescape") for raw in sorted({*generated, b"text", b"\xff\xfe"})]
 
 
 def batch(client: SyncClient, *operations: dict[str, Any]) -> None:
@@ -41,7 +41,7 @@ def batch(client: SyncClient, *operations: dict[str, Any]) -> None:
     assert [result.error for result in results] == [None] * len(operations)
 
 
-def test_reads_writes_and_lists(client: SyncClient, keys: list[str]) -> None:
+def test_binary_keys_can_be_written_read_and_listed(client: SyncClient, keys: list[str]) -> None:
     for key in keys:
         assert client.put(key, key_bytes(key)).created
         assert client.append(key, "!").length == len(key_bytes(key)) + 1
@@ -49,8 +49,8 @@ def test_reads_writes_and_lists(client: SyncClient, keys: list[str]) -> None:
         assert client.get_item(key).key == key
     assert [item.key for item in client.list(keys_only=True)] == keys
     for key in keys:
-        below = [other for other in keys if key_bytes(other).startswith(key_bytes(key))]
-        assert [item.key for item in client.list(key)] == below
+        prefixed = [other for other in keys if key_bytes(other).startswith(key_bytes(key))]
+        assert [item.key for item in client.list(key)] == prefixed
     assert [item.key for item in client.list(start=keys[3], end=keys[9])] == keys[3:9]
     assert client.delete(keys[0], previous=True).previous.key == keys[0]  # type: ignore[union-attr]
     assert client.delete_prefix("\udcff").deleted == sum(key.startswith("\udcff") for key in keys)
@@ -65,13 +65,13 @@ def test_an_export_can_be_imported(client: SyncClient, keys: list[str]) -> None:
     assert {item.key: item.value for item in client.export()} == {key: key_bytes(key) for key in keys}
 
 
-def test_watches_and_the_history(client: SyncClient, keys: list[str]) -> None:
+def test_binary_keys_appear_in_watches_and_history(client: SyncClient, keys: list[str]) -> None:
     start = client.revision()
     for key in keys:
         client.put(key, "1")
         client.delete(key)
-    everything = islice(client.watch(prefix="", after=start, previous=True), 2 * len(keys))
-    assert [(event.type, event.key) for event in everything] == [
+    events = islice(client.watch(prefix="", after=start, previous=True), 2 * len(keys))
+    assert [(event.type, event.key) for event in events] == [
         (kind, key) for key in keys for kind in ("put", "delete")
     ]
     for key in keys:
@@ -80,16 +80,18 @@ def test_watches_and_the_history(client: SyncClient, keys: list[str]) -> None:
     assert next(iter(client.watch(initial=True, prefix=""))).key == keys[-1]
 
 
-def test_transactions(client: SyncClient, keys: list[str]) -> None:
+def test_binary_keys_work_in_transactions(client: SyncClient, keys: list[str]) -> None:
     for key in keys:
-        done = client.txn([Compare(key, "exists", "==", False)], [Put(key, "1"), Append(key, "2"), Get(key)])
-        assert done.succeeded
-        assert (done.responses[2]["key"], done.responses[2]["value"]) == (key, b"12")
-    done = client.txn(success=[Delete(key, previous=True) for key in keys])
-    assert [response["prev"]["key"] for response in done.responses] == keys
+        result = client.txn(
+            [Compare(key, "exists", "==", False)], [Put(key, "1"), Append(key, "2"), Get(key)]
+        )
+        assert result.succeeded
+        assert (result.responses[2]["key"], result.responses[2]["value"]) == (key, b"12")
+    result = client.txn(success=[Delete(key, previous=True) for key in keys])
+    assert [response["prev"]["key"] for response in result.responses] == keys
 
 
-def test_leases(client: SyncClient, keys: list[str]) -> None:
+def test_binary_keys_work_with_leases(client: SyncClient, keys: list[str]) -> None:
     lease = client.grant_lease(60)
     for key in keys:
         client.put(key, "1", lease=lease)

@@ -27,21 +27,23 @@ def bucket():
 
 @pytest.fixture
 def node(bucket):
-    with SyncClient("http://127.0.0.1:1") as starter:
-        node = starter.run(start_large_node(bucket, Limits()))
+    with SyncClient("http://127.0.0.1:1") as runner:
+        node = runner.run(start_large_node(bucket, Limits()))
         yield node
-        starter.run(node.close())
+        runner.run(node.close())
 
 
 @pytest.fixture
 def client(node):
-    with SyncClient(f"http://127.0.0.1:{node.api.port}", timeout_s=60, cache_bytes_max=1 << 20) as made:
-        yield made
+    with SyncClient(f"http://127.0.0.1:{node.api.port}", timeout_s=60, cache_bytes_max=1 << 20) as writer:
+        yield writer
 
 
 @pytest.fixture
 def cli(client):
-    return lambda *words, stdin=None: run(*map(str, words), "--endpoints", client.endpoints[0], stdin=stdin)
+    return lambda *arguments, stdin=None: run(
+        *map(str, arguments), "--endpoints", client.endpoints[0], stdin=stdin
+    )
 
 
 class Pipe(io.BytesIO):
@@ -49,15 +51,15 @@ class Pipe(io.BytesIO):
         return False
 
 
-def fail_once(bucket, part, then=lambda: None):
-    class Once:
+def fail_once(bucket, part, callback=lambda: None):
+    class FailOnce:
         def __contains__(self, number):
             if number == part:
                 bucket.failing = ()
-                then()
+                callback()
             return number == part
 
-    bucket.failing = Once()
+    bucket.failing = FailOnce()
 
 
 @pytest.mark.parametrize("wrap", [bytes, io.BytesIO, Pipe])
@@ -85,9 +87,9 @@ def test_the_asynchronous_client_reads_from_any_position(client):
 
 def test_an_open_value_is_an_ordinary_file(client):
     archive = io.BytesIO()
-    with zipfile.ZipFile(archive, "w") as made:
-        made.writestr("large", LARGE)
-        made.writestr("note", "hello")
+    with zipfile.ZipFile(archive, "w") as writer:
+        writer.writestr("large", LARGE)
+        writer.writestr("note", "hello")
     client.put("a.zip", archive.getvalue())
     with client.open("a.zip") as file, zipfile.ZipFile(file) as opened:
         assert opened.read("note") == b"hello"
@@ -146,7 +148,7 @@ def test_an_upload_is_retried_after_an_unknown_outcome(client, node):
 
 
 @pytest.mark.parametrize("kind", [io.BytesIO, Pipe])
-def test_a_file_that_fails_writes_nothing(client, kind):
+def test_a_failed_file_read_writes_nothing(client, kind):
     class Broken(kind):
         def read(self, size):
             if self.tell() > 2 << 20:
@@ -200,19 +202,23 @@ def test_a_terminal_gets_a_progress_bar(monkeypatch, tmp_path):
         (Pipe(LARGE), "1.0 MiB"),
     ):
         monkeypatch.setattr(sys, "stderr", Terminal())
-        with file, upload_progress(file) as shown:
-            shown.read(len(LARGE) * 2)
+        with file, upload_progress(file) as wrapped:
+            wrapped.read(len(LARGE) * 2)
         assert expected in sys.stderr.getvalue()
 
 
 def test_commands_show_size_and_digest(cli, client):
     client.put("a", LARGE)
-    for words in (("kv", "list"), ("kv", "get", "--prefix", "a"), ("watch", "a", "--initial", "--count", 1)):
-        assert f"{len(LARGE)} bytes, sha256 {SHA256}" in cli(*words).stdout
-        output = json.loads(cli(*words, "-o", "json").stdout)
+    for arguments in (
+        ("kv", "list"),
+        ("kv", "get", "--prefix", "a"),
+        ("watch", "a", "--initial", "--count", 1),
+    ):
+        assert f"{len(LARGE)} bytes, sha256 {SHA256}" in cli(*arguments).stdout
+        output = json.loads(cli(*arguments, "-o", "json").stdout)
         assert (output["size"], output["sha256"], "value" in output) == (len(LARGE), SHA256, False)
-    for words in (("edit", "a"), ("diff", "a", "text")):
-        assert "too large" in cli("kv", *words).stderr
+    for arguments in (("edit", "a"), ("diff", "a", "text")):
+        assert "too large" in cli("kv", *arguments).stderr
 
 
 def test_a_directory_export_round_trips_large_values(cli, client, tmp_path):
@@ -227,20 +233,24 @@ def test_a_directory_export_round_trips_large_values(cli, client, tmp_path):
 @pytest.mark.parametrize("format", ["ndjson", "json", "yaml", "env", "csv"])
 def test_other_exports_fail_rather_than_drop_a_large_value(cli, client, tmp_path, format):
     client.put("a", LARGE)
-    done = cli("kv", "export", "--format", format, "--file", tmp_path / "out")
-    assert (done.exit_code, "--format dir" in done.stderr, list(tmp_path.iterdir())) == (2, True, [])
+    result = cli("kv", "export", "--format", format, "--file", tmp_path / "out")
+    assert (result.exit_code, "--format dir" in result.stderr, list(tmp_path.iterdir())) == (2, True, [])
 
 
 def test_an_import_rejects_a_line_that_has_only_a_digest(cli, client, tmp_path):
     client.put("a", LARGE)
     (tmp_path / "raw.ndjson").write_bytes(b"".join(client.export_lines()))
-    done = cli("kv", "import", tmp_path / "raw.ndjson", "--prefix", "copy/")
-    assert (done.exit_code, "Nothing was written" in done.stderr) == (2, True)
+    result = cli("kv", "import", tmp_path / "raw.ndjson", "--prefix", "copy/")
+    assert (result.exit_code, "Nothing was written" in result.stderr) == (2, True)
 
 
 def test_without_values_in_the_store_an_import_with_a_huge_file_writes_nothing(tmp_path):
     (tmp_path / "a").write_bytes(b"small")
     (tmp_path / "z").write_bytes(THREE_PARTS)
     with client_of_new_node() as client:
-        done = run("kv", "import", str(tmp_path), "--endpoints", client.endpoints[0])
-        assert (done.exit_code, "Nothing was written" in done.stderr, list(client.list())) == (2, True, [])
+        result = run("kv", "import", str(tmp_path), "--endpoints", client.endpoints[0])
+        assert (result.exit_code, "Nothing was written" in result.stderr, list(client.list())) == (
+            2,
+            True,
+            [],
+        )

@@ -1,4 +1,4 @@
-"""`service/locks.py` and `service/leases.py` at level 5, while the cluster comes and goes."""
+"""Locks and leases (`service/locks.py`, `service/leases.py`) at level 5, across cluster outages."""
 
 from __future__ import annotations
 
@@ -49,18 +49,18 @@ def queue(node: Node) -> list[bytes]:
     return [item.key for item in node.service.machine.scan(b"jobs/", b"jobs0", 9)]
 
 
-def request_of(lease: int, **options: Any) -> locks.LockRequest:
+def lock_request(lease: int, **options: Any) -> locks.LockRequest:
     return replace(locks.LockRequest(b"jobs/", b"jobs/%x" % lease, lease, b"", 20), **options)
 
 
-def acquiring(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
+def start_acquire(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
     client = locks.Client(lambda: False, lambda: None, lambda seconds: None)
-    return asyncio.create_task(locks.acquire(node.service, request_of(lease, **options), client))
+    return asyncio.create_task(locks.acquire(node.service, lock_request(lease, **options), client))
 
 
-async def waiting(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
+async def enqueue_waiter(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
     count = node.service.watches.count
-    task = acquiring(node, lease, **options)
+    task = start_acquire(node, lease, **options)
     await until(lambda: b"jobs/%x" % lease in queue(node) and node.service.watches.count > count)
     return task
 
@@ -69,8 +69,8 @@ async def waiting(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.
 async def test_waiters_keep_their_order_through_an_outage(
     node: Node, monkeypatch: pytest.MonkeyPatch, ttl_ms: int
 ) -> None:
-    await acquiring(node, 1)
-    second, third = [await waiting(node, lease, ttl_ms=ttl_ms) for lease in (4 if ttl_ms else 2, 3)]
+    await start_acquire(node, 1)
+    second, third = [await enqueue_waiter(node, lease, ttl_ms=ttl_ms) for lease in (4 if ttl_ms else 2, 3)]
     monkeypatch.setattr(watches, "STALE_S", 0)
     node.consensus.read_error = node.consensus.propose_error = NoLeader("no leader is known")
     node.service.watches.check_freshness()
@@ -78,75 +78,75 @@ async def test_waiters_keep_their_order_through_an_outage(
         await asyncio.sleep(0)
     node.consensus.read_error = node.consensus.propose_error = None
     await write(node, Delete(b"jobs/1"))
-    held = await second
+    acquired = await second
     assert not third.done()
-    await write(node, Delete(held.item.key))
-    assert (await third).item.create_revision > held.item.create_revision
+    await write(node, Delete(acquired.item.key))
+    assert (await third).item.create_revision > acquired.item.create_revision
 
 
 async def test_a_waiter_needs_no_history(node: Node) -> None:
-    await acquiring(node, 1)
-    second = await waiting(node, 2)
+    await start_acquire(node, 1)
+    second = await enqueue_waiter(node, 2)
     await write(node, *(Put(b"big/%d" % n, bytes(500_000)) for n in range(3)), DeletePrefix(b"big/", 9))
     await write(node, Compact(node.service.machine.revision), Delete(b"jobs/1"))
     assert (await second).item.key == b"jobs/2"
 
 
-async def test_a_waiter_learns_at_once_that_its_lease_has_ended(node: Node) -> None:
-    await acquiring(node, 1)
-    second = await waiting(node, 2)
+async def test_a_waiter_is_notified_immediately_when_its_lease_ends(node: Node) -> None:
+    await start_acquire(node, 1)
+    second = await enqueue_waiter(node, 2)
     await write(node, EndLease(2))
     with pytest.raises(NoSuchLease):
         await second
 
 
-async def test_a_claim_is_removed_once_there_is_a_leader_again(node: Node) -> None:
-    await acquiring(node, 1)
-    second = await waiting(node, 2)
+async def test_an_abandoned_claim_is_removed_once_a_leader_is_elected(node: Node) -> None:
+    await start_acquire(node, 1)
+    second = await enqueue_waiter(node, 2)
     node.consensus.propose_error = NoLeader("no leader is known")
     second.cancel()
     await asyncio.wait([second])
     assert queue(node) == [b"jobs/1", b"jobs/2"]
     node.consensus.propose_error = None
     await until(lambda: queue(node) == [b"jobs/1"])
-    assert node.service.machine.leases.get(2) is not None  # it is the client's own
+    assert node.service.machine.leases.get(2) is not None  # the client owns the lease
 
 
 async def test_a_late_removal_spares_the_claim_of_a_newer_request(node: Node) -> None:
     """The client has retried with the same lease, and so with the same key."""
-    await acquiring(node, 1)
-    first = await waiting(node, 2)
+    await start_acquire(node, 1)
+    first = await enqueue_waiter(node, 2)
     stale = AbandonLock(b"jobs/2", 2, node.service.machine.leases.waiter(2, b"jobs/2") or b"", False)
-    again = await waiting(node, 2)
+    retry = await enqueue_waiter(node, 2)
     await write(node, stale)
     first.cancel()
     await asyncio.wait([first])
     await write(node, Delete(b"jobs/1"))
-    assert (await again).item.create_revision == 3
+    assert (await retry).item.create_revision == 3
 
 
 async def test_a_failed_request_does_not_release_the_lock_that_its_client_holds(node: Node) -> None:
-    await acquiring(node, 1)
-    gone = locks.Client(lambda: True, lambda: None, lambda seconds: None)
+    await start_acquire(node, 1)
+    disconnected = locks.Client(lambda: True, lambda: None, lambda seconds: None)
     with pytest.raises(ConnectionResetError):
-        await locks.acquire(node.service, request_of(1), gone)
+        await locks.acquire(node.service, lock_request(1), disconnected)
     assert queue(node) == [b"jobs/1"]
 
 
-async def test_a_claim_with_an_unknown_outcome_is_repeated(node: Node) -> None:
+async def test_a_claim_with_an_unknown_outcome_is_retried(node: Node) -> None:
     node.consensus.commit_error = CommitTimeout("it may yet be committed")
-    assert (await acquiring(node, 1)).item.key == b"jobs/1"
+    assert (await start_acquire(node, 1)).item.key == b"jobs/1"
 
 
-async def test_a_request_that_times_out_takes_its_lease_with_it(node: Node) -> None:
-    await acquiring(node, 1)
+async def test_a_timed_out_request_revokes_its_lease(node: Node) -> None:
+    await start_acquire(node, 1)
     with pytest.raises(LockHeld):
-        await acquiring(node, 9, ttl_ms=60_000, wait_s=0)
+        await start_acquire(node, 9, ttl_ms=60_000, wait_s=0)
     assert (queue(node), node.service.machine.leases.get(9)) == ([b"jobs/1"], None)
 
 
 async def test_keepalives_on_one_stream_share_their_log_entries(node: Node) -> None:
-    """One round trip for each would let thousands of leases expire between distant members."""
+    """One round trip per keepalive would let thousands of leases expire between distant members."""
     caller = Caller(node.api.port)
     path = "/etcdserverpb.Lease/LeaseKeepAlive"
     stream = caller.stream(path, etcd.LeaseKeepAliveRequest, etcd.LeaseKeepAliveResponse)
@@ -184,7 +184,7 @@ async def test_renewals_of_several_clients_share_a_command(node: Node) -> None:
     ],
 )
 async def test_a_response_has_the_revision_of_its_own_write(node: Node, path: str, body: bytes) -> None:
-    await acquiring(node, 1)
+    await start_acquire(node, 1)
     node.consensus.hold()
     count = len(node.consensus.proposed)
     response = asyncio.create_task(node.http("POST", path, body))
@@ -199,15 +199,15 @@ async def test_a_response_has_the_revision_of_its_own_write(node: Node, path: st
 async def test_a_new_request_does_not_wait_on_a_node_without_a_leader(node: Node) -> None:
     node.consensus.follow(None, None)
     with pytest.raises(NoLeader):
-        await acquiring(node, 1)
+        await start_acquire(node, 1)
 
 
 @pytest.mark.parametrize("ttl_ms", [30, 3_600_000], ids=["while it renews", "while it watches"])
-async def test_a_client_that_can_keep_its_place_leaves_a_node_that_is_cut_off(
+async def test_a_client_that_can_resume_leaves_a_partitioned_node(
     node: Node, monkeypatch: pytest.MonkeyPatch, ttl_ms: int
 ) -> None:
-    await acquiring(node, 1)
-    second = await waiting(node, 4, ttl_ms=ttl_ms, repeats=True)
+    await start_acquire(node, 1)
+    second = await enqueue_waiter(node, 4, ttl_ms=ttl_ms, repeats=True)
     monkeypatch.setattr(watches, "STALE_S", 0)
     monkeypatch.setattr(locks, "UNAVAILABLE_GRACE_S", 0)
     node.consensus.read_error = node.consensus.propose_error = NoLeader("no leader is known")

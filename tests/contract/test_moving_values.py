@@ -45,12 +45,12 @@ class Node:
             marks=mover.Marks.of(QUOTA),
         )
 
-    def _run(self, thread, job, done):
+    def _run(self, thread, job, callback):
         try:
             result = job()
         except RaftkvError as error:
             result = error
-        asyncio.get_running_loop().call_soon(done, result)
+        asyncio.get_running_loop().call_soon(callback, result)
 
     async def write(self, command):
         return (await self.service.write(command, timeout_s=60, size_bytes=command.size_bytes)).result
@@ -68,9 +68,9 @@ class Node:
     async def collect_twice(self):
         for _ in range(2):
             number = (await self.write(ReserveObject(0, 0))).object
-            await self.collected(lambda number=number: self.machine.objects.get(number) is None)
+            await self.collect_until(lambda number=number: self.machine.objects.get(number) is None)
 
-    async def collected(self, condition):
+    async def collect_until(self, condition):
         def later():
             self.consensus.log_time_ms += garbage.GRACE_MS // 20
             return condition()
@@ -108,7 +108,7 @@ async def test_four_times_the_quota_can_be_written_without_an_error(node):
     assert {key: await node.value(key) for key in VALUES} == VALUES
 
 
-async def test_nothing_moves_below_the_mark(node):
+async def test_no_value_moves_below_the_high_watermark(node):
     await node.fill(20)
     await node.forget_history()
     await node.collect_twice()
@@ -146,13 +146,13 @@ async def test_appends_and_ordering_fetch_cold_values(node):
     await node.fill()
     first, second, third = (key for key in list(VALUES)[:3] if node.machine.get(key).reference)
 
-    def above(key):
+    def is_greater(key):
         return (Compare(key, "value", ">", VALUES[key][:-1]),)
 
     assert (await node.write(Append(first, b"!", 1 << 20))).length == 2001
     assert await node.value(first) == VALUES[first] + b"!"
-    assert (await node.write(Transaction(above(second), (Put(b"x", b""),), ()))).succeeded
-    assert (await node.write(Transaction(above(third), (Get(b"x"),), ()))).succeeded
+    assert (await node.write(Transaction(is_greater(second), (Put(b"x", b""),), ()))).succeeded
+    assert (await node.write(Transaction(is_greater(third), (Get(b"x"),), ()))).succeeded
 
 
 async def test_an_append_to_a_cold_value_is_not_applied_while_the_store_is_down(node):
@@ -167,7 +167,7 @@ async def test_an_append_to_a_cold_value_is_not_applied_while_the_store_is_down(
     ).succeeded
 
 
-async def test_a_pack_that_reads_back_wrong_is_not_used(node):
+async def test_a_pack_that_fails_verification_is_not_used(node):
     node.store.before_write = node.store.damaged.add
     await node.fill(30)
     await node.forget_history()
@@ -184,7 +184,7 @@ async def test_sparse_packs_are_rewritten_and_their_objects_deleted(node):
         await node.write(Delete(key))
     await node.forget_history()
     objects = node.machine.objects
-    await node.collected(lambda: 2 * objects.garbage_bytes <= objects.stored_bytes < 60 * 2000)
+    await node.collect_until(lambda: 2 * objects.garbage_bytes <= objects.stored_bytes < 60 * 2000)
 
     assert before - set(node.parts)
     assert len(node.parts) == objects.count
@@ -192,7 +192,7 @@ async def test_sparse_packs_are_rewritten_and_their_objects_deleted(node):
 
 
 @pytest.mark.parametrize("needed_by", ["history", "backup", "reader"])
-async def test_garbage_waits_for_whoever_needs_it(node, monkeypatch, needed_by):
+async def test_garbage_is_retained_while_it_is_referenced(node, monkeypatch, needed_by):
     await node.fill()
     node.restorable = Restorable(0 if needed_by == "backup" else 1 << 60)
     monkeypatch.setattr(garbage, "RENEWALS", 1 << 30)
@@ -212,31 +212,31 @@ async def test_garbage_waits_for_whoever_needs_it(node, monkeypatch, needed_by):
     node.restorable = Restorable(1 << 60)
 
     await node.forget_history()
-    await node.collected(lambda: not node.parts and not node.machine.objects.count)
+    await node.collect_until(lambda: not node.parts and not node.machine.objects.count)
 
 
-async def test_an_idle_cluster_frees_what_only_an_expired_history_needs(node):
+async def test_an_idle_cluster_frees_objects_of_expired_history(node):
     await node.fill()
     await node.write(Transaction((), tuple(map(Delete, VALUES)), ()))
     node.consensus.log_time_ms += 2 * node.machine.history.window.age_ms
 
-    await node.collected(lambda: not node.parts)
+    await node.collect_until(lambda: not node.parts)
 
 
-async def test_turning_off_needs_room_and_brings_every_value_back(node):
+async def test_disabling_needs_capacity_and_loads_all_values_back(node):
     await node.fill()
-    switch = node.service.stored_values
+    stored_values = node.service.stored_values
     with pytest.raises(QuotaExceeded, match="would take"):
-        await switch.turn_off(60)
+        await stored_values.turn_off(60)
     number = (await node.write(ReserveObject(9, 60_000))).object
     await node.write(PutReference.of_put(Put(b"large", b""), Reference(number, 0, 9, bytes(32))))
     with pytest.raises(BadRequest, match="large values"):
-        await switch.turn_off(60)
+        await stored_values.turn_off(60)
     kept = list(VALUES)[:40]
     await node.write(Transaction((), tuple(map(Delete, [b"large", *list(VALUES)[40:]])), ()))
 
-    await switch.turn_off(60)
+    await stored_values.turn_off(60)
     await until(lambda: node.machine.objects.mode == "off")
 
     assert [node.machine.get(key).value for key in kept] == [VALUES[key] for key in kept]
-    await node.collected(lambda: not node.parts)
+    await node.collect_until(lambda: not node.parts)

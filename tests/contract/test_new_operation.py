@@ -39,7 +39,7 @@ def add_multiply(package: Path) -> None:
     )
 
 
-def test_a_new_operation_is_found_everywhere(tmp_path: Path) -> None:
+def test_a_new_operation_is_available_on_every_path(tmp_path: Path) -> None:
     add_multiply(tmp_path / "raftkv")
     result = subprocess.run(
         [sys.executable, "-m", "tests.contract.test_new_operation"],
@@ -50,13 +50,13 @@ def test_a_new_operation_is_found_everywhere(tmp_path: Path) -> None:
         timeout=120,
     )
     assert result.returncode == 0, result.stderr
-    found = json.loads(result.stdout)
-    assert found["by itself"] == {"revision": 4, "product": 14}
-    assert found["in a transaction"]["responses"] == [{"revision": 5, "product": 42}]
-    assert found["in a batch"] == {"status": 200, "revision": 6, "product": 210}
-    assert found["repeated"] == [{"revision": 7, "product": 2100}] * 2
-    assert found["without permission to read"] == [403, 403, 403]
-    assert found["described"] == {
+    responses = json.loads(result.stdout)
+    assert responses["by itself"] == {"revision": 4, "product": 14}
+    assert responses["in a transaction"]["responses"] == [{"revision": 5, "product": 42}]
+    assert responses["in a batch"] == {"status": 200, "revision": 6, "product": 210}
+    assert responses["repeated"] == [{"revision": 7, "product": 2100}] * 2
+    assert responses["without permission to read"] == [403, 403, 403]
+    assert responses["described"] == {
         "op": True,
         "factor": True,
         "schemas": ["Multiplied", "MultiplyBody", "MultiplyLine"],
@@ -68,8 +68,8 @@ async def multiply() -> dict[str, Any]:
     node = await start_node(Limits(), security=Security(auth="tokens"))
     admin, writer = admit(make(("admin", b"")), node), admit(make(("write", b"")), node)
 
-    async def ask(target: str, body: object = None, who: dict[str, str] = admin.headers) -> Reply:
-        return await node.http("POST", target, b"" if body is None else json.dumps(body).encode(), who)
+    async def post(target: str, body: object = None, headers: dict[str, str] = admin.headers) -> Reply:
+        return await node.http("POST", target, b"" if body is None else json.dumps(body).encode(), headers)
 
     await node.http("PUT", "/v1/kv/n", b"7", admin.headers)
     calls: list[tuple[str, object]] = [
@@ -77,10 +77,10 @@ async def multiply() -> dict[str, Any]:
         ("/v1/txn", {"success": [{"multiply": {"key": "n", "factor": 3}}]}),
         ("/v1/batch", {"op": "multiply", "key": "n", "factor": 5}),
     ]
-    refused = [await ask(*call, writer.headers) for call in calls]
-    single, transaction, batch = [await ask(*call) for call in calls]
-    once = admin.headers | {"Idempotency-Key": "once", "If-Match": '"6", "99"'}
-    repeated = [await ask("/v1/kv/n?op=multiply&factor=10", None, once) for _ in range(2)]
+    refused = [await post(*call, writer.headers) for call in calls]
+    single, transaction, batch = [await post(*call) for call in calls]
+    idempotent = admin.headers | {"Idempotency-Key": "once", "If-Match": '"6", "99"'}
+    repeated = [await post("/v1/kv/n?op=multiply&factor=10", None, idempotent) for _ in range(2)]
     api = (await node.http("GET", "/openapi.json", None, admin.headers)).json
     parameters = {
         parameter["name"]: parameter for parameter in api["paths"]["/v1/kv/{key}"]["post"]["parameters"]

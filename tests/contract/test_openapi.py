@@ -18,14 +18,14 @@ from tests.contract.test_bad_requests import ALL
 
 DOCUMENT = document("1.0")
 OPERATIONS = [
-    (path, method, described)
+    (path, method, operation)
     for path, methods in DOCUMENT["paths"].items()
-    for method, described in methods.items()
+    for method, operation in methods.items()
 ]
 
 
-def names(described: dict[str, Any], place: str) -> set[str]:
-    return {parameter["name"] for parameter in described["parameters"] if parameter["in"] == place}
+def names(operation: dict[str, Any], location: str) -> set[str]:
+    return {parameter["name"] for parameter in operation["parameters"] if parameter["in"] == location}
 
 
 async def test_the_node_serves_the_document(http: Http) -> None:
@@ -37,39 +37,39 @@ async def test_the_node_serves_the_document(http: Http) -> None:
 @pytest.mark.parametrize(
     "route", [*ROUTES, *BY_QUERY.values()], ids=lambda route: f"{route.name} {route.template}"
 )
-def test_every_route_is_described_with_all_it_takes_and_answers(route: Route) -> None:
-    described = DOCUMENT["paths"][route.template][route.method.lower()]
-    assert {parameter.name for parameter in route.parameters} <= names(described, "query")
-    assert set(route.headers) <= names(described, "header")
-    assert ("requestBody" in described) == (route.body is not None)
+def test_every_route_is_documented_with_its_parameters_and_responses(route: Route) -> None:
+    operation = DOCUMENT["paths"][route.template][route.method.lower()]
+    assert {parameter.name for parameter in route.parameters} <= names(operation, "query")
+    assert set(route.headers) <= names(operation, "header")
+    assert ("requestBody" in operation) == (route.body is not None)
     statuses = {str(status) for status in route.responses} | {
         str(STATUS_BY_CODE[code].status) for code in codes_of(route)
     }
-    assert statuses <= described["responses"].keys()
+    assert statuses <= operation["responses"].keys()
 
 
-def test_every_operation_described_is_dispatched() -> None:
+def test_every_documented_operation_is_dispatched() -> None:
     """The server accepts every documented path, method and query parameter."""
-    for path, method, described in OPERATIONS:
-        query = names(described, "query")
+    for path, method, operation in OPERATIONS:
+        query = names(operation, "query")
         for key_given in {True, False} if path == "/v1/kv" else {False}:
             if path == "/v1/kv" and not key_given and method in ("put", "post"):
                 continue
-            found = match(
+            matched = match(
                 method.upper(), path.replace("{", "").replace("}", "").encode(), [b"key"] * key_given
             )
-            assert found.route.template == path
-            query -= {parameter.name for parameter in found.route.parameters}
-            query -= {name for name, plain in IN_BASE64.items() if plain in found.route.by_name}
+            assert matched.route.template == path
+            query -= {parameter.name for parameter in matched.route.parameters}
+            query -= {name for name, plain in IN_BASE64.items() if plain in matched.route.by_name}
         assert not query, (method, path)
 
 
 def test_operation_ids_are_unique() -> None:
-    ids = [described["operationId"] for _, _, described in OPERATIONS]
+    ids = [operation["operationId"] for _, _, operation in OPERATIONS]
     assert len(set(ids)) == len(ids)
 
 
-def test_every_error_of_the_table_is_described_and_nothing_else() -> None:
+def test_documented_errors_match_the_error_table() -> None:
     described = {
         code
         for _, _, operation in OPERATIONS
@@ -77,18 +77,18 @@ def test_every_error_of_the_table_is_described_and_nothing_else() -> None:
         for code in response.get("x-codes", ())
     }
     # Operations report this code in their result.
-    beside = {"store_fenced"}
-    assert described == {kind.code for kind in TABLE} - beside
+    result_only = {"store_fenced"}
+    assert described == {kind.code for kind in TABLE} - result_only
 
 
-def test_one_code_has_one_status() -> None:
+def test_each_error_code_has_one_status() -> None:
     statuses: dict[str, set[int]] = {}
     for kind, row in TABLE.items():
         statuses.setdefault(kind.code, set()).add(row.status)
-    assert all(len(found) == 1 for found in statuses.values()), statuses
+    assert all(len(codes) == 1 for codes in statuses.values()), statuses
 
 
-def test_every_refusal_that_the_tests_provoke_is_described() -> None:
+def test_every_tested_rejection_is_documented() -> None:
     """The status and code of each bad request with a known route are in the document."""
     for case in ALL:
         if case.raw.count(b" ") < 2:
@@ -97,36 +97,36 @@ def test_every_refusal_that_the_tests_provoke_is_described() -> None:
         method, path = raw_method.decode("latin-1"), target.partition(b"?")[0]
         try:
             route = match(method, path, [b"key"] if b"key=" in target else []).route
-        except Exception:  # noqa: BLE001  # it has no route, which is what the case is about
+        except Exception:  # noqa: BLE001  # the case deliberately has no route
             continue
-        described = DOCUMENT["paths"][route.template][method.lower()]["responses"]
-        assert case.code in described[str(case.status)]["x-codes"], case.what
+        operation = DOCUMENT["paths"][route.template][method.lower()]["responses"]
+        assert case.code in operation[str(case.status)]["x-codes"], case.name
 
 
 def resolve(reference: str) -> Any:
-    place: Any = DOCUMENT
+    node: Any = DOCUMENT
     for part in reference.removeprefix("#/").split("/"):
-        place = place[part]
-    return place
+        node = node[part]
+    return node
 
 
 def references(part: Any) -> list[str]:
     if isinstance(part, dict):
-        own = [part["$ref"]] if "$ref" in part else []
-        return own + [found for child in part.values() for found in references(child)]
+        direct = [part["$ref"]] if "$ref" in part else []
+        return direct + [reference for child in part.values() for reference in references(child)]
     if isinstance(part, list | tuple):
-        return [found for child in part for found in references(child)]
+        return [reference for child in part for reference in references(child)]
     return []
 
 
-def test_every_reference_leads_somewhere() -> None:
-    found = references(DOCUMENT)
-    assert found
-    for reference in set(found):
+def test_every_reference_resolves() -> None:
+    all_references = references(DOCUMENT)
+    assert all_references
+    for reference in set(all_references):
         assert resolve(reference)
 
 
-async def test_a_problem_has_the_members_that_the_schema_has(node: Node) -> None:
+async def test_a_problem_matches_its_schema(node: Node) -> None:
     problem = (await node.http("PUT", "/v1/kv/" + "k" * 5000, b"v")).json
     schema = DOCUMENT["components"]["schemas"]["Problem"]
     assert set(schema["required"]) <= problem.keys() <= schema["properties"].keys()

@@ -26,25 +26,25 @@ def validator(schema: dict[str, Any]) -> Draft202012Validator:
     return Draft202012Validator({**schema, "components": DOCUMENT["components"]})
 
 
-def every_schema() -> Iterator[dict[str, Any]]:
-    def below(part: Any) -> Iterator[dict[str, Any]]:
+def all_schemas() -> Iterator[dict[str, Any]]:
+    def walk(part: Any) -> Iterator[dict[str, Any]]:
         if isinstance(part, dict):
             if isinstance(part.get("schema"), dict):
                 yield part["schema"]
             for child in part.values():
-                yield from below(child)
+                yield from walk(child)
         elif isinstance(part, list | tuple):
             for child in part:
-                yield from below(child)
+                yield from walk(child)
 
-    yield from below(DOCUMENT["paths"])
+    yield from walk(DOCUMENT["paths"])
     yield from DOCUMENT["components"]["schemas"].values()
 
 
-def test_every_schema_is_one() -> None:
-    found = list(every_schema())
-    assert len(found) > 50
-    for schema in found:
+def test_every_schema_is_valid() -> None:
+    schemas = list(all_schemas())
+    assert len(schemas) > 50
+    for schema in schemas:
         Draft202012Validator.check_schema(schema)
 
 
@@ -73,26 +73,26 @@ def test_request_examples_match_their_schemas() -> None:
         assert not validator(REQUEST_SCHEMAS[name]).is_valid({"misspelt": 1})
 
 
-def test_every_example_of_a_problem_is_of_its_shape() -> None:
+def test_problem_examples_match_their_schema() -> None:
     schema = DOCUMENT["components"]["schemas"]["Problem"]
     for code, example in DOCUMENT["components"]["examples"].items():
         validator(schema).validate(example["value"])
         assert example["value"]["code"] == code
 
 
-def test_every_way_to_be_let_in_is_described() -> None:
+def test_every_security_scheme_is_documented() -> None:
     schemes = [*DOCUMENT["security"]]
     for methods in DOCUMENT["paths"].values():
-        for described in methods.values():
-            schemes += described.get("security", [])
+        for operation in methods.values():
+            schemes += operation.get("security", [])
     assert {name for scheme in schemes for name in scheme} == DOCUMENT["components"]["securitySchemes"].keys()
 
 
 def operations() -> Iterator[Any]:
     for path, methods in DOCUMENT["paths"].items():
-        for method, described in methods.items():
-            for status, answer in described["responses"].items():
-                yield pytest.param(method, int(status), answer, id=f"{method} {path} {status}")
+        for method, operation in methods.items():
+            for status, response in operation["responses"].items():
+                yield pytest.param(method, int(status), response, id=f"{method} {path} {status}")
 
 
 def test_every_response_describes_its_headers() -> None:

@@ -1,4 +1,4 @@
-"""Every protocol's writes take the same path: a follower forwards them as operations, if it may."""
+"""Writes of all protocols share one path, on which a follower forwards them as operations if it can."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ WRITES = {
 
 @pytest.fixture
 async def leader() -> AsyncIterator[FakeNode]:
-    """Gets the requests that are relayed whole."""
-    async with FakeNode(written()) as made:
-        yield made
+    """Provides a fake leader, which receives the requests that are relayed over HTTP."""
+    async with FakeNode(written()) as fake:
+        yield fake
 
 
 @pytest.fixture
 async def follower(leader: FakeNode, fronted: bool) -> AsyncIterator[Node]:
-    """A follower at level 5, whose forwarded operations are applied at once."""
+    """Provides a level 5 follower whose forwarded operations are applied immediately."""
     node = await start_node(Limits(), "n2", fronted=fronted, other=etcd_api())
     consensus = node.consensus
     consensus.keep_history()
@@ -52,9 +52,9 @@ async def follower(leader: FakeNode, fronted: bool) -> AsyncIterator[Node]:
     consensus.leadership = replace(consensus.leadership, level=WITH_FORWARDING)
     consensus.forwards_writes = True
 
-    def forward_soon(command: Any, done: Any, *, timeout_s: float, owner: str) -> None:
+    def forward_soon(command: Any, callback: Any, *, timeout_s: float, owner: str) -> None:
         consensus.proposed.append(command)
-        consensus._start(consensus._commit([command], timeout_s), done)
+        consensus._start(consensus._commit([command], timeout_s), callback)
 
     consensus.forward_soon = forward_soon
     if node.fronted is not None:
@@ -93,7 +93,7 @@ async def test_a_follower_forwards_a_grpc_write_as_an_operation(follower: Node, 
         (("Authorization", "Bearer for a leader that checks tokens"), 201, 1),
     ],
 )
-async def test_a_write_that_must_not_be_forwarded_is_not(
+async def test_some_headers_prevent_forwarding_as_an_operation(
     follower: Node, leader: FakeNode, header: tuple[str, str], status: int, relayed: int
 ) -> None:
     assert (await follower.http("PUT", "/v1/kv/a", b"v", [header])).status == status

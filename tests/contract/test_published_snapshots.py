@@ -59,7 +59,7 @@ def remote(place: Place, clock: Clock) -> PublishedSnapshots:
     return opened(place.bucket(), clock)
 
 
-def objects_of(place: Place) -> set[str]:
+def expected_objects(place: Place) -> set[str]:
     """Returns the object names of the catalogue's snapshots and of the registers."""
     catalogue = BackupStore(place.bucket()).catalogue(CLUSTER)
     names = {name for entry in catalogue.snapshots for name in entry.objects() if name != entry.pin_object}
@@ -82,7 +82,7 @@ def test_a_published_snapshot_restores_the_original_machine(
         assert dump(load_machine(store, manifest.id)) == dump(machine)
         assert verify(store, manifest.id) == manifest
         check(store, manifest)
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
 def test_an_empty_machine_is_published_too(remote: PublishedSnapshots, local: DirectoryStore) -> None:
@@ -91,9 +91,7 @@ def test_an_empty_machine_is_published_too(remote: PublishedSnapshots, local: Di
     assert dump(load_machine(remote, manifest.id)) == b""
 
 
-def test_publishing_again_changes_nothing(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
-) -> None:
+def test_publishing_is_idempotent(remote: PublishedSnapshots, local: DirectoryStore, place: Place) -> None:
     manifest = publish(local, a_machine(1, 5))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     before = remote.catalogue()
@@ -120,10 +118,10 @@ def test_a_chunk_is_read_in_parts_in_any_storage_format(
     remote.publish(local, manifest.id, term=3, publisher="n1")
     assert len(place.names()) > len(manifest.chunks) + 4
     for number in range(len(manifest.chunks)):
-        whole = local.read_chunk(manifest.id, number)
-        parts = [remote.read_chunk(manifest.id, number, at, 70) for at in range(0, len(whole), 70)]
-        assert b"".join(parts) == whole
-        assert remote.read_chunk(manifest.id, number, len(whole), 70) == b""
+        expected = local.read_chunk(manifest.id, number)
+        parts = [remote.read_chunk(manifest.id, number, offset, 70) for offset in range(0, len(expected), 70)]
+        assert b"".join(parts) == expected
+        assert remote.read_chunk(manifest.id, number, len(expected), 70) == b""
     assert dump(load_machine(remote, manifest.id)) == dump(machine)
     with pytest.raises(SnapshotMissing):
         remote.read_chunk(manifest.id, len(manifest.chunks))
@@ -141,14 +139,14 @@ def test_local_corruption_is_never_published(
 ) -> None:
     manifest = publish(local, a_machine(1))
     path = tmp_path / "local" / manifest.chunks[2].name
-    good = path.read_bytes()
-    for bad in (good[:-1], good[:40] + bytes((good[40] ^ 4,)) + good[41:], good + b"x"):
-        path.write_bytes(bad)
+    intact = path.read_bytes()
+    for corrupt in (intact[:-1], intact[:40] + bytes((intact[40] ^ 4,)) + intact[41:], intact + b"x"):
+        path.write_bytes(corrupt)
         with pytest.raises(SnapshotDamaged, match=str(path)):
             remote.publish(local, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == []
-    assert place.names() == objects_of(place)
-    path.write_bytes(good)
+    assert place.names() == expected_objects(place)
+    path.write_bytes(intact)
     remote.publish(local, manifest.id, term=3, publisher="n1")
 
 
@@ -158,10 +156,10 @@ def test_a_local_read_error_is_not_blamed_on_the_store(
     manifest = publish(local, a_machine(1))
     path = tmp_path / "local" / manifest.chunks[1].name
     path.unlink()
-    path.mkdir()  # reading it is an error of the file system, even for root
+    path.mkdir()  # reading it raises an OSError, even for root
     with pytest.raises(SnapshotDamaged, match=f"{path}: it can't be read"):
         remote.publish(local, manifest.id, term=3, publisher="n1")
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
 # --- deleting and retention ------------------------------------------------------------------------------
@@ -170,22 +168,22 @@ def test_a_local_read_error_is_not_blamed_on_the_store(
 def test_delete_removes_the_entire_snapshot(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
-    kept, gone = publish(local, a_machine(1, 5)), publish(local, a_machine(1, 9))
-    for manifest in (kept, gone):
+    kept, deleted = publish(local, a_machine(1, 5)), publish(local, a_machine(1, 9))
+    for manifest in (kept, deleted):
         remote.publish(local, manifest.id, term=3, publisher="n1")
-    remote.delete(gone.id)
+    remote.delete(deleted.id)
     for method in (remote.manifest, remote.delete, lambda name: remote.read_chunk(name, 0)):
-        with pytest.raises(SnapshotMissing, match=gone.id):
-            method(gone.id)
+        with pytest.raises(SnapshotMissing, match=deleted.id):
+            method(deleted.id)
     assert manifests(remote) == [kept]
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
     assert [upload.snapshot for upload in remote.catalogue().uploads] == [kept.id]
     # It can be published again under the same id.
-    remote.publish(local, gone.id, term=3, publisher="n1")
-    verify(remote, gone.id)
+    remote.publish(local, deleted.id, term=3, publisher="n1")
+    verify(remote, deleted.id)
 
 
-def made_at(local: DirectoryStore, log_time_s: float, keys: int) -> Manifest:
+def snapshot_at(local: DirectoryStore, log_time_s: float, keys: int) -> Manifest:
     machine = a_machine(1, keys)
     machine.log_time_ms = int(log_time_s * 1000)
     return publish(local, machine)
@@ -197,40 +195,42 @@ def test_retention_keeps_the_newest_snapshots(
     published = [publish(local, a_machine(1, keys)) for keys in range(3, 10)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
-    gone = remote.prune(Newest(5), term=3)
-    assert gone.snapshots == tuple(manifest.id for manifest in published[:2])
+    deleted = remote.prune(Newest(5), term=3)
+    assert deleted.snapshots == tuple(manifest.id for manifest in published[:2])
     assert manifests(remote) == published[2:]
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
 def test_retention_uses_log_time_not_wall_clocks(
     remote: PublishedSnapshots, local: DirectoryStore, clock: Clock, place: Place
 ) -> None:
     """A clock that is a year ahead must not make all backups old."""
-    published = [made_at(local, 10 * keys, keys) for keys in range(3, 10)]
+    published = [snapshot_at(local, 10 * keys, keys) for keys in range(3, 10)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     clock.now_s += 366 * 86_400
     remote.prune(Window(1_000), term=3, now_log_ms=95_000)
     assert manifests(remote) == published
     remote.prune(Window(20), term=3, now_log_ms=95_000)
-    assert manifests(remote) == published[-3:]  # the first of them is the state at the window's beginning
-    assert place.names() == objects_of(place)
+    assert manifests(remote) == published[-3:]  # the first is the state at the start of the window
+    assert place.names() == expected_objects(place)
 
 
-def test_a_pinned_snapshot_stays(remote: PublishedSnapshots, local: DirectoryStore, place: Place) -> None:
+def test_a_pinned_snapshot_is_not_pruned(
+    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in (3, 4, 5)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "before the move")
     remote.prune(Newest(1))
-    with pytest.raises(BadRequest, match="before the move"):  # as a prune through a node does it
+    with pytest.raises(BadRequest, match="before the move"):  # as when pruning through a node
         remote.delete(published[0].id)
     assert [upload.pinned for upload in remote.catalogue().snapshots] == ["before the move", ""]
     remote.pin(published[0].id, "")
     remote.prune(Newest(1))
     assert manifests(remote) == published[-1:]
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
 def test_a_damaged_snapshot_does_not_justify_pruning_others(
@@ -246,7 +246,7 @@ def test_a_damaged_snapshot_does_not_justify_pruning_others(
     assert [entry.manifest.id for entry in listed] == [manifest.id for manifest in published[1:]]
     assert [bool(entry.damage) for entry in listed] == [False, True, True]
     verify(remote, published[1].id)
-    # The next good one makes up for all of them.
+    # The next intact snapshot allows all of them to be pruned.
     newest = publish(local, a_machine(1, 60))
     remote.publish(local, newest.id, term=3, publisher="n1")
     remote.prune(Newest(1))
@@ -268,16 +268,16 @@ def test_clusters_in_one_store_are_isolated(
         other.delete(manifest.id)
 
 
-# --- one publisher ---------------------------------------------------------------------------------------
+# --- Fencing ---------------------------------------------------------------------------------------------
 
 
 @dataclass
-class Source:
+class HookedStore:
     """A local store that runs a hook at one of its reads."""
 
     local: DirectoryStore
-    at: int
-    happens: Callable[[], object]
+    position: int
+    hook: Callable[[], object]
     reads: int = 0
     advice: str = ""
 
@@ -289,17 +289,17 @@ class Source:
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
         self.reads += 1
-        if self.reads == self.at:
-            self.happens()
+        if self.reads == self.position:
+            self.hook()
         return self.local.read_chunk(snapshot, number, offset, size)
 
 
-def test_a_deposed_leader_can_neither_finish_nor_begin_nor_prune(
+def test_a_deposed_leader_cannot_publish_or_prune(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     old, new = publish(local, a_machine(1, 30)), publish(local, a_machine(1, 40), term=4)
     successor = opened(place.bucket())
-    source = Source(local, 3, lambda: successor.publish(local, new.id, term=4, publisher="n2"))
+    source = HookedStore(local, 3, lambda: successor.publish(local, new.id, term=4, publisher="n2"))
     with pytest.raises(StoreFenced):
         remote.publish(source, old.id, term=3, publisher="n1")
     assert manifests(remote) == [new]
@@ -309,21 +309,21 @@ def test_a_deposed_leader_can_neither_finish_nor_begin_nor_prune(
         remote.prune(Newest(1), term=3)
     assert manifests(remote) == [new]
     successor.prune(term=4)
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
 def test_an_aborted_publication_leaves_nothing(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     manifest = publish(local, a_machine(1))
-    going = [True, True, True, False]
+    keep_going = [True, True, True, False]
     with pytest.raises(StoreFenced, match="was interrupted"):
-        remote.publish(local, manifest.id, term=3, publisher="n1", should_continue=lambda: going.pop(0))
+        remote.publish(local, manifest.id, term=3, publisher="n1", should_continue=lambda: keep_going.pop(0))
     assert manifests(remote) == []
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
-# --- a failure, or the end of the process, at every operation --------------------------------------------
+# --- A failure or crash at every operation ---------------------------------------------------------------
 
 
 T = TypeVar("T")
@@ -334,12 +334,14 @@ class Killed(BaseException):
 
 
 @dataclass
-class Faulty:
-    """A bucket whose operation number `at` fails, before or after it takes effect. Each object of a `write`
-    counts as one operation. Nothing runs after a kill."""
+class FaultyBucket:
+    """A bucket that fails at operation number `position`, before or after the operation takes effect.
+
+    Each object of a `write` counts as one operation. Nothing runs after a kill.
+    """
 
     inner: Bucket
-    at: int
+    position: int
     after: bool
     error: Callable[[], BaseException]
     operations: int = 0
@@ -351,12 +353,12 @@ class Faulty:
 
     def close(self) -> None: ...
 
-    def _step(self, do: Callable[[], T]) -> T:
+    def _step(self, operation: Callable[[], T]) -> T:
         self.operations += 1
-        if self.operations != self.at:
-            return do()
+        if self.operations != self.position:
+            return operation()
         if self.after:
-            do()
+            operation()
         raise self.error()
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
@@ -392,21 +394,21 @@ class Faulty:
         return False
 
 
-def away() -> StoreUnavailable:
+def unavailable() -> StoreUnavailable:
     return StoreUnavailable("no answer", reason="timed_out")
 
 
-def workload(bucket: Bucket, local: DirectoryStore, made: list[Manifest], clock: Clock) -> None:
+def workload(bucket: Bucket, local: DirectoryStore, snapshots: list[Manifest], clock: Clock) -> None:
     """Acts as a leader: publishes, prunes down to two snapshots, and deletes."""
     store = opened(bucket, clock)
-    for manifest in made:
+    for manifest in snapshots:
         store.publish(local, manifest.id, term=3, publisher="n1")
         store.prune(Newest(2), term=3)
-    store.delete(made[-1].id)
+    store.delete(snapshots[-1].id)
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-@pytest.mark.parametrize("error", [Killed, away], ids=["killed", "away"])
+@pytest.mark.parametrize("error", [Killed, unavailable], ids=["killed", "unavailable"])
 def test_a_failure_at_any_operation_leaves_no_partial_snapshot_or_lasting_orphan(
     tmp_path: Path,
     clock: Clock,
@@ -415,74 +417,78 @@ def test_a_failure_at_any_operation_leaves_no_partial_snapshot_or_lasting_orphan
 ) -> None:
     local = DirectoryStore.open(tmp_path / "local")
     published = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
-    counting = Faulty(DirectoryBucket(tmp_path / "count"), 0, False, error)
+    counting = FaultyBucket(DirectoryBucket(tmp_path / "count"), 0, False, error)
     workload(counting, local, published, clock)
     assert counting.operations >= 30
     assert any(upload.lent for upload in opened(counting.inner, clock).catalogue().uploads)
-    for at in range(1, counting.operations + 1):
-        _fails_at(Directory(tmp_path / f"at{at}"), local, published, clock, at, after, error)
+    for position in range(1, counting.operations + 1):
+        _check_failure_at(
+            Directory(tmp_path / f"at{position}"), local, published, clock, position, after, error
+        )
 
 
-@pytest.mark.parametrize("error", [Killed, away], ids=["killed", "away"])
-def test_at_every_operation_on_a_real_ceph(
+@pytest.mark.parametrize("error", [Killed, unavailable], ids=["killed", "unavailable"])
+def test_a_failure_at_any_operation_is_safe_on_real_ceph(
     ceph: Ceph, tmp_path: Path, clock: Clock, error: Callable[[], BaseException]
 ) -> None:
     local = DirectoryStore.open(tmp_path / "local")
     published = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
-    counting = Faulty(DirectoryBucket(tmp_path / "count"), 0, False, error)
+    counting = FaultyBucket(DirectoryBucket(tmp_path / "count"), 0, False, error)
     workload(counting, local, published, clock)
-    for at in range(1, counting.operations + 1, 2):
+    for position in range(1, counting.operations + 1, 2):
         place = Rados(ceph, ceph.new_location())
-        _fails_at(place, local, published, clock, at, bool(at & 2), error)
+        _check_failure_at(place, local, published, clock, position, bool(position & 2), error)
         place.opened.close()
 
 
-def _fails_at(
+def _check_failure_at(
     place: Place,
     local: DirectoryStore,
-    made: list[Manifest],
+    snapshots: list[Manifest],
     clock: Clock,
-    at: int,
+    position: int,
     after: bool,
     error: Callable[[], BaseException],
 ) -> None:
-    faulty = Faulty(place.bucket(), at, after, error)
+    faulty = FaultyBucket(place.bucket(), position, after, error)
     with contextlib.suppress(Killed, StoreUnavailable):
-        workload(faulty, local, made, clock)
-    assert faulty.operations >= at
+        workload(faulty, local, snapshots, clock)
+    assert faulty.operations >= position
     # The next term's leader lists, prunes and publishes.
     successor = opened(place.bucket(), clock)
     listed = manifests(successor)
     for entry in listed:
         assert verify(successor, entry.id) == entry
-        assert entry in made
+        assert entry in snapshots
     successor.prune(Newest(2), term=4)
-    assert place.names() == objects_of(place), f"operation {at}"
-    successor.publish(local, made[-1].id, term=4, publisher="n2")
-    assert manifests(successor)[-1] == made[-1]
+    assert place.names() == expected_objects(place), f"operation {position}"
+    successor.publish(local, snapshots[-1].id, term=4, publisher="n2")
+    assert manifests(successor)[-1] == snapshots[-1]
     # A timed-out write may still take effect within the hour. After that it is forgotten too.
     clock.now_s += GRACE_MS / 1000 + 1
     successor.prune(Newest(2), term=4)
-    left = [upload for upload in successor.catalogue().uploads if upload.state != "whole" and not upload.lent]
-    assert not left, f"operation {at}"
-    assert place.names() == objects_of(place)
+    unfinished = [
+        upload for upload in successor.catalogue().uploads if upload.state != "whole" and not upload.lent
+    ]
+    assert not unfinished, f"operation {position}"
+    assert place.names() == expected_objects(place)
 
 
 def test_a_late_write_of_an_abandoned_attempt_is_swept(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
 ) -> None:
     manifest = publish(local, a_machine(1))
-    late = Faulty(place.bucket(), 4, False, away)
+    late = FaultyBucket(place.bucket(), 4, False, unavailable)
     with pytest.raises(StoreUnavailable):
         opened(late, clock).publish(local, manifest.id, term=3, publisher="n1")
     remote.prune(term=3)
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
     (attempt,) = remote.catalogue().uploads
     place.overwrite(attempt.chunk_objects(2)[0], b"what a paused OSD still had")
     remote.prune(term=3)
     clock.now_s += GRACE_MS / 1000 + 1
     remote.prune(term=3)
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
 def test_a_manual_prune_keeps_a_possibly_live_attempt(
@@ -490,31 +496,31 @@ def test_a_manual_prune_keeps_a_possibly_live_attempt(
 ) -> None:
     manifest = publish(local, a_machine(1))
     bystander = opened(place.bucket(), clock)
-    source = Source(local, 3, lambda: bystander.prune(Newest(1)))
+    source = HookedStore(local, 3, lambda: bystander.prune(Newest(1)))
     remote.publish(source, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == [manifest]
-    killed = Faulty(place.bucket(), 4, False, Killed)
+    killed = FaultyBucket(place.bucket(), 4, False, Killed)
     other = publish(local, a_machine(1, 50))
     with pytest.raises(Killed):
         opened(killed, clock).publish(local, other.id, term=3, publisher="n1")
     assert bystander.prune().unfinished == ()
     clock.now_s += ABANDONED_MS / 1000 + 1
     assert len(bystander.prune().unfinished) == 1
-    assert place.names() == objects_of(place)
+    assert place.names() == expected_objects(place)
 
 
 # --- damage ----------------------------------------------------------------------------------------------
 
 
-def damages(rng: random.Random, good: bytes) -> bytes:
+def corrupt_randomly(rng: random.Random, intact: bytes) -> bytes:
     """Damages the data by a flipped bit, by truncation, or by trailing bytes."""
     kind = rng.randrange(4)
-    if kind < 2 and good:
-        at = rng.randrange(len(good))
-        return good[:at] + bytes((good[at] ^ (1 << rng.randrange(8)),)) + good[at + 1 :]
-    if kind == 2 and good:
-        return good[: rng.randrange(len(good))]
-    return good + rng.randbytes(rng.randrange(1, 9))
+    if kind < 2 and intact:
+        offset = rng.randrange(len(intact))
+        return intact[:offset] + bytes((intact[offset] ^ (1 << rng.randrange(8)),)) + intact[offset + 1 :]
+    if kind == 2 and intact:
+        return intact[: rng.randrange(len(intact))]
+    return intact + rng.randbytes(rng.randrange(1, 9))
 
 
 def test_every_flip_and_truncation_is_found_before_data_is_served(
@@ -528,8 +534,8 @@ def test_every_flip_and_truncation_is_found_before_data_is_served(
     names = [name for name in attempt.objects() if name != attempt.pin_object]
     for number in range(rounds):
         name = names[0] if number % 4 == 0 else rng.choice(names)
-        good = place.bucket().read(name)
-        place.overwrite(name, damages(rng, good))
+        intact = place.bucket().read(name)
+        place.overwrite(name, corrupt_randomly(rng, intact))
         fresh = opened(place.bucket())
         with pytest.raises(SnapshotDamaged):
             load_machine(fresh, manifest.id)
@@ -538,7 +544,7 @@ def test_every_flip_and_truncation_is_found_before_data_is_served(
         if name == names[0]:
             (listed,) = fresh.list()
             assert (listed.manifest.id, bool(listed.damage)) == (manifest.id, True)
-        place.overwrite(name, good)
+        place.overwrite(name, intact)
     verify(opened(place.bucket()), manifest.id)
 
 
@@ -557,7 +563,7 @@ def test_a_swapped_manifest_is_reported_as_damage(
             method(manifest.id)
 
 
-def test_a_lost_object_is_damage_and_never_a_shorter_list(
+def test_a_lost_object_is_reported_as_damage_instead_of_omitted(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     manifest = publish(local, a_machine(1))
@@ -581,7 +587,7 @@ def test_a_lost_or_damaged_catalogue_is_rebuilt(
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "a reason")
-    killed = Faulty(place.bucket(), 4, False, Killed)
+    killed = FaultyBucket(place.bucket(), 4, False, Killed)
     with pytest.raises(Killed):
         opened(killed, clock).publish(local, publish(local, a_machine(1, 40)).id, term=3, publisher="n1")
     name = f"{CLUSTER}.catalogue"
@@ -593,7 +599,7 @@ def test_a_lost_or_damaged_catalogue_is_rebuilt(
         clock.now_s += ABANDONED_MS / 1000 + 1
         remote.prune(term=4)
         assert [upload.state for upload in remote.catalogue().uploads][:2] == ["whole", "whole"]
-        expected = {remote.catalogue().snapshots[0].pin_object, *objects_of(place)}
+        expected = {remote.catalogue().snapshots[0].pin_object, *expected_objects(place)}
         assert place.names() == expected
 
 
@@ -609,17 +615,17 @@ def test_a_lost_record_is_rebuilt_and_another_store_is_rejected(
     assert store.clusters() == [CLUSTER]
     assert store.identify(CLUSTER, identity) == identity
     assert manifests(remote) == [manifest]
-    elsewhere = BackupStore(DirectoryBucket(tmp_path / "not mounted"))
+    unmounted = BackupStore(DirectoryBucket(tmp_path / "not mounted"))
     with pytest.raises(StoreUnavailable, match="is the right file system mounted") as caught:
-        elsewhere.check(CLUSTER, identity)
+        unmounted.check(CLUSTER, identity)
     assert caught.value.reason == "other_store"
     assert not (tmp_path / "not mounted").exists()
-    elsewhere.create("0" * 32)
+    unmounted.create("0" * 32)
     with pytest.raises(StoreUnavailable, match="another store"):
-        elsewhere.check(CLUSTER, identity)
+        unmounted.check(CLUSTER, identity)
 
 
-def test_an_upload_names_its_objects_manifest_first() -> None:
+def test_an_upload_lists_its_manifest_before_its_chunks() -> None:
     upload = Upload(
         name="a.b",
         snapshot="a",

@@ -1,5 +1,4 @@
-"""Tracing: spans sent over real sockets to a collector, log lines for slow and failed requests, and the
-propagation of trace contexts between nodes."""
+"""Tracing: span export to a collector, logs of slow and failed requests, and trace context propagation."""
 
 from __future__ import annotations
 
@@ -23,10 +22,10 @@ from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.api.telemetry.spans import OtlpSpans
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
-from tests.contract.conftest import EXTERNAL, Node, start_node
+from tests.contract.conftest import EXTERNAL_URL, Node, start_node
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(EXTERNAL is not None, reason="sets up what a cluster does to a node")
+pytestmark = pytest.mark.skipif(EXTERNAL_URL is not None, reason="needs an in-process node")
 
 TRACE_ID, CALLER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 TRACEPARENT = f"00-{TRACE_ID}-{CALLER}-01"
@@ -77,12 +76,12 @@ class Collector:
         self._server.server_close()
 
 
-def attributes(of: Any) -> dict[str, Any]:
+def attributes(message: Any) -> dict[str, Any]:
     return {
         attribute.key: attribute.value.int_value
         if attribute.value.HasField("int_value")
         else attribute.value.string_value
-        for attribute in of.attributes
+        for attribute in message.attributes
     }
 
 
@@ -93,25 +92,25 @@ def collector() -> Iterator[Collector]:
     collector.close()
 
 
-def spans_of(node: str, collector: Collector) -> OtlpSpans:
+def exporter_for(node: str, collector: Collector) -> OtlpSpans:
     return OtlpSpans(collector.url, node=node, version="0", situation=lambda: ("leader", 7))
 
 
 @pytest.fixture
 async def traced(collector: Collector) -> AsyncIterator[tuple[Node, Callable[[], None]]]:
-    """A node, and a way to flush its spans."""
-    spans = spans_of("n1", collector)
+    """Provides a node, and a function that flushes its spans."""
+    spans = exporter_for("n1", collector)
     node = await start_node(Limits(), requests=RequestLog(spans=spans))
     yield node, spans.close
     await node.api.close()
     spans.close()
 
 
-async def test_requests_with_and_without_a_task_are_spans(
+async def test_fast_and_slow_path_requests_produce_spans(
     traced: tuple[Node, Callable[[], None]], collector: Collector
 ) -> None:
     node, send = traced
-    began = time.time_ns()
+    started_ns = time.time_ns()
     headers = {"Traceparent": TRACEPARENT, "Request-Id": "mine"}
     assert (await node.http("PUT", "/v1/kv/hot", b"v", headers)).status == 201
     assert (await node.http("POST", "/v1/kv/cold?op=append", b"v", headers)).status == 200
@@ -125,7 +124,7 @@ async def test_requests_with_and_without_a_task_are_spans(
         span = by_name[name]
         assert (span.trace_id.hex(), span.parent_span_id.hex()) == (TRACE_ID, CALLER)
         assert span.kind == span.SPAN_KIND_SERVER
-        assert began <= span.start_time_unix_nano <= span.end_time_unix_nano <= time.time_ns()
+        assert started_ns <= span.start_time_unix_nano <= span.end_time_unix_nano <= time.time_ns()
         span_attributes = attributes(span)
         assert span_attributes["http.route"] == "/v1/kv/{key}"
         assert span_attributes["raftkv.request_id"] == "mine"
@@ -136,7 +135,7 @@ async def test_requests_with_and_without_a_task_are_spans(
         ) == ("n1", "leader", 7)
     assert attributes(by_name["PUT /v1/kv/{key}"])["http.response.status_code"] == 201
     assert by_name["GET /v1/kv/{key}"].parent_span_id == b""
-    assert not any(b"hot" in span.SerializeToString() for _, span in collector.spans), "a key is in a span"
+    assert not any(b"hot" in span.SerializeToString() for _, span in collector.spans), "a span leaks a key"
 
 
 async def test_a_failed_request_is_a_failed_span(
@@ -162,7 +161,7 @@ async def test_unsampled_requests_are_not_exported(
 
 
 async def test_a_forwarded_request_is_one_trace(collector: Collector) -> None:
-    spans = {name: spans_of(name, collector) for name in ("n1", "n2")}
+    spans = {name: exporter_for(name, collector) for name in ("n1", "n2")}
     leader = await start_node(Limits(), "n1", requests=RequestLog(spans=spans["n1"]))
     follower = await start_node(Limits(), "n2", requests=RequestLog(spans=spans["n2"]))
     try:
@@ -173,10 +172,10 @@ async def test_a_forwarded_request_is_one_trace(collector: Collector) -> None:
         await leader.api.close()
         for exporter in spans.values():
             await asyncio.to_thread(exporter.close)
-    of = dict(collector.spans)
-    assert of["n2"].parent_span_id.hex() == CALLER
-    assert of["n1"].parent_span_id == of["n2"].span_id
-    assert {span.trace_id.hex() for span in of.values()} == {TRACE_ID}
+    message = dict(collector.spans)
+    assert message["n2"].parent_span_id.hex() == CALLER
+    assert message["n1"].parent_span_id == message["n2"].span_id
+    assert {span.trace_id.hex() for span in message.values()} == {TRACE_ID}
 
 
 async def test_without_a_collector_the_context_is_propagated_unchanged(
@@ -202,7 +201,7 @@ async def test_without_a_collector_the_context_is_propagated_unchanged(
 
 
 @pytest.mark.parametrize("tasks_only", [False, True])
-async def test_slow_and_failed_requests_are_in_the_log(
+async def test_slow_and_failed_requests_are_logged(
     tasks_only: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = await start_node(Limits(), requests=RequestLog(slow_s=0.05), tasks_only=tasks_only)
@@ -224,7 +223,7 @@ async def test_slow_and_failed_requests_are_in_the_log(
 
 
 def test_tracestate_cannot_flood_the_log(collector: Collector, caplog: pytest.LogCaptureFixture) -> None:
-    spans = spans_of("n1", collector)
+    spans = exporter_for("n1", collector)
     span, _ = spans.begin("GET", "/v1/kv/{key}", TraceContext(TRACE_ID, CALLER, 1, "BAD KEY=1"))
     span.end()
     spans.close()
@@ -241,7 +240,7 @@ def test_a_real_node_flushes_its_spans_on_exit(collector: Collector, tmp_path: P
         nodes.start_all()
         nodes.wait_ready()
         assert get(nodes.api_url("n1") + "/v1/kv/a")[0] == 404
-        # A probe may learn it a moment before the log.
+        # A probe may report readiness just before the log does.
         wait_until(
             lambda: '"node_ready"' in nodes.log_path("n1").read_text(), "it did not say that it is ready"
         )
