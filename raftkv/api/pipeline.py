@@ -53,8 +53,8 @@ from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.values.cache import Values
-from raftkv.values.resolver import cold_references, filled, has_cold_value
+from raftkv.values.cache import Read, Values, when_read
+from raftkv.values.resolver import filled, has_cold_value
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import parse_timeout, split_target
 from raftkv.wire.problems import PROBLEM, problem, problem_headers
@@ -64,6 +64,7 @@ log = logging.getLogger("raftkv.http")
 
 ONE_KEY: Final = frozenset({"read_key", "write_key", "read_lock"})  # values of `Route.access`
 DENIED: Final = frozenset({401, 403, 429})  # these statuses have an audit event of their own
+PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost more time than it saves.
 
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
@@ -184,9 +185,18 @@ class Pipeline:
         self._read_barrier(request, plan)
 
     def _read_barrier(self, request: Request, plan: Lookup) -> None:
-        self.service.read_barrier_soon(
-            plan.freshness, partial(self._fresh, request), timeout_s=request.timeout_s
-        )
+        service = self.service
+        waiting = service.reads.in_flight
+        service.read_barrier_soon(plan.freshness, partial(self._fresh, request), timeout_s=request.timeout_s)
+        if waiting < PREFETCHES_MAX and service.machine.objects.count and waiting < service.reads.in_flight:
+            self._prefetch(request, plan)
+
+    def _prefetch(self, request: Request, plan: Lookup) -> None:
+        """Reads a cold value while the request waits for its barrier. The key will rarely change."""
+        record = self.service.machine.lookup(plan.key)
+        if record is not None and plan.needs_value and request.connection.is_next(request):
+            read = self.service.resolver.start_read(record, LONG_BYTES)
+            plan.prefetch = None if read is None else (record, read)
 
     def _fresh(self, request: Request, error: RaftkvError | None) -> None:
         """Looks up a pipelined read only when its response is next, so that it holds no memory meanwhile."""
@@ -209,12 +219,14 @@ class Pipeline:
 
     def _resolve(self, request: Request, plan: Lookup, record: Record) -> None:
         resolver = self.service.resolver
-        resolved = resolver.cached(record, LONG_BYTES)
-        if resolved is not None:
-            self._found(request, resolved)
+        if plan.prefetch is not None and plan.prefetch[0] == record:
+            read: Read | None = plan.prefetch[1]
+        elif (resolved := resolver.cached(record, LONG_BYTES)) is not None or not plan.needs_value:
+            self._found(request, resolved or record)
             return
-        (reference,) = cold_references((record,))
-        if resolver.cache is None or reference.length > LONG_BYTES:
+        else:
+            read = resolver.start_read(record, LONG_BYTES)
+        if read is None:
             self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
             return
 
@@ -226,10 +238,7 @@ class Pipeline:
             else:  # The response must have the key as it is at the revision that it reports.
                 self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
 
-        try:
-            resolver.cache.fetch_soon(reference, fetched, request.timeout_s)
-        except RaftkvError as error:
-            self.fail(request, error)
+        when_read(read, fetched, request.timeout_s)
 
     def _found(self, request: Request, record: Record | None) -> None:
         try:
@@ -377,6 +386,8 @@ class Pipeline:
     async def _lookup_in_turn(self, request: Request, plan: Lookup) -> Response | Steps:
         if self.service.has_long_value(plan.key):
             await request.turn()
+        if not plan.needs_value:
+            return self._encode_record(request, plan, self.service.machine.lookup(plan.key))
         return self._encode_record(request, plan, await self.service.lookup(plan.key, request.timeout_s))
 
     # --- the steps that both share -----------------------------------------------------------------

@@ -27,6 +27,7 @@ from raftkv.metrics import Derive, RequestTimes
 from raftkv.raft.protocol import WITH_OWNED_KEYS
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
+from raftkv.values.cache import Read
 from raftkv.wire.body import Body, Carrier, no_room
 from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.parsing import (
@@ -82,12 +83,15 @@ class Write(msgspec.Struct, gc=False):
 
 class Lookup(msgspec.Struct, gc=False):
     """The plan of a request that reads one key. `encode` gets the key and its record. `operation` is what to
-    authorize, unless the route covers it."""
+    authorize, unless the route covers it. Unless it `needs_value`, `encode` may get a cold value's reference.
+    The pipeline sets `prefetch` to the record whose value it began to read, and that read."""
 
     key: bytes
     encode: Callable[[Request, bytes, Record | None], Response | Steps]
     freshness: Freshness
     operation: Get | None = None
+    needs_value: bool = True
+    prefetch: tuple[Record, Read] | None = None
 
 
 Plan = Write | Lookup | Steps

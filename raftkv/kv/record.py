@@ -151,7 +151,12 @@ def reference(record: Record) -> Reference | None:
     """Returns None if the value is in memory."""
     if not record[HEAD_BYTES - 1] & 0x40:
         return None
-    return Reference(*_REFERENCE.unpack_from(record, len(record) - REFERENCE_BYTES))
+    return Reference(*_REFERENCE.unpack_from(record, -REFERENCE_BYTES))
+
+
+def reference_fields(record: Record) -> tuple[int, int, int, bytes, bool]:
+    """A fast path for a record that `is_reference`. Returns the fields of its `Reference`."""
+    return _REFERENCE.unpack_from(record, -REFERENCE_BYTES)
 
 
 def cold_bytes(record: Record) -> int:
@@ -177,6 +182,8 @@ def with_value(record: Record, value: bytes) -> Record:
 
 
 def _with_tail(record: Record, flag: int, tail: bytes) -> Record:
-    *counters, length = _unpack_head(record)
-    head = _pack_head(*counters, length & ~_IN_STORE | flag)
+    create_revision, mod_revision, version, length = _unpack_head(record)
+    head = _pack_head(create_revision, mod_revision, version, length & ~_IN_STORE | flag)
+    if length == _IN_STORE:  # It has neither a content type nor a lease.
+        return head + tail
     return b"".join((head, record[HEAD_BYTES : _type_at(length)[1]], tail))

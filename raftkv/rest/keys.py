@@ -32,6 +32,7 @@ from raftkv.model import Item, Reference, Result
 from raftkv.rest import large_values
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.past import record_at
+from raftkv.values.resolver import blank
 from raftkv.wire.byte_ranges import content_range
 from raftkv.wire.parsing import (
     NO_READ_CONDITIONS,
@@ -74,7 +75,8 @@ def _decode_read(request: Request) -> Plan:
         contradictory = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
         if "after" in query or "revision" in query or contradictory:
             return partial(_read_in_steps, request, key)
-    return Lookup(key, _encode_lookup, freshness)
+    may_omit_value = request.method == "HEAD" or "If-None-Match" in request.head.headers
+    return Lookup(key, _encode_lookup, freshness, None, not may_omit_value)
 
 
 def _encode_lookup(request: Request, key: bytes, stored: record.Record | None) -> Response | Steps:
@@ -92,11 +94,8 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
     revision = request.query.get("revision")
     if changed and revision is not None:
         stored = await record_at(lambda: request.service.machine, revision, key)
-        stored = stored and (await request.service.resolver.records([stored], request.timeout_s))[0]
     else:
-        service = request.service
-        stored = await service.lookup(key, request.timeout_s) if changed else service.machine.lookup(key)
-        request.revision = service.machine.revision
+        stored, request.revision = request.service.machine.lookup(key), request.service.machine.revision
     if not changed:
         return not_changed(0 if stored is None else record.mod_revision(stored))
     response = _encode_item(request, key, stored, revision)
@@ -106,7 +105,8 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
 def _encode_item(
     request: Request, key: bytes, stored: record.Record | None, revision: int | None = None
 ) -> Response | Steps:
-    """`stored` is the key's record at `revision`, or now. Raises KeyNotFound or ConditionFailed."""
+    """`stored` is the key's record at `revision`, or now. A cold value is fetched only if the response needs
+    it. Raises KeyNotFound or ConditionFailed."""
     if stored is None:
         raise KeyNotFound(f"no key {quoted(key)} at revision {revision or request.service.machine.revision}")
     conditions, as_json = request.head.read_conditions, request.parsed.values.get("format") == "json"
@@ -116,6 +116,10 @@ def _encode_item(
     item = record.item(key, stored)
     if conditions is not None and conditions.is_not_modified(item.mod_revision):
         return not_changed(item.mod_revision)
+    if item.reference is not None and not item.reference.large:
+        if request.method == "HEAD" and not as_json:
+            return _encode_item(request, key, blank(stored), revision)
+        return partial(_encode_cold, request, key, stored, revision)
     if not as_json:
         return _encode_raw(request, item)
     body = envelope(item)
@@ -123,6 +127,14 @@ def _encode_item(
     if remaining_ms is not None:
         body["expires_in_ms"] = remaining_ms
     return json_response(200, body, ("ETag", f'"{item.mod_revision}"'))
+
+
+async def _encode_cold(request: Request, key: bytes, stored: record.Record, revision: int | None) -> Response:
+    (stored,) = await request.service.resolver.records([stored], request.timeout_s)
+    request.admission.recheck_token(request.caller)
+    response = _encode_item(request, key, stored, revision)
+    assert isinstance(response, Response)
+    return response
 
 
 def _encode_raw(request: Request, item: Item) -> Response | Steps:
@@ -232,7 +244,7 @@ class _PutOfAnySize(Planned):
     """Streams a large value to the store, and otherwise writes like any other operation."""
 
     async def __call__(self, request: Request) -> Response | Streamed:
-        if large_values.accepts_uploads(request):
+        if await large_values.accepts_uploads(request):
             put, conditions = _command(request)
             assert isinstance(put, Put)
             refuse_encoding(request)

@@ -46,10 +46,22 @@ FIRST_RESERVED_BYTES: Final = 4 * PART_BYTES  # For a body of unknown length. It
 # --- uploads -----------------------------------------------------------------------------------------------
 
 
-def accepts_uploads(request: Request) -> bool:
-    """Whether the cluster keeps values in the store, or is about to. `upload` finds out for certain."""
-    values = request.service.values
-    return values is not None and (values.enabled or request.service.machine.objects.mode == "on")
+async def accepts_uploads(request: Request) -> bool:
+    """Whether the cluster keeps values in the store, or is about to. `upload` finds out for certain.
+
+    A member without the flag learns the mode from the log. It catches up before it rejects a value as too
+    large, because clients don't retry after that error."""
+    service, body, limit = request.service, request.body, request.limits.value_bytes_max
+    if service.values is None:
+        return False
+    if service.values.enabled:
+        return True
+    if service.machine.objects.mode != "on":
+        if body.length is None:
+            request.check_writable(keyed="Idempotency-Key" in request.headers)
+        if await body.exceeds(limit) if body.length is None else body.length > limit:
+            await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    return service.machine.objects.mode == "on"
 
 
 async def upload(request: Request, put: Put, conditions: WriteConditions) -> tuple[Result, Reference]:

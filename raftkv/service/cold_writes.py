@@ -1,7 +1,8 @@
 """What writes do differently while values are in the store. Both happen on the node that has the client.
 
 **Cold values.** A command that needs the bytes of a value in the store has the result `Cold`, and no effect.
-This node then fetches the value, and proposes or forwards the command again with the bytes attached.
+This node then fetches the value, and proposes or forwards the command again with the bytes attached. A
+read-only transaction gets its values in the same way.
 
 **Backpressure.** While the mover is behind, the responses to large writes are delayed. That slows their
 clients down to the speed of the store before the quota has to reject anything, and it reorders no writes.
@@ -25,9 +26,8 @@ from raftkv.model import Applied, Cold
 from raftkv.raft.proposals import Done
 from raftkv.service.idempotency import IdempotencyKeys, keys_of
 from raftkv.values import mover
-from raftkv.values.resolver import Resolver
+from raftkv.values.resolver import HELD_BYTES_MAX, Resolver
 
-ATTACHED_BYTES_MAX: Final = 16 << 20  # of several values; they travel in one log entry
 DELAY_S: Final = 1.0  # the longest that a response is held back
 
 Outcome = Sequence[Applied] | RaftkvError
@@ -94,14 +94,14 @@ class ColdWrites:
                     "a large value can be compared for equality, but not ordered or extended"
                 )
             size = sum(reference.length for reference in needed.values())
-            if size > ATTACHED_BYTES_MAX and len(needed) > 1:
+            if size > HELD_BYTES_MAX and len(needed) > 1:
                 raise BadRequest(
                     f"nothing was done: the transaction appends to, orders or sorts {size:,} bytes of values "
-                    f"that are in the store, and the limit is {ATTACHED_BYTES_MAX:,}"
+                    f"that are in the store, and the limit is {HELD_BYTES_MAX:,}"
                 )
             size += command.size_bytes
             if self._bytes and self._bytes + size > self._bytes_max:
-                raise Overloaded("too many writes are waiting for values from the store; try again shortly")
+                raise Overloaded("too many requests are waiting for values from the store; try again shortly")
             self._bytes += size
             try:
                 values.update(await self._resolver.fetch(missing, max(0, deadline - loop.time())))

@@ -7,11 +7,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError, ValueNotInline
+from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, MakeHistoryLast
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
-from raftkv.kv.operations.values import WithValues
 from raftkv.kv.record import Key, Record, cold_bytes
 from raftkv.model import Applied
 from raftkv.raft.membership import Change
@@ -28,9 +27,8 @@ from raftkv.service.stored_values import StoredValues
 from raftkv.service.watches import Watches
 from raftkv.service.writes import NODE_OWNER, GroupDone, Outcome, Writes
 from raftkv.system.futures import callback_for
-from raftkv.values.cache import Values
 from raftkv.values.mover import NO_MARKS, Marks
-from raftkv.values.resolver import SORT_BYTES_MAX, Resolver, cold_references, filled, has_cold_value
+from raftkv.values.resolver import Resolver, cold_references, filled, has_cold_value
 from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
@@ -160,12 +158,12 @@ class KVService:
         self.writes.check_response_size(command, command.response_bytes(Incoming(machine)))
         if not machine.level or command.range_keys(machine) <= RANGE_KEYS_MAX:
             if machine.objects.count:
-                command, machine = await self._with_needed_values(command, timeout_s), self.machine
+                command, machine = await self.writes.cold.attach(command, timeout_s), self.machine
             applied = Applied(machine.applied_index, command.apply(machine, machine.revision))
         else:
             async with self._long_read:  # one at a time, since each holds its whole result in memory
                 if machine.objects.count:
-                    command = await self._with_needed_values(command, timeout_s)
+                    command = await self.writes.cold.attach(command, timeout_s)
                 applied = await read_transaction(self.machine, command)
         if not self.machine.objects.count:
             return applied
@@ -190,21 +188,6 @@ class KVService:
                     done(at, 1, (applied,))
 
         return done if self.values is None else resolve
-
-    async def _with_needed_values(self, command: Command, timeout_s: float) -> Command:
-        """Attaches the cold values that a read compares or sorts by in the current state."""
-        values: Values = {}
-        while missing := [
-            reference for reference in command.needs(self.machine) if reference.digest not in values
-        ]:
-            size_bytes = sum(map(len, values.values())) + sum(reference.length for reference in missing)
-            if size_bytes > SORT_BYTES_MAX or any(reference.large for reference in missing):
-                raise ValueNotInline(
-                    f"the transaction orders or sorts by a large value, or by more than {SORT_BYTES_MAX:,} "
-                    "bytes of values in the store; use a smaller range, or compare for equality"
-                )
-            values |= await self.resolver.fetch(missing, timeout_s)
-        return WithValues(command, tuple(values.items())) if values else command
 
     async def lookup(self, key: Key, timeout_s: float) -> Record | None:
         """Returns the key's record as it is when this returns, with its value if that is cold.

@@ -20,8 +20,8 @@ from raftkv.model import Reference
 from raftkv.values.objects import Objects
 
 Values = dict[bytes, bytes]  # by digest
-Fetched = Callable[[Values | Exception], None]
-Submit = Callable[[Callable[[Objects], Values]], "asyncio.Future[Values]"]
+Read = asyncio.Future[Values]  # Several requests may share one, so none of them may cancel it.
+Submit = Callable[[Callable[[Objects], Values]], Read]
 
 ENTRY_BYTES: Final = 200  # the digest, the headers of two bytes objects, and a slot of the OrderedDict
 GAP_BYTES_MAX: Final = 32 << 10  # Reading past a smaller gap is cheaper than another call to the store.
@@ -42,7 +42,7 @@ class Cache:
         self.misses = 0
         self._submit = submit
         self._values: OrderedDict[bytes, bytes] = OrderedDict()
-        self._pending: dict[bytes, asyncio.Future[Values]] = {}
+        self._pending: dict[bytes, Read] = {}
         self._long_fetches = asyncio.Semaphore(LONG_FETCHES_MAX)
 
     def get(self, digest: bytes) -> bytes | None:
@@ -77,36 +77,26 @@ class Cache:
             raise _timed_out(timeout_s) from None
         return values
 
-    def fetch_soon(self, reference: Reference, done: Fetched, timeout_s: float) -> None:
-        """Like `fetch` for one value that is not cached, without the cost of a task. Raises StoreUnavailable,
-        or calls `done` once, with the value or the error."""
+    def start_read(self, reference: Reference) -> Read | None:
+        """Like `fetch` for one value, without the cost of a task. Returns None if the value is cached, or if
+        too many are pending."""
+        digest = reference.digest
+        if digest in self._values or len(self._pending) >= PENDING_MAX:
+            return None
         self.misses += 1
-        if reference.digest not in self._pending:
+        if digest not in self._pending:
             self._start([reference], keep=True)
-        read = self._pending[reference.digest]
-
-        def finished(_: object) -> None:
-            timer.cancel()
-            error = read.exception()
-            done(error if isinstance(error, Exception) else read.result())
-
-        def expired() -> None:
-            if not read.done():
-                read.remove_done_callback(finished)
-                done(_timed_out(timeout_s))
-
-        timer = asyncio.get_running_loop().call_later(timeout_s, expired)
-        read.add_done_callback(finished)
+        return self._pending[digest]
 
     async def _read_into(self, values: Values, runs: Sequence[Sequence[Reference]], keep: bool) -> None:
         pending = self._pending
-        reads: dict[bytes, asyncio.Future[Values]] = {}
+        reads: dict[bytes, Read] = {}
         for run in runs:
             if new := [each for each in run if each.digest not in pending]:
                 self._start(new, keep=keep)
             reads.update((each.digest, pending[each.digest]) for each in run)
         for digest, read in reads.items():
-            values[digest] = (await asyncio.shield(read))[digest]  # other requests may wait for it too
+            values[digest] = (await asyncio.shield(read))[digest]
 
     def _start(self, run: Sequence[Reference], *, keep: bool) -> None:
         if len(self._pending) >= PENDING_MAX:
@@ -116,7 +106,7 @@ class Cache:
         for each in run:
             self._pending[each.digest] = read
 
-    def _finished(self, run: Sequence[Reference], keep: bool, read: asyncio.Future[Values]) -> None:
+    def _finished(self, run: Sequence[Reference], keep: bool, read: Read) -> None:
         for each in run:
             del self._pending[each.digest]
         if not read.cancelled() and read.exception() is None and keep:
@@ -131,6 +121,29 @@ class Cache:
         self.bytes += size
         while self.bytes > self.bytes_max:
             self.bytes -= len(self._values.popitem(last=False)[1]) + ENTRY_BYTES
+
+
+def when_read(read: Read, done: Callable[[Values | Exception], None], timeout_s: float) -> None:
+    """Calls `done` once, with the values or an error, possibly before this returns."""
+
+    def report() -> None:
+        error = read.exception()
+        done(error if isinstance(error, Exception) else read.result())
+
+    def finished(_: object) -> None:
+        timer.cancel()
+        report()
+
+    def expired() -> None:
+        if not read.done():
+            read.remove_done_callback(finished)
+            done(_timed_out(timeout_s))
+
+    if read.done():
+        report()
+    else:
+        timer = asyncio.get_running_loop().call_later(timeout_s, expired)
+        read.add_done_callback(finished)
 
 
 def _timed_out(timeout_s: float) -> StoreUnavailable:

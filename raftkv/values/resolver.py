@@ -32,7 +32,7 @@ from raftkv.kv.history import Change
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Record
 from raftkv.model import Applied, Item, Reference, Result
-from raftkv.values.cache import Cache, Values
+from raftkv.values.cache import Cache, Read, Values
 
 log = logging.getLogger("raftkv.service")
 
@@ -41,7 +41,7 @@ Done = Callable[[Sequence[Applied] | RaftkvError], None]
 
 STREAM_FETCH_S: Final = 20.0  # for one batch of a response that has begun, and so has no deadline
 BATCH_BYTES: Final = 1 << 20  # of the values that a scan fetches at a time
-SORT_BYTES_MAX: Final = 32 << 20  # of the values that a sort holds
+HELD_BYTES_MAX: Final = 16 << 20  # of the cold values that one command or one pass of a sort holds
 SORT_WIDTH_MIN: Final = 32
 _CONTAINERS: Final = (Result, tuple, list)
 
@@ -65,14 +65,19 @@ class Resolver:
         return await self.cache.fetch(references, timeout_s=timeout_s, keep=keep)
 
     def cached(self, found: Record, bytes_max: int) -> Record | None:
-        """Resolves a record without waiting. Returns None if its value is not cached, or is longer."""
-        reference = record.reference(found)
-        if reference is None or reference.large:
+        """Resolves a reference without waiting. Returns None if its value is not cached, or is longer."""
+        _, _, length, digest, large = record.reference_fields(found)
+        if large:
             return found
-        if self.cache is None or reference.length > bytes_max:
-            return None
-        value = self.cache.get(reference.digest)
+        value = None if self.cache is None or length > bytes_max else self.cache.get(digest)
         return None if value is None else record.with_value(found, value)
+
+    def start_read(self, found: Record, bytes_max: int) -> Read | None:
+        """Starts reading a cold value of at most `bytes_max` bytes. See `Cache.start_read`."""
+        reference = record.reference(found)
+        if self.cache is None or reference is None or reference.large or reference.length > bytes_max:
+            return None
+        return self.cache.start_read(reference)
 
     async def records(self, records: list[Record], timeout_s: float, *, keep: bool = True) -> list[Record]:
         """Entries that are too short to be records, such as the marker of a deletion, are passed through."""
@@ -132,7 +137,7 @@ class Resolver:
         ties = [(list(range(len(records))), 0, 0)]  # indexes, the length that they share, and their rank
         while ties:
             indexes, shared, rank = ties.pop()
-            width = max(SORT_WIDTH_MIN, SORT_BYTES_MAX // max(1, len(indexes)))
+            width = max(SORT_WIDTH_MIN, HELD_BYTES_MAX // max(1, len(indexes)))
             pieces: list[bytes] = []
             for batch in batches([records[index] for index in indexes]):
                 resolved = await self.records(batch, timeout_s, keep=False)

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.backup.store import BackupStore
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
-from raftkv.model import Membership, Reference
+from raftkv.model import Membership
 from raftkv.system.futures import callback_for
 from raftkv.values.cache import Cache
 from raftkv.values.objects import Objects
@@ -75,14 +75,6 @@ class ValueStore:
                 f"the cluster has not recorded the store {self.url} yet", reason="not_ready"
             )
         self._store.check(objects.cluster, membership.store)
-
-    async def fetch(self, reference: Reference) -> bytes:
-        """Returns a cold value through the cache. Raises StoreUnavailable or ValueLost."""
-        return (await self.fetch_all([reference]))[0]
-
-    async def fetch_all(self, references: Sequence[Reference]) -> list[bytes]:
-        values = await self.cache.fetch(references, timeout_s=CALL_S)
-        return [values[each.digest] for each in references]
 
     def _bind(self, job: Callable[[Objects], T]) -> Callable[[], T]:
         self._known = self._membership()

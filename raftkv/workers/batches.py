@@ -200,11 +200,13 @@ class Link:
         lookup = self._service.machine.lookup
         records: list[tuple[int, bytes | None]] = []
         size = count = 0
-        for number, timeout_s, caller, key, _, _, any_size in self._reached:
+        for number, timeout_s, caller, key, _, _, any_size, needs_value in self._reached:
             count += 1
             record = lookup(key)
             if record is not None and is_reference(record):
                 cached = self._service.resolver.cached(record, LONG_BYTES)
+                if cached is None and not needs_value:
+                    cached = record
                 if cached is None and any_size:
                     self._server.start(self._send_cold(number, key, caller, timeout_s))
                     continue

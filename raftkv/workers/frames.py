@@ -129,8 +129,9 @@ class Watch(Message, frozen=True, gc=False):
 
 # (number, timeout in seconds, id of the caller's token, command, whether a follower may forward it)
 Write = tuple[int, float, str, Command, bool]
-# (number, timeout in seconds, id of the caller's token, key, `max_staleness_ms` or None, stale, of any size)
-Read = tuple[int, float, str, bytes, int | None, bool, bool]
+# (number, timeout in seconds, id of the caller's token, key, `max_staleness_ms` or None, stale, of any size,
+# `Lookup.needs_value`)
+Read = tuple[int, float, str, bytes, int | None, bool, bool, bool]
 # (number, ranges, form, position)
 WatchPoll = tuple[int, tuple[Range, ...], Form, int]
 

@@ -116,14 +116,17 @@ class Node(asyncio.Protocol):
         timeout_s: float,
         caller: str,
         any_size: bool,
+        needs_value: bool = True,
     ) -> None:
         """`done` is called once, with the key's record, None if there is none, or an error. The record is
-        empty if it is large and `any_size` is False."""
+        empty if it is large and `any_size` is False. For `needs_value`, see `Lookup`."""
         self._flush_soon()
         number = self._last_read_number = self._last_read_number - 1
         self._waiting[number] = done
         stale = freshness.consistency == "stale"
-        self._reads.append((number, timeout_s, caller, key, freshness.max_staleness_ms, stale, any_size))
+        self._reads.append(
+            (number, timeout_s, caller, key, freshness.max_staleness_ms, stale, any_size, needs_value)
+        )
 
     def send(self, message: FromWorker) -> None:
         self._transport.write(frame(MESSAGE, encode(message)))

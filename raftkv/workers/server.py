@@ -89,7 +89,13 @@ class WorkerPipeline(Pipeline):
         plan, caller = cast(Lookup, request.plan), request.caller.id or request.connection.who
         done = partial(self._fetched, request)
         self.server.node.read(
-            plan.key, plan.freshness, done, timeout_s=request.timeout_s, caller=caller, any_size=any_size
+            plan.key,
+            plan.freshness,
+            done,
+            timeout_s=request.timeout_s,
+            caller=caller,
+            any_size=any_size,
+            needs_value=plan.needs_value,
         )
 
     def _fetched(self, request: Request, record: Record | RaftkvError | None) -> None:

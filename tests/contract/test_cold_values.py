@@ -28,6 +28,7 @@ from raftkv.kv.operations.values import (
     TrimHistory,
 )
 from raftkv.model import Membership, Reference
+from raftkv.service import cold_writes
 from raftkv.values import cache, resolver
 from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
@@ -167,6 +168,7 @@ REST = [
     ),
     ("GET", "/v1/kv/k/21", None, {"Range": "bytes=1500-1599"}),
     ("GET", "/v1/kv/k/22", None, {"If-None-Match": '"23"'}),
+    ("GET", "/v1/kv/k/23", None, {"If-None-Match": '"1"'}),
     ("GET", f"/v1/kv/k/00?revision={FLOOR}"),
     ("GET", f"/v1/kv/k/03?after={FLOOR}"),
     *(
@@ -302,7 +304,7 @@ async def test_every_read_of_etcds_api_is_the_same_for_cold_values(monkeypatch, 
     if small_steps:
         monkeypatch.setattr(ranges, "PART_BYTES", 8000)
         monkeypatch.setattr(resolver, "BATCH_BYTES", 1)
-        monkeypatch.setattr(resolver, "SORT_BYTES_MAX", 20_000)
+        monkeypatch.setattr(resolver, "HELD_BYTES_MAX", 20_000)
         monkeypatch.setattr(cache, "READ_BYTES_MAX", 1)
     async with started(cold=False) as warm, started(cache_bytes_max=0 if small_steps else 1 << 20) as cold:
         for expected, found in zip(await etcd_transcript(warm), await etcd_transcript(cold), strict=True):
@@ -329,6 +331,41 @@ async def test_while_the_store_is_down_only_requests_for_uncached_values_fail(fr
         assert not (await http("GET", "/v1/export")).ended
         async with watching(http, f"after={FLOOR}&previous=true") as stream:
             assert (await stream.lines(1))[0]["code"] == "store_unavailable"
+
+
+@pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
+async def test_head_and_not_modified_do_not_read_the_store(fronted):
+    async with started(fronted=fronted) as node:
+        for key in (b"k/00", b"long"):
+            for query in ("", f"?revision={FLOOR}", "?consistency=stale"):
+                target = f"/v1/kv/{key.decode()}{query}"
+                head = await node.http("HEAD", target)
+                assert (head.status, head.headers["content-length"]) == (200, str(len(VALUES[key])))
+                reply = await node.http("GET", target, None, {"If-None-Match": head.headers["etag"]})
+                assert reply.status == 304
+        assert node.store.reads == 0
+
+
+@pytest.mark.parametrize("operation", [{"get": {"key": "a"}}, {"put": {"key": "a", "value": ""}}], ids=str)
+async def test_reads_and_writes_have_the_same_limit_on_the_values_they_order(node, monkeypatch, operation):
+    monkeypatch.setattr(cold_writes, "HELD_BYTES_MAX", 7000)
+    compare = [{"key": f"k/0{number}", "target": "value", "op": ">", "value": "a"} for number in range(3)]
+    assert (await node.http("POST", "/v1/txn", txn(operation, compare=compare[:2]))).json["succeeded"]
+    reply = await node.http("POST", "/v1/txn", txn(operation, compare=compare))
+    assert (reply.status, "the limit is 7,000" in reply.json["detail"]) == (400, True)
+
+
+@pytest.mark.parametrize("value", [VALUES[b"k/00"], b"new"], ids=["unchanged", "overwritten"])
+async def test_a_cold_value_is_read_while_the_request_waits_for_its_barrier(node, monkeypatch, value):
+    barriers, cache = [], node.store.values.cache
+    monkeypatch.setattr(node.consensus, "reads_at_once", lambda: False)
+    monkeypatch.setattr(node.consensus, "read_soon", lambda done, timeout_s: barriers.append(done))
+    read = asyncio.create_task(node.http("GET", "/v1/kv/k/00?timeout=60"))
+    await until(lambda: barriers and cache.bytes)
+    if value == b"new":
+        await write(node, Put(b"k/00", value))
+    barriers.pop()(None)
+    assert ((await read).body, node.store.reads, cache.misses, cache.hits) == (value, 1, 1, 0)
 
 
 async def test_a_result_that_cannot_be_read_after_the_commit_has_an_unknown_outcome(node):

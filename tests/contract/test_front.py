@@ -183,7 +183,7 @@ async def test_large_values_for_one_client_do_not_block_others() -> None:
     link = worker.link = Link(node.api, worker)
 
     def read(number: int, caller: str, key: bytes) -> None:
-        link.take(encode(Requests(0, caller, [], [(number, 5.0, caller, key, None, False, True)])))
+        link.take(encode(Requests(0, caller, [], [(number, 5.0, caller, key, None, False, True, True)])))
 
     for number in (-1, -2, -3):
         read(number, "one", b"long")

@@ -182,6 +182,24 @@ async def test_large_values_are_rejected_once_the_mode_is_turned_off(node):
     assert (reply.status, reply.json["flag"]) == (413, "--value-bytes-max")
 
 
+@pytest.mark.parametrize(
+    "put", [lambda *put: request("PUT", put[0], [], put[1]), chunked_put], ids=["sized", "chunked"]
+)
+async def test_a_member_without_the_flag_catches_up_before_it_rejects_a_large_value(node, monkeypatch, put):
+    await node.service.write(SetValueMode("draining"), timeout_s=60)
+    node.service.values.enabled = False
+    barrier = node.service.read_barrier
+
+    async def catch_up(*arguments, **options):
+        await node.service.write(SetValueMode("on"), timeout_s=60)
+        await barrier(*arguments, **options)
+
+    assert (await node.http.raw(put("/v1/kv/a", LARGE))).json["flag"] == "--value-bytes-max"
+    monkeypatch.setattr(node.service, "read_barrier", catch_up)
+    assert (await node.http.raw(put("/v1/kv/a", LARGE))).status == 201
+    assert (await node.http("GET", "/v1/kv/a")).body == LARGE
+
+
 async def test_the_condition_is_checked_again_at_the_commit(node):
     async with node.http.connect() as connection:
         connection.send(announced_put("/v1/kv/a", headers=[("If-None-Match", "*")]))
