@@ -801,8 +801,8 @@ async def test_a_large_body_is_freed_with_its_request(
 ) -> None:
     """Waiting for the collector would let a few large bodies fill a container's memory."""
     caplog.set_level(logging.CRITICAL, "raftkv")  # caplog retains logged errors
-    with leaves_nothing_of(request_case[-LARGE:]):
-        assert (await node.http.raw(request_case, half_close=True)).status >= 200
+    with leaves_nothing_of(data[-LARGE:]):
+        assert (await node.http.raw(data, half_close=True)).status >= 200
         await until(lambda: not node.api.connections_open and not node.api._tasks)
 
 
