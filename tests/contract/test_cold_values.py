@@ -1,4 +1,4 @@
-"""No client can tell a cold value from one in memory, on either API, and a failing store is never misread.
+"""Cold values behave like values in memory on both APIs, and a store failure never yields wrong data.
 
 Two nodes get the same writes. One then moves its values into the store, and both get the same requests.
 """
@@ -54,7 +54,7 @@ WRITES = [
     GrantLease(600_000, 7),
     LeasedPut(b"lock/7", b"holder " * 300, lease=7),
 ]
-FLOOR = len(WRITES)  # the revision after them
+FLOOR = len(WRITES)  # the revision after WRITES
 
 
 class Store:
@@ -91,7 +91,7 @@ async def write(node, command):
     return (await node.service.write(command, timeout_s=20)).result
 
 
-async def move_out(node, store):
+async def make_values_cold(node, store):
     await write(node, SetValueMode("on"))
     items = [item for item in node.service.machine.scan_page(b"", None, 1000).items() if item.size >= 1024]
     pack, moves = b"", []
@@ -105,7 +105,7 @@ async def move_out(node, store):
 
 
 @asynccontextmanager
-async def started(*, cold=True, fronted=False, cache_bytes_max=1 << 20):
+async def running_node(*, cold=True, fronted=False, cache_bytes_max=1 << 20):
     store = Store(cache_bytes_max)
     other = {} if fronted else {"other": etcd_api()}
     node = await start_node(LIMITS, fronted=fronted, values=store.values, **other)
@@ -115,8 +115,8 @@ async def started(*, cold=True, fronted=False, cache_bytes_max=1 << 20):
         for command in (*WRITES, TrimHistory(FLOOR)):
             await write(node, command)
         if cold:
-            await move_out(node, store)
-        for _ in range(0 if cold else 3):  # the ids of leases derive from the log index
+            await make_values_cold(node, store)
+        for _ in range(0 if cold else 3):  # lease ids are derived from the log index
             await write(node, TrimHistory(FLOOR))
         yield node
     finally:
@@ -126,8 +126,8 @@ async def started(*, cold=True, fronted=False, cache_bytes_max=1 << 20):
 
 @pytest.fixture
 async def node():
-    async with started() as made:
-        yield made
+    async with running_node() as node:
+        yield node
 
 
 def txn(*operations, compare=()):
@@ -208,13 +208,13 @@ async def rest_transcript(node):
 
 @pytest.mark.parametrize("cache_bytes_max", [0, 1 << 20], ids=["uncached", "cached"])
 @pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
-async def test_every_read_of_our_api_is_the_same_for_cold_values(fronted, cache_bytes_max):
+async def test_rest_reads_are_identical_for_cold_values(fronted, cache_bytes_max):
     async with (
-        started(cold=False, fronted=fronted) as warm,
-        started(fronted=fronted, cache_bytes_max=cache_bytes_max) as cold,
+        running_node(cold=False, fronted=fronted) as warm,
+        running_node(fronted=fronted, cache_bytes_max=cache_bytes_max) as cold,
     ):
-        for expected, found in zip(await rest_transcript(warm), await rest_transcript(cold), strict=True):
-            assert found == expected
+        for expected, actual in zip(await rest_transcript(warm), await rest_transcript(cold), strict=True):
+            assert actual == expected
         assert cold.store.reads
         assert cold.store.values.cache.bytes <= cache_bytes_max
 
@@ -300,23 +300,26 @@ async def watch(node, **fields):
 
 
 @pytest.mark.parametrize("small_steps", [False, True], ids=["defaults", "small steps"])
-async def test_every_read_of_etcds_api_is_the_same_for_cold_values(monkeypatch, small_steps):
+async def test_etcd_reads_are_identical_for_cold_values(monkeypatch, small_steps):
     if small_steps:
         monkeypatch.setattr(ranges, "PART_BYTES", 8000)
         monkeypatch.setattr(resolver, "BATCH_BYTES", 1)
         monkeypatch.setattr(resolver, "HELD_BYTES_MAX", 20_000)
         monkeypatch.setattr(cache, "READ_BYTES_MAX", 1)
-    async with started(cold=False) as warm, started(cache_bytes_max=0 if small_steps else 1 << 20) as cold:
-        for expected, found in zip(await etcd_transcript(warm), await etcd_transcript(cold), strict=True):
-            assert found == expected
+    async with (
+        running_node(cold=False) as warm,
+        running_node(cache_bytes_max=0 if small_steps else 1 << 20) as cold,
+    ):
+        for expected, actual in zip(await etcd_transcript(warm), await etcd_transcript(cold), strict=True):
+            assert actual == expected
 
 
-# --- a store that fails ------------------------------------------------------------------------------------
+# --- Store failures ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
 async def test_while_the_store_is_down_only_requests_for_uncached_values_fail(fronted):
-    async with started(fronted=fronted) as node:
+    async with running_node(fronted=fronted) as node:
         http = node.http
         assert (await http("GET", "/v1/kv/k/00")).body == VALUES[b"k/00"]
         node.store.down = True
@@ -335,7 +338,7 @@ async def test_while_the_store_is_down_only_requests_for_uncached_values_fail(fr
 
 @pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
 async def test_head_and_not_modified_do_not_read_the_store(fronted):
-    async with started(fronted=fronted) as node:
+    async with running_node(fronted=fronted) as node:
         for key in (b"k/00", b"long"):
             for query in ("", f"?revision={FLOOR}", "?consistency=stale"):
                 target = f"/v1/kv/{key.decode()}{query}"
@@ -431,7 +434,7 @@ async def test_a_key_that_changes_while_its_value_is_fetched_is_read_at_the_repo
     assert (reply.body, reply.headers["raftkv-revision"]) == (b"new", str(revision))
 
 
-async def test_a_watch_that_waits_for_the_store_delays_no_other_and_misses_nothing(node):
+async def test_a_watch_blocked_on_the_store_delays_no_other_watch_and_misses_no_event(node):
     node.store.paused = True
     async with (
         watching(node.http, "previous=true") as blocked,
@@ -446,7 +449,7 @@ async def test_a_watch_that_waits_for_the_store_delays_no_other_and_misses_nothi
         assert await blocked.revisions(3) == await also_blocked.revisions(3) == expected
 
 
-# --- large values, and metrics -----------------------------------------------------------------------------
+# --- Large values and metrics ------------------------------------------------------------------------------
 
 
 async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcds_api(node):
@@ -454,14 +457,14 @@ async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcd
     number = (await write(node, ReserveObject(size, 60_000))).object
     async with watching(node.http, "") as stream, watch(node) as etcd_stream:
         await write(node, PutReference.of_put(Put(b"large", b""), Reference(number, 0, size, digest)))
-        shown = [
+        descriptions = [
             (await stream.lines(1))[0]["changes"][0],
             (await node.http("GET", "/v1/kv?prefix=large")).json["items"][0],
             (await node.http("GET", "/v1/history")).json["changes"][0],
             (await node.http("POST", "/v1/txn", txn({"get": {"key": "large"}}))).json["responses"][0],
         ]
         assert "too large for etcd's API" in (await etcd_stream.read()).cancel_reason
-    for item in shown:
+    for item in descriptions:
         assert (item["size"], item["sha256"], item.keys() & {"value", "base64"}) == (
             size,
             digest.hex(),
@@ -482,7 +485,7 @@ async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcd
     assert b"large" in [kv.key for kv in keys.kvs]
 
 
-async def test_status_and_metrics_show_where_the_bytes_are(node):
+async def test_status_and_metrics_report_bytes_by_location(node):
     for _ in range(3):
         await node.http("GET", "/v1/kv/k/00")
     await write(node, Delete(b"long"))

@@ -31,8 +31,8 @@ def bucket():
 
 @pytest.fixture
 async def node(bucket, limits, fronted):
-    async with large_node(bucket, limits, fronted=fronted) as made:
-        yield made
+    async with large_node(bucket, limits, fronted=fronted) as node:
+        yield node
 
 
 @pytest.fixture
@@ -41,12 +41,12 @@ def http(node):
 
 
 def chunked_put(target, value, headers=()):
-    pieces = [value[at : at + 300_000] for at in range(0, len(value), 300_000)]
-    body = b"".join(b"%x\r\n%b\r\n" % (len(piece), piece) for piece in [*pieces, b""])
+    chunks = [value[offset : offset + 300_000] for offset in range(0, len(value), 300_000)]
+    body = b"".join(b"%x\r\n%b\r\n" % (len(chunk), chunk) for chunk in [*chunks, b""])
     return request("PUT", target, [CHUNKED, *headers]) + body
 
 
-def announced_put(target, size=None, headers=()):
+def put_headers(target, size=None, headers=()):
     """Returns the head of a request whose body waits for 100 Continue."""
     return request("PUT", target, [EXPECT, ("Content-Length", str(size or len(LARGE))), *headers])
 
@@ -75,9 +75,9 @@ async def test_a_large_value_round_trips(bucket, tmp_path, protocol, fronted):
             put = await http("PUT", "/v1/kv/a", THREE_PARTS, kind)
         assert put.status == 201
         assert put.json == {"revision": 2, "size": len(THREE_PARTS), "sha256": digest.hexdigest()}
-        got, head = await http("GET", "/v1/kv/a"), await http("HEAD", "/v1/kv/a")
-        assert (got.status, got.body == THREE_PARTS, head.body) == (200, True, b"")
-        for reply in (got, head):
+        response, head = await http("GET", "/v1/kv/a"), await http("HEAD", "/v1/kv/a")
+        assert (response.status, response.body == THREE_PARTS, head.body) == (200, True, b"")
+        for reply in (response, head):
             assert reply.headers["content-length"] == str(len(THREE_PARTS))
             assert reply.headers["repr-digest"] == f"sha-256=:{base64.b64encode(digest.digest()).decode()}:"
             assert (reply.headers["content-type"], reply.headers["etag"]) == ("video/mp4", '"2"')
@@ -145,15 +145,15 @@ async def test_ttl_and_lease_apply(http):
 @pytest.mark.parametrize(
     ("head", "code"),
     [
-        (announced_put("/v1/kv/a", (5 << 30) + 1), "value_too_large"),
-        (announced_put("/v1/kv/a", headers=[("If-Match", '"7"')]), "precondition_failed"),
-        (announced_put("/v1/kv/a?lease=7"), "lease_not_found"),
-        (announced_put("/v1/kv/a?lock=x"), "bad_request"),
-        (announced_put("/v1/kv/a", headers=[("Content-Encoding", "gzip")]), "unsupported_media_type"),
+        (put_headers("/v1/kv/a", (5 << 30) + 1), "value_too_large"),
+        (put_headers("/v1/kv/a", headers=[("If-Match", '"7"')]), "precondition_failed"),
+        (put_headers("/v1/kv/a?lease=7"), "lease_not_found"),
+        (put_headers("/v1/kv/a?lock=x"), "bad_request"),
+        (put_headers("/v1/kv/a", headers=[("Content-Encoding", "gzip")]), "unsupported_media_type"),
     ],
     ids=["size", "condition", "lease", "query", "encoding"],
 )
-async def test_a_hopeless_upload_is_rejected_before_its_body(node, head, code):
+async def test_an_invalid_upload_is_rejected_before_its_body(node, head, code):
     reply = await node.http.raw(head)
     assert (reply.json["code"], reply.json["outcome"], reply.continued) == (code, "not_applied", False)
     assert not states(node)
@@ -162,8 +162,8 @@ async def test_a_hopeless_upload_is_rejected_before_its_body(node, head, code):
 async def test_an_upload_is_authorized_before_its_body(bucket):
     async with large_node(bucket, Limits(), security=Security(auth="tokens")) as node:
         token = tokens.admit(tokens.make(("write", b"mine/")), node).headers
-        assert (await node.http.raw(announced_put("/v1/kv/mine/a"))).status == 401
-        reply = await node.http.raw(announced_put("/v1/kv/other", headers=token.items()))
+        assert (await node.http.raw(put_headers("/v1/kv/mine/a"))).status == 401
+        reply = await node.http.raw(put_headers("/v1/kv/other", headers=token.items()))
         assert (reply.status, reply.continued, states(node)) == (403, False, [])
         assert (await node.http("PUT", "/v1/kv/mine/a", LARGE, token)).status == 201
         assert (await node.http("GET", "/v1/kv/mine/a")).status == 401
@@ -178,7 +178,7 @@ async def test_a_chunked_body_ends_at_the_limit(node):
 
 async def test_large_values_are_rejected_once_the_mode_is_turned_off(node):
     await node.service.write(SetValueMode("draining"), timeout_s=60)
-    reply = await node.http.raw(announced_put("/v1/kv/a"))
+    reply = await node.http.raw(put_headers("/v1/kv/a"))
     assert (reply.status, reply.json["flag"]) == (413, "--value-bytes-max")
 
 
@@ -202,7 +202,7 @@ async def test_a_member_without_the_flag_catches_up_before_it_rejects_a_large_va
 
 async def test_the_condition_is_checked_again_at_the_commit(node):
     async with node.http.connect() as connection:
-        connection.send(announced_put("/v1/kv/a", headers=[("If-None-Match", "*")]))
+        connection.send(put_headers("/v1/kv/a", headers=[("If-None-Match", "*")]))
         await accepted(connection)
         await node.http("PUT", "/v1/kv/a", b"first")
         connection.send(LARGE)
@@ -214,9 +214,9 @@ async def test_the_condition_is_checked_again_at_the_commit(node):
 @pytest.mark.parametrize("limits", [Limits(buffered_body_bytes_max=24 << 20)])
 async def test_transfers_are_bounded_and_leave_memory_for_small_requests(node):
     async with node.http.connect() as first:
-        first.send(announced_put("/v1/kv/a", 1 << 30))
+        first.send(put_headers("/v1/kv/a", 1 << 30))
         await accepted(first)
-        second = await node.http.raw(announced_put("/v1/kv/b"))
+        second = await node.http.raw(put_headers("/v1/kv/b"))
         assert (second.status, second.continued) == (429, False)
         assert (await node.http("PUT", "/v1/kv/c", LARGE[:500_000])).status == 201
     await until(lambda: not node.api.transfer_memory.taken)
@@ -229,8 +229,8 @@ async def test_transfers_are_bounded_and_leave_memory_for_small_requests(node):
 async def test_a_repeated_upload_is_replayed_without_writing_to_the_store(http, bucket):
     headers = {"Idempotency-Key": "once", "If-None-Match": "*"}
     first = await http("PUT", "/v1/kv/a", LARGE, headers)
-    again = await http("PUT", "/v1/kv/a", LARGE, headers)
-    assert (again.status, again.json, again.headers["raftkv-replayed"]) == (201, first.json, "true")
+    repeated = await http("PUT", "/v1/kv/a", LARGE, headers)
+    assert (repeated.status, repeated.json, repeated.headers["raftkv-replayed"]) == (201, first.json, "true")
     other = await http("PUT", "/v1/kv/a", LARGE[::-1], headers)
     assert (other.json["code"], len(bucket.parts())) == ("idempotency_mismatch", 1)
 
@@ -239,7 +239,7 @@ async def test_a_retry_is_replayed_even_if_it_outlasts_the_stored_outcome(node):
     key = [("Idempotency-Key", "once")]
     await node.http("PUT", "/v1/kv/a", LARGE, key)
     async with node.http.connect() as connection:
-        connection.send(announced_put("/v1/kv/a", headers=key))
+        connection.send(put_headers("/v1/kv/a", headers=key))
         await accepted(connection)
         node.consensus.log_time_ms += 300_000
         await node.service.write(Put(b"a", b"newer"), timeout_s=60)
@@ -272,7 +272,7 @@ async def test_an_interrupted_upload_leaves_its_parts_to_the_garbage_collector(n
 
 
 @pytest.mark.parametrize("limits", [Limits(write_stall_seconds_max=0.05)])
-async def test_an_upload_that_stalls_times_out_however_much_it_has_sent(http):
+async def test_a_stalled_upload_times_out_regardless_of_progress(http):
     reply = await http.raw(request("PUT", "/v1/kv/a", [("Content-Length", str(1 << 30))]) + LARGE)
     assert (reply.status, reply.json["outcome"]) == (408, "not_applied")
 
@@ -286,7 +286,7 @@ async def test_a_long_upload_renews_its_reservation(node, monkeypatch):
 async def test_an_upload_with_an_expired_reservation_may_be_retried(node):
     key = [("Idempotency-Key", "once")]
     async with node.http.connect() as connection:
-        connection.send(announced_put("/v1/kv/a", headers=key))
+        connection.send(put_headers("/v1/kv/a", headers=key))
         await accepted(connection)
         node.consensus.log_time_ms += 1000 * reservations.RESERVATION_S + 1
         connection.send(LARGE)
@@ -297,7 +297,7 @@ async def test_an_upload_with_an_expired_reservation_may_be_retried(node):
 
 async def test_an_election_at_the_commit_does_not_fail_the_upload(node):
     async with node.http.connect() as connection:
-        connection.send(announced_put("/v1/kv/a?timeout=60"))
+        connection.send(put_headers("/v1/kv/a?timeout=60"))
         await accepted(connection)
         node.consensus.commit_error = NoLeader("an election is in progress")
         connection.send(LARGE)
