@@ -1,22 +1,21 @@
 #!/usr/bin/env python3
-"""raftkv and its peers under the same load, one after another, round after round.
+"""Benchmarks raftkv and comparable systems under the same load, in alternating rounds.
 
-    scripts/bench.py                 everything: an hour and a half
+    scripts/bench.py                 all systems and cases: about 90 minutes
     scripts/bench.py --bars          only the cases that have a target ratio
-    scripts/bench.py --quick         the same with two seconds a case and three rounds
-    scripts/bench.py --redraw FILE…  tables and chart of earlier runs: rounds of one campaign
-    scripts/bench.py --matrix        etcd's API beside etcd, followers, transactions: about 4 minutes
-    scripts/bench.py --watch         watches beside etcd's: about 15 minutes
+    scripts/bench.py --quick         the same, with three rounds of two seconds per case
+    scripts/bench.py --redraw FILE…  tables and chart from the merged results of earlier runs
+    scripts/bench.py --matrix        etcd's API, followers and transactions, against etcd: about 4 minutes
+    scripts/bench.py --watch         watches, against etcd: about 15 minutes
     scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
-    scripts/bench.py --values-in-store GIB   so many GiB of values in a real Ceph
-    scripts/bench.py --outage        without a leader, beside others: about 5 minutes
-    scripts/bench.py --probe NAME    raftkv alone: knee, follower, hop, growth, instruments,
-                                     history
+    scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph
+    scripts/bench.py --outage        write outage after the leader is killed: about 5 minutes
+    scripts/bench.py --probe NAME    raftkv alone: knee, follower, hop, growth, instruments, history
 
-Starts every system itself, on loopback, each on fresh data on the same disk, and ends it. A system that
-something is missing for is left out, with a word on what to install; --install does that (as root). Results
-go to --output as JSON after every round; the tables are printed at the end. Exits 1 if a sample failed, 2 if
-nothing could be measured. What each case means: docs/benchmarks.md.
+The script starts and stops every system itself, on loopback, with fresh data on the same disk. It skips a
+system that is not installed; --install installs the missing packages and needs root. Results are written to
+--output as JSON after every round, and the tables are printed at the end. The exit code is 1 if a sample
+failed, and 2 if nothing could be measured. docs/benchmarks.md explains the cases.
 """
 
 from __future__ import annotations
@@ -50,14 +49,14 @@ START_SECONDS = 8  # per system and round: start, warm-up, fill and stop
 CASE_SECONDS = 1  # overhead per case, excluding the load
 
 
-def arguments() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--rounds", type=int, help="default 5, with --quick or --matrix 3")
-    parser.add_argument("--seconds", type=int, help="of each case; default 5, with --quick or --matrix 2")
-    parser.add_argument("--quick", action="store_true", help="short, and the bars' cases only: for a trial")
-    parser.add_argument("--bars", action="store_true", help="only the cases of the bars and the chart")
+    parser.add_argument("--rounds", type=int, help="default: 5, or 3 with --quick or --matrix")
+    parser.add_argument("--seconds", type=int, help="per case; default: 5, or 2 with --quick or --matrix")
+    parser.add_argument("--quick", action="store_true", help="a short trial run of --bars")
+    parser.add_argument("--bars", action="store_true", help="only cases with a target ratio or in the chart")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="NAME")
     parser.add_argument(
         "--operations", nargs="+", choices=["put", "get", "stale", "mix", "batch"], metavar="NAME"
@@ -65,147 +64,155 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--connections", nargs="+", type=int, default=CONNECTIONS, metavar="N")
     parser.add_argument("--value-bytes", nargs="+", type=int, default=VALUE_BYTES, metavar="N")
     parser.add_argument(
-        "--directory", type=Path, default=ROOT / "build" / "bench", help="for data and results"
+        "--directory", type=Path, default=ROOT / "build" / "bench", help="directory for data and results"
     )
-    parser.add_argument("--output", type=Path, help="JSON; default results.json in the directory")
-    parser.add_argument("--chart", type=Path, help="PNG and SVG under this name; default beside the JSON")
+    parser.add_argument("--output", type=Path, help="results file; default: results.json in --directory")
+    parser.add_argument("--chart", type=Path, help="PNG and SVG path; default: next to --output")
     parser.add_argument(
-        "--redraw", type=Path, nargs="+", metavar="FILE", help="measure nothing, show these results together"
+        "--redraw",
+        type=Path,
+        nargs="+",
+        metavar="FILE",
+        help="merge and report these results without measuring",
     )
-    parser.add_argument("--probe", choices=PROBES, help="instead: how raftkv alone behaves; probe-NAME.json")
+    parser.add_argument("--probe", choices=PROBES, help="measure raftkv alone; writes probe-NAME.json")
     parser.add_argument(
         "--matrix",
         nargs="?",
         const="",
         metavar="TEXT",
-        help="instead: the cases of matrix.py, or those with TEXT in their name",
+        help="run the cases of matrix.py, or only those whose name contains TEXT",
     )
-    parser.add_argument("--watch", action="store_true", help="instead: watches, beside etcd's; watch.json")
+    parser.add_argument("--watch", action="store_true", help="compare watches with etcd's; writes watch.json")
     parser.add_argument(
         "--outage",
         action="store_true",
-        help="instead: how long nobody takes writes after a kill; outage.json",
+        help="measure the write outage after the leader is killed; writes outage.json",
     )
     parser.add_argument(
         "--flat-cost",
         nargs="*",
         choices=flat_cost.PARTS,
         metavar="PART",
-        help=f"instead: cost and memory as data grows; all parts, or some of {', '.join(flat_cost.PARTS)}",
+        help=f"measure cost and memory as data grows; the parts are {', '.join(flat_cost.PARTS)}",
     )
-    parser.add_argument("--values-in-store", type=float, metavar="GIB", help="instead: values in a real Ceph")
-    parser.add_argument("--install", action="store_true", help=f"first: apt-get install {' '.join(PACKAGES)}")
-    chosen = parser.parse_args()
-    chosen.bars = chosen.bars or chosen.quick
-    short = chosen.quick or chosen.matrix is not None
-    chosen.rounds = chosen.rounds or (3 if short else 5)
-    chosen.seconds = chosen.seconds or (2 if short else 5)
-    chosen.output = chosen.output or chosen.directory / "results.json"
-    chosen.chart = chosen.chart or chosen.output.with_suffix("")
-    return chosen
+    parser.add_argument("--values-in-store", type=float, metavar="GIB", help="store values in a real Ceph")
+    parser.add_argument("--install", action="store_true", help=f"first apt-get install {' '.join(PACKAGES)}")
+    options = parser.parse_args()
+    options.bars = options.bars or options.quick
+    short = options.quick or options.matrix is not None
+    options.rounds = options.rounds or (3 if short else 5)
+    options.seconds = options.seconds or (2 if short else 5)
+    options.output = options.output or options.directory / "results.json"
+    options.chart = options.chart or options.output.with_suffix("")
+    return options
 
 
 def main() -> int:
-    chosen = arguments()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up as after Ctrl-C
-    if chosen.redraw:
-        samples, about = results.joined([json.loads(path.read_text()) for path in chosen.redraw])
-        if len(chosen.redraw) > 1:
-            save(chosen.output, samples, about)
-        return show(samples, about, chosen.chart)
-    if chosen.install:
+    options = parse_options()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
+    if options.redraw:
+        samples, metadata = results.joined([json.loads(path.read_text()) for path in options.redraw])
+        if len(options.redraw) > 1:
+            save(options.output, samples, metadata)
+        return report(samples, metadata, options.chart)
+    if options.install:
         install()
-    chosen.directory.mkdir(parents=True, exist_ok=True)
-    if chosen.probe:
-        return probe(chosen.probe, chosen.rounds, chosen.seconds, chosen.directory)
-    if chosen.matrix is not None:
-        return matrix.run(chosen.rounds, chosen.seconds, chosen.directory, chosen.matrix)
-    if chosen.flat_cost is not None:
-        return flat_cost.run(chosen.directory, chosen.flat_cost or flat_cost.PARTS, quick=chosen.quick)
-    if chosen.values_in_store:
-        return values_in_store.run(chosen.directory, chosen.values_in_store)
-    if chosen.watch:
-        return watching.run(chosen.rounds, chosen.seconds, chosen.directory)
-    if chosen.outage:
-        return outage.run(chosen.rounds, chosen.directory)
-    plan = planned(chosen)
+    options.directory.mkdir(parents=True, exist_ok=True)
+    if options.probe:
+        return probe(options.probe, options.rounds, options.seconds, options.directory)
+    if options.matrix is not None:
+        return matrix.run(options.rounds, options.seconds, options.directory, options.matrix)
+    if options.flat_cost is not None:
+        return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS, quick=options.quick)
+    if options.values_in_store:
+        return values_in_store.run(options.directory, options.values_in_store)
+    if options.watch:
+        return watching.run(options.rounds, options.seconds, options.directory)
+    if options.outage:
+        return outage.run(options.rounds, options.directory)
+    plan = make_plan(options)
     if not plan:
         print("nothing to measure", file=sys.stderr)
         return 2
-    samples, about = run(chosen, plan)
-    return show(samples, about, chosen.chart)
+    samples, metadata = run(options, plan)
+    return report(samples, metadata, options.chart)
 
 
 def install() -> None:
-    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}  # no service is wanted
+    # Do not start services.
+    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
     command = ["apt-get", "install", "-y", "--no-install-recommends", *PACKAGES]
     subprocess.run(["apt-get", "update", "-qq"], check=True, timeout=600)
     subprocess.run(command, check=True, timeout=1800, env=environment)
 
 
-def planned(chosen: argparse.Namespace) -> list[tuple[System, list[Case]]]:
+def make_plan(options: argparse.Namespace) -> list[tuple[System, list[Case]]]:
     plan: list[tuple[System, list[Case]]] = []
-    for name in chosen.systems:
-        system = SYSTEMS[name](chosen.directory / "programs")
-        lacking = system.missing()
-        if lacking is not None:
-            print(f"without {name}: {lacking}", file=sys.stderr)
-        elif cases := cases_of(system, chosen):
+    for name in options.systems:
+        system = SYSTEMS[name](options.directory / "programs")
+        missing = system.missing()
+        if missing is not None:
+            print(f"skipping {name}: {missing}", file=sys.stderr)
+        elif cases := select_cases(system, options):
             plan.append((system, cases))
     return plan
 
 
-def cases_of(system: System, chosen: argparse.Namespace) -> list[Case]:
-    operations = [each for each in system.operations if each in (chosen.operations or system.operations)]
-    everything = [
+def select_cases(system: System, options: argparse.Namespace) -> list[Case]:
+    operations = [each for each in system.operations if each in (options.operations or system.operations)]
+    cases = [
         Case(operation, size, connections)
         for operation in operations
-        for size in chosen.value_bytes
-        for connections in (chosen.connections if operation != "batch" else [results.BATCH_CONNECTIONS])
+        for size in options.value_bytes
+        for connections in (options.connections if operation != "batch" else [results.BATCH_CONNECTIONS])
     ]
-    if not chosen.bars:
-        return everything
+    if not options.bars:
+        return cases
     wanted = {side for bar in results.BARS for side in (bar.over, bar.under)}
     wanted |= {(name, case) for name in chart.LABELS for case in chart.GROUPS}
-    return [case for case in everything if (system.name, case) in wanted]
+    return [case for case in cases if (system.name, case) in wanted]
 
 
 def run(
-    chosen: argparse.Namespace, plan: list[tuple[System, list[Case]]]
+    options: argparse.Namespace, plan: list[tuple[System, list[Case]]]
 ) -> tuple[list[results.Sample], dict[str, Any]]:
     count = sum(len(cases) for _, cases in plan)
-    estimate = chosen.rounds * (count * (chosen.seconds + CASE_SECONDS) + len(plan) * START_SECONDS)
+    estimate = options.rounds * (count * (options.seconds + CASE_SECONDS) + len(plan) * START_SECONDS)
     print(
-        f"{len(plan)} systems, {count} cases, {chosen.rounds} rounds: about {estimate / 60:.0f} minutes",
+        f"{len(plan)} systems, {count} cases, {options.rounds} rounds: about {estimate / 60:.0f} minutes",
         flush=True,
     )
-    about = machine(chosen, [system for system, _ in plan])
+    metadata = describe_run(options, [system for system, _ in plan])
     samples: list[results.Sample] = []
-    with tempfile.TemporaryDirectory(prefix="data-", dir=chosen.directory) as directory:
-        for number in range(1, chosen.rounds + 1):
-            middle, worst = sync_ms(Path(directory))
-            about["sync_ms"].append({"round": number, "median": middle, "p99": worst})
-            print(f"{number}  fdatasync of 4 KiB: median {middle:.2f} ms, p99 {worst:.2f} ms", flush=True)
+    with tempfile.TemporaryDirectory(prefix="data-", dir=options.directory) as directory:
+        for number in range(1, options.rounds + 1):
+            median, p99 = sync_ms(Path(directory))
+            metadata["sync_ms"].append({"round": number, "median": median, "p99": p99})
+            print(f"{number}  fdatasync of 4 KiB: median {median:.2f} ms, p99 {p99:.2f} ms", flush=True)
             samples += play_round(
-                number, plan, Path(directory), chosen.seconds, lambda text: print(text, flush=True)
+                number, plan, Path(directory), options.seconds, lambda text: print(text, flush=True)
             )
-            save(chosen.output, samples, about)
-    return samples, about
+            save(options.output, samples, metadata)
+    return samples, metadata
 
 
-def machine(chosen: argparse.Namespace, systems: list[System]) -> dict[str, Any]:
+def describe_run(options: argparse.Namespace, systems: list[System]) -> dict[str, Any]:
     memory = Path("/proc/meminfo").read_text().split()[1]
     models = [
         line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")
     ]
     file_system = subprocess.run(
-        ["findmnt", "-no", "FSTYPE", "-T", str(chosen.directory)], capture_output=True, text=True, check=False
+        ["findmnt", "-no", "FSTYPE", "-T", str(options.directory)],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     return {
         "date": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()),
         "command": shlex.join(["scripts/bench.py", *sys.argv[1:]]),
         "cores": os.cpu_count(),
-        "processor": models[0].partition(":")[2].strip() if models else platform.machine(),
+        "processor": models[0].partition(":")[2].strip() if models else platform.describe_run(),
         "memory_gib": round(int(memory) / 2**20),
         "kernel": platform.release(),
         "file_system": file_system.stdout.strip(),
@@ -216,9 +223,9 @@ def machine(chosen: argparse.Namespace, systems: list[System]) -> dict[str, Any]
     }
 
 
-def save(path: Path, samples: list[results.Sample], about: dict[str, Any]) -> None:
+def save(path: Path, samples: list[results.Sample], metadata: dict[str, Any]) -> None:
     document = {
-        "about": about,
+        "about": metadata,
         "bars": [asdict(each) for each in results.verdicts(samples)],
         "samples": [each.document() for each in samples],
     }
@@ -227,36 +234,33 @@ def save(path: Path, samples: list[results.Sample], about: dict[str, Any]) -> No
     scratch.replace(path)
 
 
-def show(samples: list[results.Sample], about: dict[str, Any], picture: Path) -> int:
-    print(f"\n{about['date']}, {about['cores']} cores ({about['processor']}), {about['file_system']}")
-    print(f"{about['command']}\n")
+def report(samples: list[results.Sample], metadata: dict[str, Any], chart_path: Path) -> int:
+    date, cores = metadata["date"], metadata["cores"]
+    print(f"\n{date}, {cores} cores ({metadata['processor']}), {metadata['file_system']}")
+    print(f"{metadata['command']}\n")
     print(results.table(samples), "\n\nCPU seconds are per 1,000 operations.\n", sep="")
     print(results.bars_table(samples))
     neighbours = sorted(each.neighbours_cpu_share for each in samples if not each.problem)
     if neighbours:
-        print(
-            f"\nneighbours took {neighbours[len(neighbours) // 2]:.0%} of the machine (median of all samples)"
-        )
-    subtitle = (
-        f"{about['date'][:10]}, {about['cores']} cores shared by servers and load generator, three nodes"
-    )
+        print(f"\nother processes used {neighbours[len(neighbours) // 2]:.0%} of the machine (median)")
+    subtitle = f"{date[:10]}, {cores} cores shared by servers and load generator, three nodes"
     if not chart.bars(samples):
         print("no chart: none of its cases was measured")
-        return verdict(samples)
+        return report_failures(samples)
     try:
-        chart.draw(samples, subtitle, picture.with_suffix(".svg"), picture.with_suffix(".png"))
-        print(f"chart: {picture.with_suffix('.svg')} and .png")
+        chart.draw(samples, subtitle, chart_path.with_suffix(".svg"), chart_path.with_suffix(".png"))
+        print(f"chart: {chart_path.with_suffix('.svg')} and .png")
     except ImportError:
         print("no chart: matplotlib is not installed; run: scripts/venv --dev")
-    return verdict(samples)
+    return report_failures(samples)
 
 
-def verdict(samples: list[results.Sample]) -> int:
+def report_failures(samples: list[results.Sample]) -> int:
     failed = results.problems(samples)
     print(
         "\n".join(["", "FAILED", *failed])
         if failed
-        else "every answer was a success, every sampled key right"
+        else "every request succeeded and every sampled key was correct"
     )
     return 1 if failed else 0
 

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-PLACE = Path(__file__).resolve().parents[1] / "cluster" / "monitoring" / "dashboard.json"
-SOURCE = {"type": "prometheus", "uid": "${source}"}
+OUTPUT = Path(__file__).resolve().parents[1] / "cluster" / "monitoring" / "dashboard.json"
+DATASOURCE = {"type": "prometheus", "uid": "${source}"}
 COLUMNS = 24
 
 # Every query selects the cluster and the nodes chosen above. Two namespaces may each have a release with the
@@ -23,8 +23,8 @@ CLUSTER = 'namespace="$namespace", job="$job"'
 NODES = CLUSTER + ', instance=~"$instance"'
 KEY = 'route="/v1/kv/{key}"'
 # Client requests on any API, excluding probes, scrapes and unmatched routes.
-OF_CLIENTS = 'route!~"/metrics|/livez|/readyz|/startupz|unmatched"'
-CALLS = f"{NODES}, {OF_CLIENTS}"
+CLIENT_ROUTES = 'route!~"/metrics|/livez|/readyz|/startupz|unmatched"'
+CLIENT_REQUESTS = f"{NODES}, {CLIENT_ROUTES}"
 REDIRECTS = NODES + ', status="307"'
 FAILURES = NODES + ', status=~"5..|429"'
 # Selects the kube-state-metrics series of the chart's drill.
@@ -32,10 +32,10 @@ DRILL = 'namespace="$namespace", cronjob=~"$job(-raftkv)?-drill"'
 
 
 class Panel(NamedTuple):
-    """`queries` are (PromQL, legend). `options` and `field` go into Grafana's own of that name."""
+    """`queries` holds (PromQL, legend) pairs. `options` and `field` are passed to Grafana unchanged."""
 
     title: str
-    what: str
+    description: str
     queries: Sequence[tuple[str, str]]
     unit: str = "short"
     kind: str = "timeseries"
@@ -56,14 +56,23 @@ def steps(*thresholds: tuple[str, float | None]) -> dict[str, Any]:
     }
 
 
-def stat(title: str, what: str, query: str, legend: str = "", **more: Any) -> Panel:
+def stat(title: str, description: str, query: str, legend: str = "", **panel_options: Any) -> Panel:
     options = {
         "colorMode": "background",
         "graphMode": "none",
         "textMode": "value",
         "reduceOptions": {"calcs": ["lastNotNull"], "values": False},
-    } | more.pop("options", {})
-    return Panel(title, what, [(query, legend)], kind="stat", width=4, height=4, options=options, **more)
+    } | panel_options.pop("options", {})
+    return Panel(
+        title,
+        description,
+        [(query, legend)],
+        kind="stat",
+        width=4,
+        height=4,
+        options=options,
+        **panel_options,
+    )
 
 
 def stacked() -> dict[str, Any]:
@@ -74,8 +83,8 @@ def rate(metric: str, labels: str = NODES) -> str:
     return f"rate({metric}{{{labels}}}[$__rate_interval])"
 
 
-def quantile(share: float, metric: str, by: str, labels: str = NODES) -> str:
-    return f"histogram_quantile({share}, sum by (le, {by}) ({rate(metric + '_bucket', labels)}))"
+def quantile(level: float, metric: str, by: str, labels: str = NODES) -> str:
+    return f"histogram_quantile({level}, sum by (le, {by}) ({rate(metric + '_bucket', labels)}))"
 
 
 def mean(metric: str, by: str, labels: str = NODES) -> str:
@@ -99,50 +108,50 @@ def yes_or_no(no: str, yes: str) -> dict[str, Any]:
 # The on-call engineer's questions, in order.
 ON_CALL = [
     stat(
-        "Up for clients",
-        "Whether a node leads: without one there are no writes, and no reads but stale ones.",
+        "Available",
+        "Whether there is a leader. Without one, only stale reads succeed.",
         f"max(raftkv_is_leader{{{CLUSTER}}})",
         field=yes_or_no("no", "yes") | {"noValue": "no"},
     ),
     stat(
         "Failed requests",
-        "Of clients' requests in the last five minutes: 5xx.",
-        f"sum(rate(raftkv_http_requests_total{{{CLUSTER}, {OF_CLIENTS}, status=~'5..'}}[5m])) "
-        f"/ sum(rate(raftkv_http_requests_total{{{CLUSTER}, {OF_CLIENTS}}}[5m])) or vector(0)",
+        "The share of client requests in the last five minutes that returned 5xx.",
+        f"sum(rate(raftkv_http_requests_total{{{CLUSTER}, {CLIENT_ROUTES}, status=~'5..'}}[5m])) "
+        f"/ sum(rate(raftkv_http_requests_total{{{CLUSTER}, {CLIENT_ROUTES}}}[5m])) or vector(0)",
         unit="percentunit",
         field=steps(("green", None), ("orange", 0.01), ("red", 0.05)),
     ),
     stat(
-        "Members away",
-        "That no other member reaches.",
+        "Unreachable members",
+        "Members that no other member can reach.",
         f"sum(1 - max by (peer) (raftkv_peer_reachable{{{CLUSTER}}}))",
         field=steps(("green", None), ("red", 1)),
     ),
     stat(
         "Alarms",
-        "What nodes say themselves that needs a person; /v1/status has a sentence about each.",
+        "Conditions that need an operator. /v1/status describes each one.",
         f"sum(raftkv_alarm{{{CLUSTER}}})",
         field=steps(("green", None), ("red", 1)),
     ),
     stat(
-        "Backup is behind by",
-        "What was written in this time would be lost with all disks: the log that the cluster's store lacks, "
-        "or the age of the newest snapshot where no log is sent. Empty without --snapshots.",
+        "Backup lag",
+        "Writes this recent would be lost if all disks failed. This is the log archive's lag, or the age of "
+        "the newest snapshot if the log is not archived. Empty without --snapshots.",
         f"max(raftkv_log_archive_lag_seconds{{{CLUSTER}}}) or max(raftkv_archive_age_seconds{{{CLUSTER}}})",
         unit="s",
         field=steps(("green", None), ("orange", 120), ("red", 3600)),
     ),
     stat(
-        "Last restore that worked",
-        "How long ago a drill last restored the backup: the nodes' own, or the chart's.",
+        "Last successful drill",
+        "Time since a restore drill last succeeded, on a node or in the chart's CronJob.",
         f"time() - max(max_over_time(raftkv_drill_succeeded_timestamp_seconds{{{CLUSTER}}}[30d]) "
         f"or kube_cronjob_status_last_successful_time{{{DRILL}}})",
         unit="s",
         field=steps(("green", None), ("red", 2 * 86400)) | {"noValue": "never"},
     ),
     Panel(
-        "Through each node",
-        "Whether a client that asks this node is served.",
+        "Readiness",
+        "Whether each node can serve clients.",
         [(f"raftkv_ready{{{NODES}}}", "{{instance}}")],
         kind="state-timeline",
         options={"showValue": "never", "mergeValues": True},
@@ -150,7 +159,7 @@ ON_CALL = [
     ),
     Panel(
         "Why a node is not ready",
-        "1 for what it waits for. /readyz?verbose=true on that node has the sentence.",
+        "1 for each failing check. /readyz?verbose=true on that node has the details.",
         [
             (
                 f"raftkv_not_ready{{{NODES}}} > 0 or vector(0)",
@@ -160,28 +169,28 @@ ON_CALL = [
         field={"min": 0, "max": 1},
     ),
     Panel(
-        "What changed",
-        "Restarts, leaders, members, requests of administrators, and how many releases run.",
+        "Recent changes",
+        "Restarts, leader changes, voting members, admin requests, and the number of versions running.",
         [
             (f"sum(changes(raftkv_process_start_time_seconds{{{CLUSTER}}}[5m]))", "restarts"),
-            (f"max(increase(raftkv_leader_changes_total{{{CLUSTER}}}[5m]))", "changes of leader"),
+            (f"max(increase(raftkv_leader_changes_total{{{CLUSTER}}}[5m]))", "leader changes"),
             (f"max(raftkv_members{{{CLUSTER}, role='voter'}})", "voting members"),
-            (f"sum(increase(raftkv_admin_actions_total{{{CLUSTER}}}[5m]))", "administrators' requests"),
-            (f"count(count by (version) (raftkv_info{{{CLUSTER}}}))", "releases"),
+            (f"sum(increase(raftkv_admin_actions_total{{{CLUSTER}}}[5m]))", "admin requests"),
+            (f"count(count by (version) (raftkv_info{{{CLUSTER}}}))", "versions"),
         ],
         field={"min": 0},
     ),
     Panel(
-        "Who causes the load",
-        "Requests a second by token, estimated from a sample. What a node passes on is load on two.",
+        "Load by caller",
+        "Requests per second by token, estimated from a sample. A forwarded request counts on both nodes.",
         [(f"topk(10, sum by (caller) ({rate('raftkv_requests_by_cause_total')}))", "{{caller}}")],
         "reqps",
         width=12,
         field=stacked(),
     ),
     Panel(
-        "On which keys",
-        "Requests a second by the first part of the key, estimated from a sample.",
+        "Load by key prefix",
+        "Requests per second by the first segment of the key, estimated from a sample.",
         [(f"topk(10, sum by (prefix) ({rate('raftkv_requests_by_cause_total')}))", "{{prefix}}")],
         "reqps",
         width=12,
@@ -192,45 +201,45 @@ ON_CALL = [
 OVERVIEW = [
     stat(
         "Leader",
-        "The node that leads. Without one there are no writes, and no reads but stale ones.",
+        "The current leader. Without one, only stale reads succeed.",
         f"max by (instance) (raftkv_is_leader{{{CLUSTER}}}) == 1",
         "{{instance}}",
         options={"textMode": "name"},
         field=steps(("green", None)) | {"noValue": "none"},
     ),
     stat(
-        "Can still fail",
-        "How many of the voting members that answer the cluster can do without.",
+        "Failures tolerated",
+        "How many more voting members can fail before the cluster loses its quorum.",
         f"max(raftkv_failures_tolerated{{{CLUSTER}}})",
         field=steps(("red", None), ("orange", 0), ("green", 1)),
     ),
     stat(
-        "Nodes that answer",
-        "Of those that Prometheus knows.",
+        "Nodes up",
+        "Nodes that Prometheus can scrape.",
         f"sum(up{{{CLUSTER}}})",
         field=steps(("red", None), ("orange", 2), ("green", 3)),
     ),
     stat(
         "Durable writes, p99",
-        "PUT of one key, from its bytes to its answer, which comes when a majority has it on disk.",
+        "Latency of a single-key PUT, which returns once a majority has it on disk.",
         quantile(0.99, "raftkv_http_request_seconds", "job", f'{CLUSTER}, {KEY}, method="PUT"'),
         unit="s",
         field=LATENCY,
     ),
     stat(
         "Linearizable reads, p99",
-        "GET of one key, stale ones among them.",
+        "Latency of a single-key GET, including stale reads.",
         quantile(0.99, "raftkv_http_request_seconds", "job", f'{CLUSTER}, {KEY}, method="GET"'),
         unit="s",
         field=LATENCY,
     ),
     Panel(
         "Requests",
-        "Answered a second, by method, on all nodes together. What a node passes on counts at the leader. "
-        "Probes and scrapes are left out.",
+        "Client requests per second by method, across all nodes. A forwarded request counts once. "
+        "Probes and scrapes are excluded.",
         [
             (
-                f"sum by (method) ({rate('raftkv_http_requests_total', CALLS)}) "
+                f"sum by (method) ({rate('raftkv_http_requests_total', CLIENT_REQUESTS)}) "
                 f"- sum by (method) ({rate('raftkv_http_forwarded_total')})",
                 "{{method}}",
             )
@@ -240,7 +249,7 @@ OVERVIEW = [
         field=stacked(),
     ),
     Panel(
-        "Latency of one key",
+        "Single-key latency",
         "Median and p99 of PUT and GET.",
         [
             (
@@ -258,8 +267,8 @@ OVERVIEW = [
 
 RAFT = [
     Panel(
-        "Who leads",
-        "1 where a node leads. Bars that are short are leaders that did not last.",
+        "Leadership",
+        "Which node was the leader. Short bars mean unstable leadership.",
         [(f"raftkv_is_leader{{{NODES}}}", "{{instance}}")],
         kind="state-timeline",
         options={"showValue": "never", "mergeValues": True},
@@ -268,8 +277,8 @@ RAFT = [
                 {
                     "type": "value",
                     "options": {
-                        "0": {"text": "follows", "color": "dark-blue"},
-                        "1": {"text": "leads", "color": "green"},
+                        "0": {"text": "follower", "color": "dark-blue"},
+                        "1": {"text": "leader", "color": "green"},
                     },
                 }
             ]
@@ -277,34 +286,34 @@ RAFT = [
     ),
     Panel(
         "Elections",
-        "Campaigns that nodes began, and changes of leader that they saw, in the last ten minutes.",
+        "Campaigns started and leader changes observed in the last ten minutes.",
         [
             (f"increase(raftkv_campaigns_total{{{NODES}}}[10m])", "{{instance}} campaigned"),
-            (f"increase(raftkv_leader_changes_total{{{NODES}}}[10m])", "{{instance}} saw another leader"),
+            (f"increase(raftkv_leader_changes_total{{{NODES}}}[10m])", "{{instance}} leader changes"),
         ],
     ),
     Panel(
-        "Followers behind",
-        "Log entries that a member is behind its leader. What grows is a slow disk or link.",
+        "Follower lag",
+        "Log entries by which a member trails the leader. A growing lag means a slow disk or link.",
         [(f"max by (peer) (raftkv_peer_lag{{{CLUSTER}}})", "{{peer}}")],
     ),
     Panel(
-        "Commands a second",
-        "Client commands applied. All nodes apply all of them.",
+        "Commands applied",
+        "Client commands applied per second. Every node applies every command.",
         [(rate("raftkv_commands_applied_total"), "{{instance}}")],
         "ops",
     ),
     Panel(
-        "Commands in a batch",
-        "In one log entry, on average and at most for half of them: so many share one sync.",
+        "Batch size",
+        "Mean and median commands per log entry. The commands of an entry share one sync.",
         [
             (mean("raftkv_batch_commands", "instance"), "{{instance}} mean"),
             (quantile(0.5, "raftkv_batch_commands", "instance"), "{{instance}} median"),
         ],
     ),
     Panel(
-        "On their way",
-        "Commands that the leader has taken and not applied yet, and requests that wait for theirs.",
+        "Proposals in flight",
+        "Commands that the leader has accepted but not yet applied, and the writes and reads that wait.",
         [
             (f"raftkv_proposals_in_flight{{{NODES}}}", "{{instance}} commands"),
             (f"raftkv_writes_in_flight{{{NODES}}}", "{{instance}} writes"),
@@ -313,37 +322,37 @@ RAFT = [
     ),
     Panel(
         "Read rounds",
-        "Confirmations of leadership a second. One serves every read that waited when it began.",
+        "Leadership confirmations per second. One round serves all reads that were waiting when it began.",
         [(rate("raftkv_read_rounds_total"), "{{instance}}")],
         "ops",
     ),
     Panel(
-        "Applying",
-        "p99 of what was applied in one go; the loop does nothing else meanwhile.",
+        "Apply time",
+        "p99 of the time to apply one run of entries, which blocks the event loop.",
         [(quantile(0.99, "raftkv_apply_seconds", "instance"), "{{instance}}")],
         "s",
     ),
     Panel(
-        "Round trip between nodes",
-        "As the kernel measures it: the least of the last five minutes.",
+        "Peer round-trip time",
+        "The minimum over the last five minutes, as measured by the kernel.",
         [(f"raftkv_peer_round_trip_seconds{{{NODES}}}", "{{instance}} to {{peer}}")],
         "s",
     ),
     Panel(
-        "Links",
+        "Peer connections",
         "1 where a node's connection to a member is up.",
         [(f"raftkv_peer_reachable{{{NODES}}}", "{{instance}} to {{peer}}")],
         field={"min": 0, "max": 1},
     ),
     Panel(
-        "Since the last word of a leader",
-        "Rises towards the election timeout where a leader is slow or gone.",
+        "Time since leader contact",
+        "Approaches the election timeout when the leader is slow or down.",
         [(f"raftkv_staleness_seconds{{{NODES}}}", "{{instance}}")],
         "s",
     ),
     Panel(
-        "Log",
-        "Where each node's log is committed and applied.",
+        "Log index",
+        "Each node's commit index and applied index.",
         [
             (f"raftkv_commit_index{{{NODES}}}", "{{instance}} committed"),
             (f"raftkv_applied_index{{{NODES}}}", "{{instance}} applied"),
@@ -364,47 +373,47 @@ DISK = [
     ),
     Panel(
         "Group commits",
-        "Syncs a second.",
+        "Syncs per second.",
         [(rate("raftkv_journal_sync_seconds_count"), "{{instance}}")],
         "ops",
     ),
     Panel(
-        "Written to the journal",
-        "Bytes a second.",
+        "Journal throughput",
+        "Bytes written per second.",
         [(rate("raftkv_journal_sync_bytes_sum"), "{{instance}}")],
         "Bps",
     ),
     Panel(
-        "Journal",
-        "On disk. It falls after each snapshot; where it only grows, snapshots fail.",
+        "Journal size",
+        "Size on disk. It drops after each snapshot, so steady growth means that snapshots are failing.",
         per_node("raftkv_journal_bytes"),
         "bytes",
     ),
     Panel(
-        "Free on the disk",
-        "In the file system of the data directory.",
+        "Free disk space",
+        "Free space on the data directory's file system.",
         per_node("raftkv_disk_free_bytes"),
         "bytes",
         field={"min": 0},
     ),
     Panel(
         "Snapshots",
-        "Made here, failed, and taken over from a leader, in the last hour.",
+        "Snapshots created, failed, and installed from the leader in the last hour.",
         [
-            (f"increase(raftkv_snapshots_made_total{{{NODES}}}[1h])", "{{instance}} made"),
+            (f"increase(raftkv_snapshots_made_total{{{NODES}}}[1h])", "{{instance}} created"),
             (f"increase(raftkv_snapshot_failures_total{{{NODES}}}[1h])", "{{instance}} failed"),
             (f"increase(raftkv_snapshots_installed_total{{{NODES}}}[1h])", "{{instance}} installed"),
         ],
     ),
     Panel(
         "Age of the newest local snapshot",
-        "One is made when the log has grown to its bound, so an idle cluster makes none.",
+        "A snapshot is taken when the log reaches its size limit, so an idle cluster takes none.",
         [(f"time() - (raftkv_snapshot_time_seconds{{{NODES}}} > 0)", "{{instance}}")],
         "s",
     ),
     Panel(
         "Age of the newest backup",
-        "Of the newest snapshot in the cluster's store, and of the oldest entry of the log that is not there "
+        "Age of the newest snapshot in the backup store, and of the oldest log entry that is not archived "
         "yet. Empty without --snapshots.",
         [
             (f"max by (job) (raftkv_archive_age_seconds{{{CLUSTER}}})", "snapshot"),
@@ -413,8 +422,8 @@ DISK = [
         "s",
     ),
     Panel(
-        "Attempts to back up that failed",
-        "In the last hour.",
+        "Backup failures",
+        "Failed attempts in the last hour.",
         [
             (f"increase(raftkv_archive_failures_total{{{NODES}}}[1h])", "{{instance}} snapshot"),
             (f"increase(raftkv_log_archive_failures_total{{{NODES}}}[1h])", "{{instance}} log"),
@@ -425,21 +434,21 @@ DISK = [
 HTTP = [
     Panel(
         "By route",
-        "Requests a second. What a node passes on counts on two.",
+        "Requests per second. A forwarded request counts on both nodes.",
         [(f"sum by (route, method) ({rate('raftkv_http_requests_total')})", "{{method}} {{route}}")],
         "reqps",
         field=stacked(),
     ),
     Panel(
         "By status",
-        "Requests a second. 307 sends a write to the leader, 412 is a condition that did not hold.",
+        "Requests per second. 307 is a redirect to the leader, and 412 is a failed precondition.",
         [(f"sum by (status) ({rate('raftkv_http_requests_total')})", "{{status}}")],
         "reqps",
         field=stacked(),
     ),
     Panel(
         "Errors",
-        "Requests a second that ended in 5xx or 429, by node.",
+        "Requests per second that returned 5xx or 429, by node.",
         [
             (
                 f"sum by (instance, status) ({rate('raftkv_http_requests_total', FAILURES)})",
@@ -450,7 +459,7 @@ HTTP = [
     ),
     Panel(
         "p99 by route",
-        "From a request's bytes to its answer; of streams, to their end.",
+        "Time from request to response, or to the end of a stream.",
         [(quantile(0.99, "raftkv_http_request_seconds", "route, method"), "{{method}} {{route}}")],
         "s",
     ),
@@ -459,10 +468,10 @@ HTTP = [
         "Requests in flight.",
         per_node("raftkv_http_requests_in_flight"),
     ),
-    Panel("Connections", "Open now.", per_node("raftkv_http_connections")),
+    Panel("Connections", "Open client connections.", per_node("raftkv_http_connections")),
     Panel(
         "Received and sent",
-        "Bytes a second, heads and bodies; received are below the line.",
+        "Bytes per second, including headers. Received bytes are below the axis.",
         [
             (rate("raftkv_http_sent_bytes_total"), "{{instance}} sent"),
             ("-" + rate("raftkv_http_received_bytes_total"), "{{instance}} received"),
@@ -471,15 +480,15 @@ HTTP = [
     ),
     Panel(
         "Slow requests",
-        "A second, that took --slow-request-ms or longer. The log names them.",
+        "Requests per second that took at least --slow-request-ms. The log lists them.",
         [(rate("raftkv_http_slow_total"), "{{instance}}")],
         "reqps",
     ),
     Panel(
-        "Passed on",
-        "Writes a second that reached a follower: passed on to the leader, or sent there with a 307.",
+        "Forwarded writes",
+        "Writes per second that a follower forwarded to the leader, or redirected there with a 307.",
         [
-            (f"sum by (instance) ({rate('raftkv_http_forwarded_total')})", "{{instance}} passed on"),
+            (f"sum by (instance) ({rate('raftkv_http_forwarded_total')})", "{{instance}} forwarded"),
             (
                 f"sum by (instance) ({rate('raftkv_http_requests_total', REDIRECTS)})",
                 "{{instance}} redirected",
@@ -490,27 +499,27 @@ HTTP = [
 ]
 
 STATE = [
-    Panel("Keys", "All nodes hold the same.", per_node("raftkv_keys")),
+    Panel("Keys", "Every node holds all keys.", per_node("raftkv_keys")),
     Panel("Size", "Bytes of keys and values.", per_node("raftkv_store_bytes"), "bytes"),
     Panel(
-        "Of the quota",
-        "Used of --quota-bytes; empty where there is none.",
+        "Quota usage",
+        "The share of --quota-bytes in use. Empty without a quota.",
         [(f"raftkv_store_bytes{{{NODES}}} / (raftkv_quota_bytes{{{NODES}}} > 0)", "{{instance}}")],
         "percentunit",
     ),
     Panel(
-        "No room",
-        "1 where writes that grow are refused, by what there is too little of, and how many a second were.",
+        "Out of space",
+        "1 for each exhausted resource, and the rate of writes rejected because of it.",
         [
             (f"max by (what) (raftkv_room_refusing{{{NODES}}})", "{{what}}"),
-            (f"sum({rate('raftkv_room_refusals_total')})", "refused a second"),
+            (f"sum({rate('raftkv_room_refusals_total')})", "rejected per second"),
         ],
         field={"min": 0},
     ),
-    Panel("Changes a second", "Of the revision.", [(rate("raftkv_revision"), "{{instance}}")], "ops"),
+    Panel("Revision rate", "Revisions per second.", [(rate("raftkv_revision"), "{{instance}}")], "ops"),
     Panel(
-        "Kept outcomes",
-        "Of writes with an idempotency key, and the bytes that they take.",
+        "Idempotency records",
+        "Stored outcomes of writes with an idempotency key, and their size.",
         [
             (f"raftkv_idempotency_records{{{NODES}}}", "{{instance}} records"),
             (f"raftkv_idempotency_bytes{{{NODES}}}", "{{instance}} bytes"),
@@ -526,16 +535,16 @@ STATE = [
         ],
     ),
     Panel(
-        "Comparisons with the leader",
-        "Of the hash of all data, in the last hour.",
+        "State hash checks",
+        "Comparisons of the state hash with the leader's in the last hour.",
         [(f"increase(raftkv_state_hash_checks_total{{{NODES}}}[1h])", "{{instance}}")],
     ),
     Panel(
-        "State that differs",
-        "Anything but 0 is an alarm.",
+        "State divergence",
+        "Any value other than 0 is an alarm.",
         [
             (f"raftkv_state_diverged{{{NODES}}}", "{{instance}} diverged"),
-            (f"raftkv_state_hash_mismatches_total{{{NODES}}}", "{{instance}} comparisons that differed"),
+            (f"raftkv_state_hash_mismatches_total{{{NODES}}}", "{{instance}} mismatches"),
         ],
         field={"min": 0},
     ),
@@ -544,16 +553,16 @@ STATE = [
 PROCESS = [
     Panel(
         "CPU",
-        "Cores. One loop runs a node, so about one and a third is its most.",
+        "Cores used by the main process. It runs one event loop, so it peaks at about 1.3.",
         [(rate("raftkv_process_cpu_seconds_total"), "{{instance}}")],
     ),
     Panel(
         "Memory",
-        "Resident, and what the process may use.",
+        "Resident memory, the process's limit, and the memory available on the machine.",
         [
             (f"raftkv_process_resident_memory_bytes{{{NODES}}}", "{{instance}}"),
             (f"raftkv_memory_limit_bytes{{{NODES}}}", "{{instance}} limit"),
-            (f"raftkv_memory_available_bytes{{{NODES}}}", "{{instance}} left on the machine"),
+            (f"raftkv_memory_available_bytes{{{NODES}}}", "{{instance}} available"),
         ],
         "bytes",
         overrides=[
@@ -567,62 +576,62 @@ PROCESS = [
         ],
     ),
     Panel(
-        "Loop",
-        "p99 of how late its timer was: what holds the loop holds every request.",
+        "Event loop lag",
+        "p99 of timer delay. Whatever blocks the event loop delays every request.",
         [(quantile(0.99, "raftkv_loop_late_seconds", "instance"), "{{instance}}")],
         "s",
     ),
     Panel(
         "Garbage collector",
-        "Its share of the time.",
+        "The share of time spent in garbage collection.",
         [(rate("raftkv_gc_seconds_total"), "{{instance}}")],
         "percentunit",
     ),
     Panel(
         "Open files",
-        "Of those that it may have.",
+        "The share of the file descriptor limit in use.",
         [(f"raftkv_process_open_fds{{{NODES}}} / raftkv_process_max_fds{{{NODES}}}", "{{instance}}")],
         "percentunit",
     ),
     Panel(
-        "Running since",
-        "Seconds since the process began.",
+        "Uptime",
+        "Time since the process started.",
         [(f"time() - raftkv_process_start_time_seconds{{{NODES}}}", "{{instance}}")],
         "s",
     ),
     Panel(
         "Certificates",
-        "How long each is good.",
+        "Time until each certificate expires.",
         [(f"raftkv_tls_certificate_expiry_seconds{{{NODES}}}", "{{instance}} {{use}}")],
         "s",
     ),
     Panel(
         "TLS handshakes refused",
-        "A second.",
+        "Refused handshakes per second.",
         [(rate("raftkv_tls_handshakes_refused_total"), "{{instance}} {{port}}")],
         "ops",
     ),
     Panel(
-        "Turned away",
-        "Requests a second without a good token, by why.",
+        "Denied requests",
+        "Requests per second that were denied access, by error code.",
         [(f"sum by (code) ({rate('raftkv_auth_denials_total')})", "{{code}}")],
         "reqps",
     ),
     Panel(
-        "Administrators",
-        "Their requests in the last hour.",
+        "Admin requests",
+        "Admin requests in the last hour.",
         [(f"sum by (instance) (increase(raftkv_admin_actions_total{{{NODES}}}[1h]))", "{{instance}}")],
     ),
-    Panel("Tokens", "That the cluster has.", [(f"max(raftkv_tokens{{{NODES}}})", "tokens")]),
+    Panel("Tokens", "The number of tokens in the cluster.", [(f"max(raftkv_tokens{{{NODES}}})", "tokens")]),
     Panel(
         "Security",
-        "1 where it is on.",
+        "1 for each security feature that is enabled.",
         [(f"min by (what) (raftkv_security_on{{{NODES}}})", "{{what}}")],
         field={"min": 0, "max": 1},
     ),
     Panel(
-        "Releases",
-        "What each node runs.",
+        "Versions",
+        "The version that each node runs.",
         [(f"raftkv_info{{{NODES}}}", "")],
         kind="table",
         width=24,
@@ -645,7 +654,7 @@ def dashboard() -> dict[str, Any]:
     return {
         "uid": "raftkv",
         "title": "raftkv",
-        "description": "A raftkv cluster: who leads, how fast it answers, and what its nodes are short of.",
+        "description": "A raftkv cluster: leadership, latency and resource usage.",
         "tags": ["raftkv"],
         "schemaVersion": 38,
         "version": 1,
@@ -655,15 +664,15 @@ def dashboard() -> dict[str, Any]:
         "time": {"from": "now-1h", "to": "now"},
         "timezone": "browser",
         "templating": {"list": list(variables())},
-        "annotations": {"list": list(marks_on_the_graphs())},
+        "annotations": {"list": list(event_annotations())},
         "links": [],
-        "panels": list(laid_out()),
+        "panels": list(layout()),
     }
 
 
 def variables() -> Iterator[dict[str, Any]]:
     yield {"name": "source", "label": "Prometheus", "type": "datasource", "query": "prometheus"}
-    for name, label, query, many in (
+    for name, label, query, multi in (
         ("namespace", "Namespace", "label_values(raftkv_info, namespace)", False),
         ("job", "Cluster", 'label_values(raftkv_info{namespace="$namespace"}, job)', False),
         ("instance", "Nodes", f"label_values(raftkv_info{{{CLUSTER}}}, instance)", True),
@@ -672,18 +681,18 @@ def variables() -> Iterator[dict[str, Any]]:
             "name": name,
             "label": label,
             "type": "query",
-            "datasource": SOURCE,
+            "datasource": DATASOURCE,
             "definition": query,
             "query": {"query": query, "refId": name},
             "refresh": 2,
             "sort": 1,
-            "multi": many,
-            "includeAll": many,
-            "current": {"selected": True, "text": "All", "value": "$__all"} if many else {},
+            "multi": multi,
+            "includeAll": multi,
+            "current": {"selected": True, "text": "All", "value": "$__all"} if multi else {},
         }
 
 
-def marks_on_the_graphs() -> Iterator[dict[str, Any]]:
+def event_annotations() -> Iterator[dict[str, Any]]:
     """Returns the event annotations that every graph shows."""
     firing = f'ALERTS{{alertname=~"Raftkv.*", alertstate="firing", {CLUSTER}}}'
     started = f"changes(raftkv_process_start_time_seconds{{{CLUSTER}}}[1m]) > 0"
@@ -695,15 +704,15 @@ def marks_on_the_graphs() -> Iterator[dict[str, Any]]:
             "name": name,
             "enable": True,
             "iconColor": color,
-            "datasource": SOURCE,
+            "datasource": DATASOURCE,
             "expr": query,
             "titleFormat": title,
             "textFormat": "{{instance}}",
         }
 
 
-def laid_out() -> Iterator[dict[str, Any]]:
-    """Rows of panels, left to right and down."""
+def layout() -> Iterator[dict[str, Any]]:
+    """Yields the rows and their panels, placed left to right and top to bottom."""
     number, top = 1, 0
     for title, panels in ROWS:
         yield {
@@ -718,12 +727,12 @@ def laid_out() -> Iterator[dict[str, Any]]:
         for panel in panels:
             if left + panel.width > COLUMNS:
                 top, left, height = top + height, 0, 0
-            yield made(panel, number, {"x": left, "y": top, "w": panel.width, "h": panel.height})
+            yield render_panel(panel, number, {"x": left, "y": top, "w": panel.width, "h": panel.height})
             number, left, height = number + 1, left + panel.width, max(height, panel.height)
         top += height
 
 
-def made(panel: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
+def render_panel(panel: Panel, number: int, position: dict[str, int]) -> dict[str, Any]:
     table = panel.kind == "table"
     field = {"unit": panel.unit, **panel.field}
     options = panel.options
@@ -738,22 +747,22 @@ def made(panel: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
         "id": number,
         "type": panel.kind,
         "title": panel.title,
-        "description": panel.what,
-        "datasource": SOURCE,
-        "gridPos": place,
+        "description": panel.description,
+        "datasource": DATASOURCE,
+        "gridPos": position,
         "fieldConfig": {"defaults": field, "overrides": list(panel.overrides)},
         "options": options,
         "targets": [
             {
-                "refId": chr(ord("A") + at),
-                "datasource": SOURCE,
+                "refId": chr(ord("A") + index),
+                "datasource": DATASOURCE,
                 "expr": query,
                 "legendFormat": legend,
                 "instant": table,
                 "range": not table,
                 "format": "table" if table else "time_series",
             }
-            for at, (query, legend) in enumerate(panel.queries)
+            for index, (query, legend) in enumerate(panel.queries)
         ],
     }
     if table:
@@ -768,7 +777,5 @@ def text() -> str:
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["--check"]:
-        sys.exit(
-            0 if PLACE.read_text() == text() else f"{PLACE} is not what scripts/dashboard.py makes: run it"
-        )
-    PLACE.write_text(text())
+        sys.exit(0 if OUTPUT.read_text() == text() else f"{OUTPUT} is out of date: run scripts/dashboard.py")
+    OUTPUT.write_text(text())

@@ -1,7 +1,7 @@
 #!/bin/bash
-# Kills the leader's container under k6 load, and says how many acknowledged writes were lost (none) and how long
-# no write got through. `scripts/demo_failover.sh --help` says the rest. RAFTKV_COMPOSE is the compose command,
-# where it is neither `docker compose` nor docker-compose.
+# Kills the leader's container under k6 load, and reports the number of lost acknowledged writes and the
+# length of the write outage. See --help. Set RAFTKV_COMPOSE if the compose command is neither `docker
+# compose` nor docker-compose.
 set -euo pipefail
 
 root=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)

@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Fuzzes every parser of external bytes: `scripts/fuzz.py --inputs 1000000` (--help).
+"""Fuzzes every parser of external input: `scripts/fuzz.py --inputs 1000000`.
 
-The targets are in `tests/fuzz/targets.py`: the raft port's handshake, frames and messages; the journal; the
-snapshots, their chunks and pages; the archived log; log entries and memberships; the identity; HTTP. Each
-runs in a process of its own, under a bound on time, on traced allocations, and on its address space.
+The targets are in `tests/fuzz/targets.py`: the Raft port's handshake, frames and messages, the journal,
+snapshots, the archived log, log entries, memberships, the identity file and HTTP. Each target runs in its own
+process, with limits on time, traced allocations and address space.
 
-With atheris, which `scripts/venv --dev` installs, inputs are guided by coverage; without
-it, or with --engine mutation, they are valid samples changed at random, the same ones for the same seed.
-Guided inputs stay in build/fuzz/samples/, and the next run begins from them. What breaks a bound is printed
-with the command that repeats it, and its input kept in build/fuzz/. Exit code 1 then.
+With atheris, which `scripts/venv --dev` installs, fuzzing is coverage-guided, and the corpus is kept in
+build/fuzz/samples/ for the next run. Without it, or with --engine mutation, the inputs are valid samples
+mutated deterministically from the seed. A failing input is saved in build/fuzz/, the command to reproduce it
+is printed, and the exit code is 1.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from pathlib import Path
 from installed import ROOT
 
 FINDINGS = ROOT / "build" / "fuzz"
-SECONDS_A_THOUSAND = 30  # a target that is slower than this hangs
+SECONDS_PER_THOUSAND_INPUTS = 30  # a slower target counts as hung
 INPUT_BYTES_MAX = 8192
 HANG_SECONDS = 10
 _DONE = re.compile(rb"Done ([0-9]+) runs in ")
 _COVERED = re.compile(rb"cov: ([0-9]+)")
-_KEPT = re.compile(rb"Test unit written to (\S+)")
+_SAVED = re.compile(rb"Test unit written to (\S+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,22 +48,20 @@ def main() -> int:
     if options.child:
         return _child(options)
     if options.input:
-        return _repeat(options)
+        return _reproduce(options)
     from tests.fuzz.targets import TARGETS
 
-    chosen = [TARGETS[name] for name in options.target or TARGETS]
-    total = sum(target.share for target in chosen)
+    targets = [TARGETS[name] for name in options.target or TARGETS]
+    total = sum(target.share for target in targets)
     FINDINGS.mkdir(parents=True, exist_ok=True)
     print(f"fuzz: {options.inputs} inputs, engine {options.engine}, seed {options.seed}", flush=True)
-    done = []
-    for target in chosen:
-        done.append(_run(target.name, max(1, round(options.inputs * target.share / total)), options))
-        print(_line(done[-1]), flush=True)
-    findings = [each for each in done if each.finding]
-    print(
-        f"fuzz: {sum(each.inputs for each in done)} inputs in {sum(each.seconds for each in done):.0f} s, "
-        f"{len(findings)} findings"
-    )
+    outcomes = []
+    for target in targets:
+        outcomes.append(_run(target.name, max(1, round(options.inputs * target.share / total)), options))
+        print(_format(outcomes[-1]), flush=True)
+    findings = [outcome for outcome in outcomes if outcome.finding]
+    inputs, seconds = sum(each.inputs for each in outcomes), sum(each.seconds for each in outcomes)
+    print(f"fuzz: {inputs} inputs in {seconds:.0f} s, {len(findings)} findings")
     return 1 if findings else 0
 
 
@@ -72,15 +70,15 @@ def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--inputs", type=int, default=1_000_000, help="in all (1000000)")
-    parser.add_argument("--seed", type=int, default=1, help="of the inputs (1)")
-    parser.add_argument("--target", action="append", help="this one, and not all; may be given again")
+    parser.add_argument(
+        "--inputs", type=int, default=1_000_000, help="total number of inputs (default: 1000000)"
+    )
+    parser.add_argument("--seed", type=int, default=1, help="random seed (default: 1)")
+    parser.add_argument("--target", action="append", help="fuzz only this target; repeatable")
     parser.add_argument(
         "--engine", choices=["atheris", "mutation"], default="atheris" if atheris else "mutation"
     )
-    parser.add_argument(
-        "--input", type=Path, help="run this file's bytes through --target, and say what happens"
-    )
+    parser.add_argument("--input", type=Path, help="run --target on this file only")
     parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -93,31 +91,33 @@ def _run(name: str, inputs: int, options: argparse.Namespace) -> Outcome:
     with log.open("wb") as file:
         try:
             code = subprocess.run(
-                command, stdout=file, stderr=file, timeout=60 + inputs * SECONDS_A_THOUSAND / 1000
+                command, stdout=file, stderr=file, timeout=60 + inputs * SECONDS_PER_THOUSAND_INPUTS / 1000
             ).returncode
         except subprocess.TimeoutExpired:
             code = None
     output = log.read_bytes()
-    ran, covered, kept = _DONE.search(output), _COVERED.findall(output), _KEPT.search(output)
+    ran, covered, saved = _DONE.search(output), _COVERED.findall(output), _SAVED.search(output)
     finding = ""
     if code != 0 or ran is None:
-        repeat = (
-            f"{sys.executable} scripts/fuzz.py --target {name} --input {kept[1].decode()}" if kept else "see"
+        reproduce = (
+            f"{sys.executable} scripts/fuzz.py --target {name} --input {saved[1].decode()}"
+            if saved
+            else "see"
         )
-        finding = f"{'no end' if code is None else f'exit code {code}'}: {repeat}   # {log}"
+        finding = f"{'timeout' if code is None else f'exit code {code}'}: {reproduce}   # {log}"
     number = int(ran[1]) if ran else 0
     return Outcome(
         name, number, time.monotonic() - started, covered[-1].decode() if covered else "-", finding
     )
 
 
-def _line(outcome: Outcome) -> str:
+def _format(outcome: Outcome) -> str:
     text = f"{outcome.target:24} {outcome.inputs:8} inputs  {outcome.seconds:7.1f} s"
     text += f"  coverage {outcome.covered:>6}"
     return text + (f"  FINDING {outcome.finding}" if outcome.finding else "")
 
 
-# --- in the process of one target ------------------------------------------------------------------------
+# --- the child process of one target-----------------------------------------------------------------------
 
 
 def _child(options: argparse.Namespace) -> int:
@@ -136,9 +136,9 @@ def _child(options: argparse.Namespace) -> int:
         try:
             watch.run(data)
         except BaseException:
-            kept = FINDINGS / f"{name}-{watch.inputs}.input"
-            kept.write_bytes(data)
-            print(f"Test unit written to {kept}")
+            saved = FINDINGS / f"{name}-{watch.inputs}.input"
+            saved.write_bytes(data)
+            print(f"Test unit written to {saved}")
             raise
     print(f"slowest {watch.slowest_s:.4f} s, most memory {watch.hungriest_bytes} bytes")
     print(f"Done {watch.inputs} runs in {time.monotonic() - started:.0f} second(s)")
@@ -168,13 +168,13 @@ def _guided(name: str, options: argparse.Namespace) -> int:
     return 0
 
 
-def _repeat(options: argparse.Namespace) -> int:
+def _reproduce(options: argparse.Namespace) -> int:
     from tests.fuzz.targets import TARGETS
     from tests.fuzz.watch import Watch
 
     (name,) = options.target
     Watch(TARGETS[name]).run(options.input.read_bytes())
-    print("read or refused, within its bounds")
+    print("the input was parsed or rejected within the limits")
     return 0
 
 

@@ -1,6 +1,6 @@
-"""Every script here that needs the project's packages imports this first.
+"""Scripts that need the project's packages import this module first.
 
-If its Python lacks them, the script begins again with the one in .venv, which is made if need be.
+If the running Python lacks them, the script is re-executed with the one in .venv, which is created if needed.
 """
 
 import importlib.util

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""The chart on a real Kubernetes, which keeps everything in raftkv.
+"""Tests the Helm chart on a real Kubernetes cluster that uses raftkv as its own store.
 
-    scripts/kubernetes.py walk               starts them, runs every scenario, ends them
-    scripts/kubernetes.py walk restored      the same with this one alone
-    scripts/kubernetes.py up                 only starts them, until Ctrl-C; says how to use kubectl
+    scripts/kubernetes.py walk               starts the cluster, runs every scenario, and stops it
+    scripts/kubernetes.py walk restored      the same, with only this scenario
+    scripts/kubernetes.py up                 runs the cluster until Ctrl-C, and prints the kubectl command
 
-Three nodes of raftkv are the API server's only store. During the walk, their leader is killed again and
-again. Three machines run the pods: see tests/kubernetes. All of it has a network of its own and ends with the
-script; files and logs stay in --directory. Needs root, and what `scripts/test` installs.
+Three raftkv nodes are the API server's only store, and `walk` kills their leader repeatedly. Three machines
+run the pods: see tests/kubernetes. Everything runs in a private network namespace and stops with the script.
+Files and logs stay in --directory. Needs root, and the programs that `scripts/test` installs.
 """
 
 from __future__ import annotations
@@ -39,58 +39,58 @@ from tests.kubernetes import control_plane, machines, missing, program
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.machines import PAUSE_IMAGE, Failed, Machines, run, wait_until
 
-LEADER_LIVES_S = 20.0
-AT_ONCE = ("--grace-period=0", "--force", "--ignore-not-found")
+KILL_INTERVAL_S = 20.0
+FORCE = ("--grace-period=0", "--force", "--ignore-not-found")
 MONITORING = {"monitoring": {"serviceMonitor": {"enabled": True}, "prometheusRule": {"enabled": True}}}
 
 
-# --- the situations --------------------------------------------------------------------------------------
+# --- the scenarios ---------------------------------------------------------------------------------------
 
 
 def walk(kubernetes: Machines, chosen: Collection[str]) -> None:
-    """`chosen`: names of situations; empty for all."""
-    of_one = [play for name, play in OF_ONE_RELEASE.items() if not chosen or name in chosen]
-    if of_one:
+    """Runs the named scenarios, or all of them if `chosen` is empty."""
+    shared = [scenario for name, scenario in SHARED_RELEASE_SCENARIOS.items() if not chosen or name in chosen]
+    if shared:
         kv = Release(kubernetes, "kv")
-        say("install, without a flag, and helm test")
+        log("install with default values, and helm test")
         kv.helm("install")
         kv.expect(3)
-        with counted(kv):
+        with under_load(kv):
             kv.test()
-        for play in of_one:
-            play(kv)
+        for scenario in shared:
+            scenario(kv)
         kv.uninstall()
-    for name, play_anew in OF_THEIR_OWN.items():
+    for name, standalone in STANDALONE_SCENARIOS.items():
         if not chosen or name in chosen:
-            play_anew(kubernetes)
-    say("all of it went well")
+            standalone(kubernetes)
+    log("all scenarios passed")
 
 
 def losses(kv: Release) -> None:
     """Tests unplanned losses of pods and machines."""
     kubernetes = kv.kubernetes
 
-    say("a container is killed")
-    with counted(kv):
+    log("a container is killed")
+    with under_load(kv):
         kubernetes.task("kill", kv.pod(1), "raftkv", "--signal", "SIGKILL")
         restarts = ("get", "pod", kv.pod(1), "-o", "jsonpath={.status.containerStatuses[0].restartCount}")
         wait_until("it is restarted", lambda: kubernetes.kubectl(*restarts) == "1")
         kv.expect(3)
 
-    say("the leader's pod is deleted at once, and the name of a pod that is gone resolves slowly")
-    with counted(kv), kubernetes.slow_names(f"{kv.name}-raftkv-peers.default.svc.cluster.local"):
-        kubernetes.kubectl("delete", "pod", kv.leader(), *AT_ONCE)
+    log("the leader's pod is force-deleted, and its name resolves slowly")
+    with under_load(kv), kubernetes.slow_names(f"{kv.name}-raftkv-peers.default.svc.cluster.local"):
+        kubernetes.kubectl("delete", "pod", kv.leader(), *FORCE)
         kv.expect(3)
 
-    say("two pods are deleted at once, the leader's among them")
+    log("two pods are force-deleted, including the leader's")
     leader = kv.leader()
     other = next(name for name in kv.members() if name != leader)
-    with counted(kv, gap_seconds_max=60):  # writes are unavailable until one of them is back
-        kubernetes.kubectl("delete", "pod", leader, other, *AT_ONCE)
+    with under_load(kv, gap_seconds_max=60):  # writes are unavailable until one of them is back
+        kubernetes.kubectl("delete", "pod", leader, other, *FORCE)
         kv.expect(3)
 
-    say("two of three machines are drained at once: one pod goes after the other")
-    with counted(kv):
+    log("two of three machines are drained together: the pods are evicted one at a time")
+    with under_load(kv):
         kubernetes.kubectl("drain", *kubernetes.names[:2], "--ignore-daemonsets", "--delete-emptydir-data")
         kv.expect(3)
         kubernetes.kubectl("uncordon", *kubernetes.names[:2])
@@ -99,13 +99,13 @@ def losses(kv: Release) -> None:
 def changes(kv: Release) -> None:
     """Makes operator changes under load, and reverts each with `helm rollback`."""
     steps: tuple[tuple[str, dict[str, Any], int], ...] = (
-        ("to 5 members", {"replicas": 5}, 5),
-        ("a setting", {"config": {"log_format": "json"}}, 3),
-        ("to 1 member", {"replicas": 1}, 1),
+        ("scale to 5 members", {"replicas": 5}, 5),
+        ("change a setting", {"config": {"log_format": "json"}}, 3),
+        ("scale to 1 member", {"replicas": 1}, 1),
     )
-    for what, values, members in steps:
-        say(f"{what}, and rolled back")
-        with counted(kv):
+    for step, values, members in steps:
+        log(f"{step}, and roll back")
+        with under_load(kv):
             before = kv.revision()
             kv.helm("upgrade", values)
             kv.expect(members)
@@ -117,15 +117,15 @@ def refusals(kv: Release) -> None:
     """Tests harmful changes. Helm must reject each with a reason and a remedy."""
     kubernetes = kv.kubernetes
 
-    say("to 1 member while the one that would stay is away: no pod stops")
-    with counted(kv):
+    log("scale to 1 member while that member is down: no pod stops")
+    with under_load(kv):
         kubernetes.task("pause", kv.pod(0), "raftkv")
         output = fails(lambda: kv.helm("upgrade", {"replicas": 1, "membership": {"timeoutSeconds": 90}}))
         assert "Don't stop any node: it may still vote" in output, output
-        kv.expect(3)  # the kubelet starts it anew
+        kv.expect(3)  # the kubelet restarts it
 
-    say("settings that a node would refuse: no pod gets them")
-    with counted(kv):
+    log("invalid settings: no pod receives them")
+    with under_load(kv):
         fails(lambda: kv.helm("upgrade", {"config": {"election_timeout_ms_min": 5000}}))
         output = kubernetes.kubectl("logs", f"job/{kv.name}-raftkv-membership", "-c", "settings")
         assert "(1000) must be greater than" in output, output
@@ -133,7 +133,7 @@ def refusals(kv: Release) -> None:
 
 
 def outage(kv: Release) -> None:
-    say("all pods are gone: the chart's own rules say so")
+    log("all pods are gone: the chart's alert fires")
     scale = ("scale", "statefulset", f"{kv.name}-raftkv")
     with prometheus(kv) as firing:
         assert firing() == set()
@@ -144,25 +144,25 @@ def outage(kv: Release) -> None:
         wait_until("no alert", lambda: not firing())
 
 
-def returns(kv: Release) -> None:
+def reinstall(kv: Release) -> None:
     kubernetes = kv.kubernetes
-    say("uninstalled, and installed again on the same volumes")
+    log("uninstall, and reinstall on the same volumes")
     counter = kv.raftkv("kv", "get", "counter")
     kv.uninstall()
     kv.helm("install")
     kv.expect(3)
     assert kv.raftkv("kv", "get", "counter", ordinal=1) == counter
 
-    say("a volume is lost, and its member replaces itself")
+    log("a volume is lost, and its member replaces itself")
     volume = kubernetes.kubectl("get", "pvc", f"data-{kv.pod(2)}", "-o", "jsonpath={.spec.volumeName}")
-    kubernetes.kubectl("delete", "pod", kv.pod(2), *AT_ONCE)
+    kubernetes.kubectl("delete", "pod", kv.pod(2), *FORCE)
     shutil.rmtree(kubernetes.directory / "volumes" / volume / "node")
     kv.expect(3)
     assert kv.raftkv("kv", "get", "counter", ordinal=2) == counter
 
 
 def secured(kubernetes: Machines) -> None:
-    say("TLS on both ports, and tokens: install, helm test, to 5 and back, a rolling restart")
+    log("TLS on both ports, and tokens: install, helm test, to 5 and back, a rolling restart")
     release = Release(kubernetes, "secured")
     values: dict[str, Any] = {
         "auth": {"enabled": True},
@@ -183,7 +183,7 @@ def secured(kubernetes: Machines) -> None:
 
 
 def restored(kubernetes: Machines) -> None:
-    say("one member, to three and back; a snapshot, restored into another release")
+    log("one member, to three and back; a snapshot, restored into another release")
     values = {
         "snapshots": {"url": "file:///snapshots"},
         "extraVolumes": [
@@ -208,18 +208,18 @@ def restored(kubernetes: Machines) -> None:
     second.uninstall()
 
 
-OF_ONE_RELEASE: dict[str, Callable[[Release], None]] = {
+SHARED_RELEASE_SCENARIOS: dict[str, Callable[[Release], None]] = {
     "losses": losses,
     "changes": changes,
     "refusals": refusals,
     "outage": outage,
-    "returns": returns,
+    "returns": reinstall,
 }
-OF_THEIR_OWN: dict[str, Callable[[Machines], None]] = {"secured": secured, "restored": restored}
+STANDALONE_SCENARIOS: dict[str, Callable[[Machines], None]] = {"secured": secured, "restored": restored}
 
 
-def say(what: str) -> None:
-    print(f"{time.strftime('%H:%M:%S')} {what}", flush=True)
+def log(message: str) -> None:
+    print(f"{time.strftime('%H:%M:%S')} {message}", flush=True)
 
 
 def fails(action: Callable[[], Any]) -> str:
@@ -228,7 +228,7 @@ def fails(action: Callable[[], Any]) -> str:
         action()
     except Failed as failed:
         return str(failed)
-    raise Failed("something went well that must not")
+    raise Failed("the command succeeded, but should have failed")
 
 
 # --- a release -------------------------------------------------------------------------------------------
@@ -242,10 +242,10 @@ class Release:
         self.name = name
 
     def helm(self, action: str, values: dict[str, Any] | None = None) -> None:
-        """`install` or `upgrade`."""
+        """Installs or upgrades the release. `action` only labels the timing."""
         with timed(f"helm {action}"):
-            words = ("upgrade", "--install", self.name, CHART, "--wait", "--timeout=5m")
-            self.kubernetes.helm(*words, values=values or {})
+            arguments = ("upgrade", "--install", self.name, CHART, "--wait", "--timeout=5m")
+            self.kubernetes.helm(*arguments, values=values or {})
 
     def revision(self) -> str:
         return str(json.loads(self.kubernetes.helm("status", self.name, "-o", "json"))["version"])
@@ -259,10 +259,10 @@ class Release:
             self.kubernetes.helm("test", self.name)
 
     def uninstall(self) -> None:
-        """Returns when its pods are gone."""
+        """Uninstalls the release and waits until its pods are gone."""
         with timed("helm uninstall"):
             self.kubernetes.helm("uninstall", self.name, "--wait", "--timeout=5m")
-            # Helm leaves the job of a hook that has failed, for its log.
+            # Helm keeps the job of a failed hook, for its log.
             job = f"{self.name}-raftkv-membership"
             self.kubernetes.kubectl("delete", "job", job, "--ignore-not-found")
             wait_until("no pods", lambda: not self.kubernetes.kubectl("get", "pods", "-o", "name"))
@@ -270,11 +270,11 @@ class Release:
     def pod(self, ordinal: int) -> str:
         return f"{self.name}-raftkv-{ordinal}"
 
-    def raftkv(self, *words: str, ordinal: int = 0) -> str:
-        return self.kubernetes.kubectl("exec", self.pod(ordinal), "-c", "raftkv", "--", "raftkv", *words)
+    def raftkv(self, *arguments: str, ordinal: int = 0) -> str:
+        return self.kubernetes.kubectl("exec", self.pod(ordinal), "-c", "raftkv", "--", "raftkv", *arguments)
 
     def members(self) -> dict[str, str]:
-        """Roles by name."""
+        """Returns each member's role by name."""
         listed = self.raftkv("member", "list", "-o", "json")
         return {each["name"]: each["role"] for each in json.loads(listed)["members"]}
 
@@ -296,51 +296,50 @@ class Release:
 
 
 @contextlib.contextmanager
-def timed(what: str) -> Iterator[None]:
-    began = time.monotonic()
+def timed(step: str) -> Iterator[None]:
+    started = time.monotonic()
     yield
-    print(f"    {what}: {time.monotonic() - began:.1f} s", flush=True)
+    print(f"    {step}: {time.monotonic() - started:.1f} s", flush=True)
 
 
 @contextlib.contextmanager
-def counted(release: Release, *, gap_seconds_max: float = 5.0) -> Iterator[None]:
+def under_load(release: Release, *, gap_seconds_max: float = 5.0) -> Iterator[None]:
     """Increments a counter through the client Service in the background. Each result must be one more than
     the last, and no gap may exceed the bound."""
-    ended = threading.Event()
+    stop = threading.Event()
     with ThreadPoolExecutor(1) as pool:
-        counting = pool.submit(asyncio.run, count(release.url(), ended))
+        counting = pool.submit(asyncio.run, count(release.url(), stop))
         try:
             yield
         finally:
-            ended.set()
+            stop.set()
     done, wrong, longest = counting.result()
     print(f"    {done} increments, {wrong} out of sequence, longest gap {longest:.2f} s", flush=True)
     if wrong or longest > gap_seconds_max:
-        raise Failed("writes were lost, doubled or held up")
+        raise Failed("writes were lost, duplicated or delayed")
 
 
-async def count(url: str, ended: threading.Event) -> tuple[int, int, float]:
-    """Increments, under idempotency keys; how many were out of sequence; the longest time between two."""
+async def count(url: str, stop: threading.Event) -> tuple[int, int, float]:
+    """Returns the number of increments, how many were out of sequence, and the longest gap in seconds."""
     done, wrong, longest = 0, 0, 0.0
     async with Client(url, timeout_s=60) as client:
         last = (await client.incr("counter")).value
-        answered = time.monotonic()
-        while not ended.is_set():
+        last_response = time.monotonic()
+        while not stop.is_set():
             value = (await client.incr("counter")).value
             wrong += value != last + 1
             last, done = value, done + 1
-            longest, answered = max(longest, time.monotonic() - answered), time.monotonic()
+            longest, last_response = max(longest, time.monotonic() - last_response), time.monotonic()
             await asyncio.sleep(0.005)
     return done, wrong, longest
 
 
 @contextlib.contextmanager
 def prometheus(release: Release) -> Iterator[Callable[[], set[str]]]:
-    """Runs a Prometheus with the release's pods and rules, as the operator would. Provides the firing
-    alerts."""
+    """Runs Prometheus as the operator would, and yields a function that returns the firing alerts."""
     kubernetes = release.kubernetes
-    among = objects(MONITORING, name=release.name, namespace="default")
-    (endpoint,) = one(among, "ServiceMonitor")["spec"]["endpoints"]
+    rendered = objects(MONITORING, name=release.name, namespace="default")
+    (endpoint,) = one(rendered, "ServiceMonitor")["spec"]["endpoints"]
     (instance,) = endpoint["relabelings"]
     label = "__meta_kubernetes_service_label_app_kubernetes_io"
     keep = {
@@ -359,7 +358,7 @@ def prometheus(release: Release) -> Iterator[Callable[[], set[str]]]:
         ],
     }
     rules, config = kubernetes.directory / "rules.yml", kubernetes.directory / "prometheus.yml"
-    rules.write_text(json.dumps(one(among, "PrometheusRule")["spec"]))
+    rules.write_text(json.dumps(one(rendered, "PrometheusRule")["spec"]))
     config.write_text(
         json.dumps(
             {
@@ -370,31 +369,38 @@ def prometheus(release: Release) -> Iterator[Callable[[], set[str]]]:
         )
     )
     storage = f"--storage.tsdb.path={kubernetes.directory}/prometheus"
-    words = (program("prometheus"), f"--config.file={config}", storage, "--web.listen-address=127.0.0.1:9090")
-    kubernetes.start("prometheus", *words)
+    arguments = (
+        program("prometheus"),
+        f"--config.file={config}",
+        storage,
+        "--web.listen-address=127.0.0.1:9090",
+    )
+    kubernetes.start("prometheus", *arguments)
 
-    def ask(path: str) -> Any:
+    def query(path: str) -> Any:
         return json.loads(run("curl", "-sf", f"http://127.0.0.1:9090/api/v1/{path}"))["data"]
 
     def firing() -> set[str]:
-        return {each["labels"]["alertname"] for each in ask("alerts")["alerts"] if each["state"] == "firing"}
+        return {
+            each["labels"]["alertname"] for each in query("alerts")["alerts"] if each["state"] == "firing"
+        }
 
-    wait_until("all pods are scraped", lambda: len(ask("targets?state=active")["activeTargets"]) == 3)
+    wait_until("all pods are scraped", lambda: len(query("targets?state=active")["activeTargets"]) == 3)
     yield firing
     kubernetes.stop("prometheus")
 
 
-# --- starting it all -------------------------------------------------------------------------------------
+# --- setup -----------------------------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
 def leaders_killed(store: LocalCluster) -> Iterator[None]:
-    """Kills the leader again and again, once the last one is back."""
-    ended = threading.Event()
+    """Repeatedly kills and restarts the store's leader in the background."""
+    stop = threading.Event()
 
     def kill() -> int:
         killed = 0
-        while not ended.wait(LEADER_LIVES_S):
+        while not stop.wait(KILL_INTERVAL_S):
             leader = store.wait_leader()
             store.kill(leader)
             store.start(leader)
@@ -407,12 +413,12 @@ def leaders_killed(store: LocalCluster) -> Iterator[None]:
         try:
             yield
         finally:
-            ended.set()
-    say(f"Kubernetes lost the leader of its store {killing.result()} times")
+            stop.set()
+    log(f"Kubernetes lost the leader of its store {killing.result()} times")
 
 
 def save_images(file: Path) -> None:
-    """That of raftkv, and the one that holds a pod's network."""
+    """Saves raftkv's image and the pause image to `file`."""
     version = re.findall(r'^version = "(.*)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)[0]
     with running_docker() as docker:
         image = docker.build_image()
@@ -421,7 +427,7 @@ def save_images(file: Path) -> None:
         docker.run("save", "--output", str(file), f"raftkv:{version}", PAUSE_IMAGE)
 
 
-async def play(directory: Path, images: Path, action: str, chosen: Collection[str]) -> None:
+async def run_cluster(directory: Path, images: Path, action: str, chosen: Collection[str]) -> None:
     with LocalCluster(directory / "store", base_port=find_base_port(), tls=True) as store:
         store.start_all()
         store.wait_ready()
@@ -431,28 +437,30 @@ async def play(directory: Path, images: Path, action: str, chosen: Collection[st
                     with leaders_killed(store):
                         await asyncio.to_thread(walk, kubernetes, chosen)
                 else:
-                    here = f"nsenter --net=/proc/{os.getpid()}/ns/net"
-                    print(f"{here} {program('kubectl')} --kubeconfig {control.admin} get nodes", flush=True)
+                    nsenter = f"nsenter --net=/proc/{os.getpid()}/ns/net"
+                    print(
+                        f"{nsenter} {program('kubectl')} --kubeconfig {control.admin} get nodes", flush=True
+                    )
                     await asyncio.Event().wait()
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("action", choices=("walk", "up"))
     parser.add_argument(
-        "situations",
+        "scenarios",
         nargs="*",
-        metavar="SITUATION",
-        help=f"only these: {', '.join((*OF_ONE_RELEASE, *OF_THEIR_OWN))}",
+        metavar="SCENARIO",
+        help=f"run only these: {', '.join((*SHARED_RELEASE_SCENARIOS, *STANDALONE_SCENARIOS))}",
     )
     parser.add_argument("--directory", type=Path, default=ROOT / "build/kubernetes")
-    chosen = parser.parse_args(words)
-    if unknown := set(chosen.situations).difference(OF_ONE_RELEASE, OF_THEIR_OWN):
-        parser.error(f"no such situation: {', '.join(sorted(unknown))}")
-    if absent := [*control_plane.MISSING, *machines.MISSING, *missing("helm", "prometheus", "curl")]:
-        sys.exit(f"not installed: {', '.join(absent)}. scripts/test installs them")
+    chosen = parser.parse_args(arguments)
+    if unknown := set(chosen.scenarios).difference(SHARED_RELEASE_SCENARIOS, STANDALONE_SCENARIOS):
+        parser.error(f"no such scenario: {', '.join(sorted(unknown))}")
+    if not_installed := [*control_plane.MISSING, *machines.MISSING, *missing("helm", "prometheus", "curl")]:
+        sys.exit(f"not installed: {', '.join(not_installed)}. scripts/test installs them")
     directory = chosen.directory.resolve()
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
@@ -460,7 +468,7 @@ def main(words: Sequence[str] | None = None) -> int:
     images = directory / "images.tar"
     save_images(images)
     with Network([]) as network, network.entered(), contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(play(directory, images, chosen.action, chosen.situations))
+        asyncio.run(run_cluster(directory, images, chosen.action, chosen.scenarios))
     return 0
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Real nodes under faults: `scripts/nemesis.py --minutes 5 --seed 1` (see --help)."""
+"""Injects faults into real nodes: `scripts/nemesis.py --minutes 5 --seed 1` (see --help)."""
 
-import installed  # noqa: F401  # so that the packages are found
+import installed  # noqa: F401  # switches to .venv if needed
 
 from tests.campaigns.nemesis import main
 

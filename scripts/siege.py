@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Clients with few rights do their worst: `scripts/siege.py --minutes 10` (see --help)."""
+"""Runs abusive, unprivileged clients against a cluster: `scripts/siege.py --minutes 10` (see --help)."""
 
-import installed  # noqa: F401  # so that the packages are found
+import installed  # noqa: F401  # switches to .venv if needed
 
 from tests.campaigns.siege import main
 

@@ -1,11 +1,11 @@
-"""How raftkv's container image is made, by `python -m scripts.image_build`: see scripts/image.
+"""Builds raftkv's container image. scripts/image is the entry point.
 
-No program of the image runs while it is made, so any machine builds it for amd64 and arm64 alike:
+The build runs no program from the image, so any machine can build for both amd64 and arm64.
 
-debian.py       Debian's packages, unpacked. Their install scripts don't run: `finish` does what nodes need
-python.py       Python's packages for that machine, raftkv itself, and the bytecode of all
-sbom.py         the list of what is in it
-archive.py      all of it as an image that Docker and every registry take
+debian.py       unpacks Debian's packages; `finish` stands in for their install scripts
+python.py       installs the Python packages and raftkv, and compiles them to bytecode
+sbom.py         lists the image's contents
+archive.py      writes the image in a format that Docker and registries accept
 
-Two builds of one commit are the same, byte by byte.
+The build is reproducible: two builds of one commit are identical.
 """

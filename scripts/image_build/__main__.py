@@ -1,7 +1,7 @@
-"""Makes raftkv's container image: see `scripts/image_build/__init__.py`. Needs Debian's apt and Python 3.11.
+"""Builds raftkv's container image. Needs Debian's apt and Python 3.11.
 
-    python -m scripts.image_build --output FILE          the image for this kind of machine
-    python -m scripts.image_build --release DIRECTORY    for all of them, compressed, with bills of materials
+    python -m scripts.image_build --output FILE          the image for this architecture
+    python -m scripts.image_build --release DIRECTORY    for all architectures, compressed, with SBOMs
     python -m scripts.image_build --files DIRECTORY      only the image's files, for cluster/Dockerfile
 
 Every command takes --newest: see scripts/image.
@@ -26,10 +26,10 @@ from scripts.image_build.sbom import bill_of_materials
 
 ROOT = Path(__file__).parents[2]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}  # to the kernel's names
-ABOVE = "raftkv"  # the upper layer
-BILL = "usr/share/sbom/raftkv.cdx.json"
-OWNED = dict.fromkeys(("var/lib/raftkv", "run/raftkv", "run/ceph-client"), debian.RAFTKV_ID)
+MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}  # Debian's name to the kernel's
+UPPER_LAYER = "raftkv"
+SBOM_PATH = "usr/share/sbom/raftkv.cdx.json"
+OWNERS = dict.fromkeys(("var/lib/raftkv", "run/raftkv", "run/ceph-client"), debian.RAFTKV_ID)
 
 
 def main() -> None:
@@ -38,12 +38,14 @@ def main() -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         prog="python -m scripts.image_build",
     )
-    what = parser.add_mutually_exclusive_group(required=True)
+    mode = parser.add_mutually_exclusive_group(required=True)
     for name in ("--output", "--release", "--files"):
-        what.add_argument(name, type=Path)
+        mode.add_argument(name, type=Path)
     parser.add_argument("--machine", choices=MACHINES, default=this_machine())
     parser.add_argument(
-        "--newest", action="store_true", help=f"Debian's packages of today, not those of {debian.SNAPSHOT}"
+        "--newest",
+        action="store_true",
+        help=f"use Debian's current packages, not the snapshot {debian.SNAPSHOT}",
     )
     options = parser.parse_args()
     os.umask(0o022)
@@ -53,7 +55,7 @@ def main() -> None:
         try:
             layers = {machine: make_layers(Path(name) / machine, machine, snapshot) for machine in machines}
         except debian.AptError as error:
-            advice = "" if options.newest else f"\n--newest builds without the archive of {snapshot}"
+            advice = "" if options.newest else f"\n--newest builds without the snapshot {snapshot}"
             sys.exit(f"{error}{advice}")
         if options.files:
             unpack(layers[options.machine], options.files)
@@ -65,8 +67,8 @@ def main() -> None:
             file = options.release / f"raftkv-{VERSION}-image.tar"
             write_image(file, f"raftkv:{VERSION}", images(layers), created=created(), compressed=True)
             for machine in machines:
-                bill = options.release / f"raftkv-{VERSION}-{machine}.cdx.json"
-                shutil.copy(Path(name) / machine / ABOVE / BILL, bill)
+                sbom = options.release / f"raftkv-{VERSION}-{machine}.cdx.json"
+                shutil.copy(Path(name) / machine / UPPER_LAYER / SBOM_PATH, sbom)
 
 
 def this_machine() -> str:
@@ -75,27 +77,27 @@ def this_machine() -> str:
 
 def make_layers(directory: Path, machine: str, snapshot: str | None) -> list[Path]:
     """Puts the files that change with each commit in their own layer, so that upgrades are small."""
-    below, above = directory / "dependencies", directory / ABOVE
-    below.mkdir(parents=True)
+    lower, upper = directory / "dependencies", directory / UPPER_LAYER
+    lower.mkdir(parents=True)
     packages = debian.Packages(debian.CACHE, machine, snapshot)
-    debian.unpack(packages.download(*debian.WANTED), below)
-    debian.finish(below)
-    python.install_dependencies(below, MACHINES[machine])
-    python.compile_all(below)
+    debian.unpack(packages.download(*debian.WANTED), lower)
+    debian.finish(lower)
+    python.install_dependencies(lower, MACHINES[machine])
+    python.compile_all(lower)
 
-    python.install_raftkv(above)
-    python.compile_all(above)
-    for name in OWNED:
-        (above / name).mkdir(parents=True, mode=0o700)
-    (above / BILL).parent.mkdir(parents=True)
-    status = (below / debian.STATUS).read_text()
-    sites = [root / python.SITE for root in (below, above)]
-    (above / BILL).write_text(bill_of_materials(status, sites, created()))
+    python.install_raftkv(upper)
+    python.compile_all(upper)
+    for name in OWNERS:
+        (upper / name).mkdir(parents=True, mode=0o700)
+    (upper / SBOM_PATH).parent.mkdir(parents=True)
+    status = (lower / debian.STATUS).read_text()
+    sites = [root / python.SITE for root in (lower, upper)]
+    (upper / SBOM_PATH).write_text(bill_of_materials(status, sites, created()))
 
     layers = []
-    for root in (below, above):
+    for root in (lower, upper):
         layers.append(root.with_suffix(".tar"))
-        write_layer(root, layers[-1], owners=OWNED, modified=0)
+        write_layer(root, layers[-1], owners=OWNERS, modified=0)
     return layers
 
 
@@ -106,26 +108,26 @@ def unpack(layers: Sequence[Path], directory: Path) -> None:
 
 
 def images(layers: Mapping[str, Sequence[Path]]) -> list[Image]:
-    told = {"VERSION": VERSION, "REVISION": revision(), "CREATED": created()}
-    settings = configuration((ROOT / "cluster/Dockerfile").read_text(), told)
-    return [Image(machine, settings, found) for machine, found in layers.items()]
+    build_arguments = {"VERSION": VERSION, "REVISION": revision(), "CREATED": created()}
+    settings = configuration((ROOT / "cluster/Dockerfile").read_text(), build_arguments)
+    return [Image(machine, settings, files) for machine, files in layers.items()]
 
 
 def revision() -> str:
-    """The commit, with -dirty behind it where something was changed since. Empty without git."""
+    """Returns the commit, suffixed with -dirty if the tree has changes, or "" outside a git checkout."""
     return git("describe", "--always", "--dirty", "--abbrev=40", "--exclude=*")
 
 
 def created() -> str:
-    """The commit's time, so that two builds of one commit are the same."""
+    """Returns the commit's time, which keeps the build reproducible."""
     return git("log", "-1", "--format=%cI") or datetime.now(UTC).isoformat(timespec="seconds")
 
 
-def git(*words: str) -> str:
+def git(*arguments: str) -> str:
     if not (ROOT / ".git").exists():
         return ""
     return subprocess.run(
-        ["git", "-C", ROOT, *words], stdout=subprocess.PIPE, text=True, check=True
+        ["git", "-C", ROOT, *arguments], stdout=subprocess.PIPE, text=True, check=True
     ).stdout.strip()
 
 

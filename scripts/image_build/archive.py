@@ -1,11 +1,11 @@
-"""An image as one file: what `docker load`, containerd and every registry take.
+"""Writes an image as one file that `docker load`, containerd and registries accept.
 
 The file is a tar with an OCI layout, https://github.com/opencontainers/image-spec, for one or more platforms:
 
     oci-layout          the version of the layout
     index.json          names the image
     blobs/sha256/…      its index, and each platform's manifest, configuration and layers
-    manifest.json       the same images for Docker before version 25, which knows no index
+    manifest.json       the same images for Docker before version 25, which does not read the index
 
 Users, ports, environment and the rest of the configuration come from the last stage of cluster/Dockerfile.
 """
@@ -37,48 +37,48 @@ def configuration(dockerfile: str, arguments: Mapping[str, str]) -> dict[str, An
     last_stage = re.split(r"^FROM .*\n", dockerfile, flags=re.MULTILINE)[-1]
     lines = [line for line in last_stage.splitlines() if not line.startswith("#")]
     values: dict[str, str] = {}
-    found: dict[str, Any] = {"Env": [], "Labels": {}, "ExposedPorts": {}, "Volumes": {}}
+    config: dict[str, Any] = {"Env": [], "Labels": {}, "ExposedPorts": {}, "Volumes": {}}
     for instruction in "\n".join(lines).replace("\\\n", " ").splitlines():
-        word, _, rest = instruction.partition(" ")
-        match word:
+        keyword, _, rest = instruction.partition(" ")
+        match keyword:
             case "" | "COPY":
                 pass
             case "ARG":
                 name, _, default = rest.partition("=")
                 values[name] = arguments.get(name, default)
             case "LABEL":
-                found["Labels"] |= _pairs(rest, values)
+                config["Labels"] |= _pairs(rest, values)
             case "ENV":
-                found["Env"] += [f"{name}={value}" for name, value in _pairs(rest, values).items()]
+                config["Env"] += [f"{name}={value}" for name, value in _pairs(rest, values).items()]
             case "USER":
-                found["User"] = rest
+                config["User"] = rest
             case "WORKDIR":
-                found["WorkingDir"] = rest
+                config["WorkingDir"] = rest
             case "VOLUME":
-                found["Volumes"] |= {path: {} for path in rest.split()}
+                config["Volumes"] |= {path: {} for path in rest.split()}
             case "EXPOSE":
-                found["ExposedPorts"] |= {f"{port}/tcp": {} for port in rest.split()}
+                config["ExposedPorts"] |= {f"{port}/tcp": {} for port in rest.split()}
             case "ENTRYPOINT" | "CMD":
-                found[word.capitalize()] = json.loads(rest)
+                config[keyword.capitalize()] = json.loads(rest)
             case "HEALTHCHECK":
-                found["Healthcheck"] = _health_check(rest)
+                config["Healthcheck"] = _health_check(rest)
             case _:
-                raise ValueError(f"{word} isn't known here: add it, or leave it out of the last stage")
-    return found
+                raise ValueError(f"{keyword} is not supported in the last stage of the Dockerfile")
+    return config
 
 
 def _pairs(text: str, values: Mapping[str, str]) -> dict[str, str]:
     filled = re.sub(r"\$(\w+)", lambda match: values[match[1]], text)
-    return dict(each.split("=", 1) for each in shlex.split(filled))
+    return dict(item.split("=", 1) for item in shlex.split(filled))
 
 
 def _health_check(text: str) -> dict[str, Any]:
     options, _, command = text.partition(" CMD ")
-    found: dict[str, Any] = {"Test": ["CMD", *json.loads(command)]}
+    config: dict[str, Any] = {"Test": ["CMD", *json.loads(command)]}
     for name, value in re.findall(r"--([\w-]+)=(\S+)", options):
         key = name.title().replace("-", "")
-        found[key] = int(value) if value.isdigit() else int(value[:-1]) * NANOSECONDS[value[-1]]
-    return found
+        config[key] = int(value) if value.isdigit() else int(value[:-1]) * NANOSECONDS[value[-1]]
+    return config
 
 
 # --- layers ----------------------------------------------------------------------------------------------
@@ -87,7 +87,7 @@ def _health_check(text: str) -> dict[str, Any]:
 def write_layer(root: Path, layer: Path, *, owners: Mapping[str, int], modified: int) -> None:
     """Writes the tree under `root`, sorted and with one timestamp. Paths not in `owners` belong to root."""
 
-    def described(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    def normalize(entry: tarfile.TarInfo) -> tarfile.TarInfo:
         entry.uid = entry.gid = owners.get(entry.name, 0)
         entry.uname = entry.gname = ""
         entry.mtime = modified
@@ -95,7 +95,7 @@ def write_layer(root: Path, layer: Path, *, owners: Mapping[str, int], modified:
 
     with tarfile.open(layer, "w", format=tarfile.PAX_FORMAT) as tar:
         for path in sorted(root.iterdir()):
-            tar.add(path, path.name, filter=described)
+            tar.add(path, path.name, filter=normalize)
 
 
 # --- the file --------------------------------------------------------------------------------------------
@@ -111,8 +111,9 @@ class Image:
 
 
 def write_image(file: Path, name: str, images: Sequence[Image], *, created: str, compressed: bool) -> None:
-    """`name` is such as raftkv:0.1.0. An older Docker gives it to the first image, and names the second one
-    raftkv:0.1.0-arm64."""
+    """Writes the images as `name`, such as raftkv:0.1.0. Docker before version 25 gives that name to the
+    first image, and calls the second one raftkv:0.1.0-arm64.
+    """
     with tarfile.open(file, "w", format=tarfile.PAX_FORMAT) as tar:
         archive = _Archive(tar)
         manifests, for_docker = [], []
@@ -149,15 +150,18 @@ def _add_image(
         "rootfs": {"type": "layers", "diff_ids": contents},
         "history": [{"created": created, "created_by": "scripts/image"} for _ in contents],
     }
-    told = archive.add_json(f"{OCI}.config.v1+json", configuration)
+    config_descriptor = archive.add_json(f"{OCI}.config.v1+json", configuration)
     layers = [archive.add_layer(layer, compressed=compressed) for layer in image.layers]
     manifest = {
         "schemaVersion": 2,
         "mediaType": f"{OCI}.manifest.v1+json",
-        "config": told,
+        "config": config_descriptor,
         "layers": layers,
     }
-    names = {"Config": _place(told["digest"]), "Layers": [_place(each["digest"]) for each in layers]}
+    names = {
+        "Config": _blob_path(config_descriptor["digest"]),
+        "Layers": [_blob_path(item["digest"]) for item in layers],
+    }
     return archive.add_json(f"{OCI}.manifest.v1+json", manifest), names
 
 
@@ -171,30 +175,30 @@ class _Archive:
     def add(self, name: str, content: bytes) -> None:
         self._add_stream(name, io.BytesIO(content), len(content))
 
-    def add_json(self, kind: str, value: Mapping[str, Any]) -> dict[str, Any]:
+    def add_json(self, media_type: str, value: Mapping[str, Any]) -> dict[str, Any]:
         """Adds a JSON blob and returns its OCI descriptor."""
         content = _json(value)
         digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-        self.add(_place(digest), content)
-        return {"mediaType": kind, "digest": digest, "size": len(content)}
+        self.add(_blob_path(digest), content)
+        return {"mediaType": media_type, "digest": digest, "size": len(content)}
 
     def add_layer(self, layer: Path, *, compressed: bool) -> dict[str, Any]:
-        """Its descriptor."""
-        kind = f"{OCI}.layer.v1.tar"
+        """Adds a layer blob and returns its OCI descriptor."""
+        media_type = f"{OCI}.layer.v1.tar"
         if compressed:
             packed = layer.with_suffix(".gz")
             with (
                 layer.open("rb") as source,
                 packed.open("wb") as file,
-                # Without a name and a time, the same layer has the same bytes.
+                # Omitting the name and the time keeps the output reproducible.
                 gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=file, mtime=0) as target,
             ):
                 shutil.copyfileobj(source, target)
-            layer, kind = packed, f"{kind}+gzip"
+            layer, media_type = packed, f"{media_type}+gzip"
         digest, size = _digest(layer), layer.stat().st_size
         with layer.open("rb") as content:
-            self._add_stream(_place(digest), content, size)
-        return {"mediaType": kind, "digest": digest, "size": size}
+            self._add_stream(_blob_path(digest), content, size)
+        return {"mediaType": media_type, "digest": digest, "size": size}
 
     def _add_stream(self, name: str, stream: IO[bytes], size: int) -> None:
         if name not in self._added:
@@ -213,5 +217,5 @@ def _digest(file: Path) -> str:
         return f"sha256:{hashlib.file_digest(stream, 'sha256').hexdigest()}"
 
 
-def _place(digest: str) -> str:
+def _blob_path(digest: str) -> str:
     return f"blobs/{digest.replace(':', '/')}"

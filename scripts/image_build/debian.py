@@ -1,4 +1,4 @@
-"""Debian's packages for the image, unpacked and made ready without running a program of theirs."""
+"""Downloads and unpacks the image's Debian packages without running any of their programs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WANTED = (
     *("python3", "python3-rados", "ca-certificates", "tini"),
     *("base-files", "coreutils", "dash", "grep", "libc-bin", "sed"),
 )
-# The packages above name these, but only to install themselves or for things that no node does.
+# Dependencies of the packages above that only their install scripts or unused features need.
 UNUSED = (
     "adduser",
     "awk",
@@ -43,7 +43,7 @@ GROUPS = f"root:x:0:\nnogroup:x:65534:\nraftkv:x:{RAFTKV_ID}:\n"
 NAME_SERVICES = "passwd: files\ngroup: files\nhosts: files dns\n"
 
 STATUS = "var/lib/dpkg/status"
-USELESS = ("info", "lintian", "locale", "man", "menu", "bash-completion", "base-files")
+UNUSED_SHARE_DIRECTORIES = ("info", "lintian", "locale", "man", "menu", "bash-completion", "base-files")
 
 
 class AptError(Exception):
@@ -53,8 +53,8 @@ class AptError(Exception):
 class Packages:
     """Debian's package index for one architecture, independent of the host's apt.
 
-    `snapshot` is a time such as 20261222T000000Z; None stands for today. `status` has paragraphs as
-    `installed` writes them. Every method raises AptError.
+    `snapshot` is a time such as 20261222T000000Z, or None for the current archive. `status` holds paragraphs
+    from `installed`. Every method raises AptError.
     """
 
     def __init__(self, directory: Path, machine: str, snapshot: str | None, *, status: str = "") -> None:
@@ -67,21 +67,21 @@ class Packages:
         self._run("update", "--error-on=any")
 
     def download(self, *names: str) -> list[Path]:
-        """These packages and all that they depend on."""
-        words = ("install", "--yes", "--no-install-recommends", "--download-only", "--verbose-versions")
-        told = self._run(*words, *names)
-        _, _, new = told.partition("The following NEW packages will be installed:\n")
-        chosen = re.findall(r"^   (\S+) \((\S+)\)$", new, re.MULTILINE)
+        """Downloads these packages and their dependencies, and returns the files."""
+        arguments = ("install", "--yes", "--no-install-recommends", "--download-only", "--verbose-versions")
+        output = self._run(*arguments, *names)
+        _, _, new = output.partition("The following NEW packages will be installed:\n")
+        packages = re.findall(r"^   (\S+) \((\S+)\)$", new, re.MULTILINE)
         archives = self._directory / "cache/archives"
         return [
-            next(archives.glob(f"{name}_{version.replace(':', '%3a')}_*.deb")) for name, version in chosen
+            next(archives.glob(f"{name}_{version.replace(':', '%3a')}_*.deb")) for name, version in packages
         ]
 
     def newer(self) -> list[str]:
-        """`NAME [OLD] (NEW ARCHIVE [MACHINE])` for installed packages of which Debian has a newer version."""
+        """Returns `NAME [OLD] (NEW ARCHIVE [MACHINE])` for each installed package that has an upgrade."""
         return upgrades(self._run("upgrade", "--simulate"))
 
-    def _run(self, *words: str) -> str:
+    def _run(self, *arguments: str) -> str:
         settings = {
             "Dir::State": self._directory / "state",
             "Dir::State::status": self._directory / "status",
@@ -96,27 +96,27 @@ class Packages:
             "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled": "false",
         }
         options = [f"--option={name}={value}" for name, value in settings.items()]
-        done = subprocess.run(
-            ["apt-get", "--quiet", *options, *words],
+        result = subprocess.run(
+            ["apt-get", "--quiet", *options, *arguments],
             env={**os.environ, "LC_ALL": "C"},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             check=False,
         )
-        if done.returncode != 0:
-            raise AptError(f"apt-get {words[0]}: {done.stderr.strip()}")
-        return done.stdout
+        if result.returncode != 0:
+            raise AptError(f"apt-get {arguments[0]}: {result.stderr.strip()}")
+        return result.stdout
 
 
-def upgrades(planned: str) -> list[str]:
-    """apt also plans to reinstall the same version, since `installed` omits some fields."""
-    found = re.findall(r"^Inst (\S+ \[(\S+)\] \((\S+) .*)", planned, re.MULTILINE)
-    return [line for line, old, new in found if old != new]
+def upgrades(plan: str) -> list[str]:
+    """Parses apt's plan, skipping the reinstalls that it adds because `installed` omits some fields."""
+    matches = re.findall(r"^Inst (\S+ \[(\S+)\] \((\S+) .*)", plan, re.MULTILINE)
+    return [line for line, old, new in matches if old != new]
 
 
 def sources(snapshot: str | None) -> str:
-    """apt's list of where packages come from. Ubuntu has Debian's key in debian-archive-keyring."""
+    """Returns apt's sources.list. On Ubuntu, Debian's key is in the package debian-archive-keyring."""
     host = "deb.debian.org" if snapshot is None else "snapshot.debian.org/archive"
     day = "" if snapshot is None else f"/{snapshot}"
     options = "[check-valid-until=no signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
@@ -127,7 +127,7 @@ def sources(snapshot: str | None) -> str:
 
 
 def installed(name: str, version: str, machine: str) -> str:
-    """Returns the installed packages in the format of dpkg's status file."""
+    """Returns the paragraph of dpkg's status file that marks a package as installed."""
     return (
         f"Package: {name}\nStatus: install ok installed\nArchitecture: {machine}\nMulti-Arch: foreign\n"
         f"Version: {version}\nMaintainer: unknown\nDescription: unknown\n"
@@ -135,22 +135,24 @@ def installed(name: str, version: str, machine: str) -> str:
 
 
 def unused(machine: str) -> list[str]:
-    """apt skips packages that it believes to be installed."""
+    """Marks the unused packages as installed, so that apt skips them."""
     return [installed(name, "999", machine) for name in UNUSED]
 
 
 def unpack(packages: Sequence[Path], root: Path) -> None:
-    """Without manuals and translations. dpkg's status file names the packages, since scanners read it."""
+    """Unpacks the packages under `root`, and lists them in dpkg's status file for vulnerability scanners."""
     for name in ("bin", "lib", "lib64", "sbin"):
         (root / "usr" / name).mkdir(parents=True, exist_ok=True)
         (root / name).symlink_to(f"usr/{name}")
     paragraphs = []
     for package in packages:
         files = subprocess.run(["dpkg-deb", "--fsys-tarfile", package], stdout=subprocess.PIPE, check=True)
-        words = ["--extract", "--preserve-permissions", "--no-same-owner", "--keep-directory-symlink"]
-        subprocess.run(["tar", *words, f"--directory={root}"], input=files.stdout, check=True)
-        told = subprocess.run(["dpkg-deb", "--field", package], stdout=subprocess.PIPE, text=True, check=True)
-        paragraphs.append(told.stdout.replace("\n", "\nStatus: install ok installed\n", 1))
+        arguments = ["--extract", "--preserve-permissions", "--no-same-owner", "--keep-directory-symlink"]
+        subprocess.run(["tar", *arguments, f"--directory={root}"], input=files.stdout, check=True)
+        output = subprocess.run(
+            ["dpkg-deb", "--field", package], stdout=subprocess.PIPE, text=True, check=True
+        )
+        paragraphs.append(output.stdout.replace("\n", "\nStatus: install ok installed\n", 1))
     status = root / STATUS
     status.parent.mkdir(parents=True, exist_ok=True)
     status.write_text("\n".join(paragraphs))
@@ -168,11 +170,10 @@ def finish(root: Path) -> None:
     (root / "usr/lib/ssl").mkdir()
     (root / "usr/lib/ssl/cert.pem").symlink_to("/etc/ssl/certs/ca-certificates.crt")
 
-    (converters,) = (root / "usr/lib").glob(
-        "*/gconv"
-    )  # between alphabets, for C programs. Python has its own
+    # Character set converters for C programs. Python has its own.
+    (converters,) = (root / "usr/lib").glob("*/gconv")
     shutil.rmtree(converters)
-    for name in (*USELESS, "ca-certificates"):
+    for name in (*UNUSED_SHARE_DIRECTORIES, "ca-certificates"):
         shutil.rmtree(root / "usr/share" / name, ignore_errors=True)
     for file in (root / "usr/share/doc").rglob("*"):
         if file.name != "copyright" and not file.is_dir():

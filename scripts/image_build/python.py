@@ -1,4 +1,4 @@
-"""Python's packages for the image, from the lock file, and raftkv itself."""
+"""Installs the image's Python packages from the lock file, and raftkv itself."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-VERSION = "3.11"  # Debian 12's. Only the same version writes bytecode for it
+VERSION = "3.11"  # as in Debian 12; bytecode is specific to the version
 SITE = f"usr/local/lib/python{VERSION}/dist-packages"  # on the default path of Debian's Python
 COMPILED = (f"usr/lib/python{VERSION}", "usr/lib/python3", SITE)
 UV = (sys.executable, "-m", "uv", "--quiet", "--no-config")
@@ -29,7 +29,7 @@ sys.exit(main())
 
 
 def install_dependencies(root: Path, machine: str) -> None:
-    """`machine` as the kernel names it: aarch64. Wheels come with symbols, which are half of their size."""
+    """`machine` is the kernel's name, such as aarch64. Stripping symbols halves the size of the wheels."""
     site = root / SITE
     subprocess.run(
         [
@@ -40,7 +40,7 @@ def install_dependencies(root: Path, machine: str) -> None:
         ],
         check=True,
     )
-    shutil.rmtree(site / "bin")  # commands of the libraries
+    shutil.rmtree(site / "bin")  # the libraries' console scripts
     (site / ".lock").unlink(missing_ok=True)
     for service in (site / "botocore/data").iterdir():
         if service.is_dir() and service.name not in SERVICES:
@@ -52,7 +52,7 @@ def install_dependencies(root: Path, machine: str) -> None:
 
 
 def install_raftkv(root: Path) -> None:
-    """From a copy, since setuptools leaves files beside the code, and takes up those of earlier builds."""
+    """Builds from a copy, because setuptools leaves files in the source tree and reuses stale ones."""
     with tempfile.TemporaryDirectory() as name:
         copy = Path(name)
         for file in ("pyproject.toml", "README.md", "LICENSE"):
@@ -71,7 +71,7 @@ def install_raftkv(root: Path) -> None:
 
 
 def compile_all(root: Path) -> None:
-    """Containers' file systems are read-only: without bytecode, every start would compile all modules."""
+    """Precompiles all modules. The container's file system is read-only, so Python can't cache them."""
     folders = [str(root / folder) for folder in COMPILED if (root / folder).exists()]
     subprocess.run(
         [

@@ -11,12 +11,12 @@ from typing import Any
 from urllib.parse import quote
 
 DISTRIBUTION = "debian-12"
-NAME_OF_REQUIREMENT = re.compile(r"[\w.-]+")
-LICENSE_CHARACTERS_MAX = 80  # some packages have the whole text where others have the name
+REQUIREMENT_NAME = re.compile(r"[\w.-]+")
+LICENSE_CHARACTERS_MAX = 80  # some packages put the full license text in the name field
 
 
 def bill_of_materials(status: str, sites: Sequence[Path], created: str) -> str:
-    """`status` is dpkg's file of installed packages, `sites` are the folders of Python's."""
+    """`status` is the content of dpkg's status file, and `sites` are the Python site directories."""
     python = python_components(sites)
     document = {
         "bomFormat": "CycloneDX",
@@ -30,37 +30,37 @@ def bill_of_materials(status: str, sites: Sequence[Path], created: str) -> str:
 
 
 def python_components(sites: Sequence[Path]) -> dict[str, dict[str, Any]]:
-    """By name."""
-    return {_name(each): _python_component(each) for each in _installed(sites)}
+    """Returns the Python packages' components by name."""
+    return {_name(package): _python_component(package) for package in _installed(sites)}
 
 
 def dependencies(sites: Sequence[Path]) -> list[dict[str, Any]]:
-    """Which of Python's packages needs which. An extra that is installed counts."""
-    addresses = {_name(each): _address(each) for each in _installed(sites)}
+    """Returns the dependency graph of the Python packages, including installed extras."""
+    purls = {_name(package): _purl(package) for package in _installed(sites)}
     return [
         {
-            "ref": _address(each),
-            "dependsOn": sorted({addresses[name] for name in _needs(each) if name in addresses}),
+            "ref": _purl(package),
+            "dependsOn": sorted({purls[name] for name in _requirements(package) if name in purls}),
         }
-        for each in _installed(sites)
+        for package in _installed(sites)
     ]
 
 
 def debian_components(status: str) -> Iterator[dict[str, Any]]:
-    """One for each installed package in dpkg's status file, which has paragraphs of `Field: value` lines."""
+    """Yields a component for each installed package in dpkg's status file."""
     for paragraph in status.split("\n\n"):
         lines = (line.partition(": ") for line in paragraph.splitlines() if not line.startswith(" "))
         fields = {name: value for name, _, value in lines}
         if fields.get("Status") != "install ok installed":
             continue
         name, version, machine = fields["Package"], fields["Version"], fields["Architecture"]
-        address = f"pkg:deb/debian/{quote(name)}@{quote(version)}?arch={machine}&distro={DISTRIBUTION}"
+        purl = f"pkg:deb/debian/{quote(name)}@{quote(version)}?arch={machine}&distro={DISTRIBUTION}"
         yield {
             "type": "library",
-            "bom-ref": address,
+            "bom-ref": purl,
             "name": name,
             "version": version,
-            "purl": address,
+            "purl": purl,
             "supplier": {"name": fields.get("Maintainer", "unknown")},
         }
 
@@ -69,34 +69,34 @@ def _installed(sites: Sequence[Path]) -> Sequence[Distribution]:
     return sorted(distributions(path=[str(site) for site in sites]), key=_name)
 
 
-def _normal(name: str) -> str:
+def _normalize(name: str) -> str:
     """Normalizes a name as package indexes do."""
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
 def _name(package: Distribution) -> str:
-    return _normal(package.metadata["Name"])
+    return _normalize(package.metadata["Name"])
 
 
-def _address(package: Distribution) -> str:
+def _purl(package: Distribution) -> str:
     return f"pkg:pypi/{_name(package)}@{package.version}"
 
 
-def _needs(package: Distribution) -> Iterator[str]:
+def _requirements(package: Distribution) -> Iterator[str]:
     for requirement in package.requires or ():
-        if found := NAME_OF_REQUIREMENT.match(requirement):
-            yield _normal(found.group())
+        if match := REQUIREMENT_NAME.match(requirement):
+            yield _normalize(match.group())
 
 
 def _python_component(package: Distribution) -> dict[str, Any]:
     fields: Mapping[str, Any] = package.metadata.json
     component: dict[str, Any] = {
         "type": "library",
-        "bom-ref": _address(package),
+        "bom-ref": _purl(package),
         "name": _name(package),
         "version": package.version,
         "description": fields.get("summary", ""),
-        "purl": _address(package),
+        "purl": _purl(package),
     }
     if expression := fields.get("license_expression"):
         component["licenses"] = [{"expression": expression}]
@@ -106,8 +106,8 @@ def _python_component(package: Distribution) -> dict[str, Any]:
 
 
 def _licenses(fields: Mapping[str, Any]) -> list[str]:
-    told = fields.get("license", "").strip()
-    if told and "\n" not in told and len(told) <= LICENSE_CHARACTERS_MAX:
-        return [told]
+    text = fields.get("license", "").strip()
+    if text and "\n" not in text and len(text) <= LICENSE_CHARACTERS_MAX:
+        return [text]
     labels = (label.split(" :: ") for label in fields.get("classifier", ()))
     return [label[-1] for label in labels if label[0] == "License"]

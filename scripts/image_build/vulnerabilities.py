@@ -20,8 +20,8 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from scripts.image_build import debian
 
 TIMEOUT_S = 30.0
-REQUESTS_AT_ONCE = 8
-WEAK, NOT_CHECKED = 1, 2  # exit codes
+CONCURRENT_REQUESTS = 8
+EXIT_VULNERABLE, EXIT_NOT_CHECKED = 1, 2
 
 
 class NoResponse(Exception):
@@ -35,58 +35,62 @@ def main() -> None:
         prog="scripts/vulnerabilities",
     )
     parser.add_argument(
-        "bills", nargs="+", type=Path, metavar="FILE", help="such as dist/raftkv-0.1.0-amd64.cdx.json"
+        "bills",
+        nargs="+",
+        type=Path,
+        metavar="FILE",
+        help="an SBOM, such as dist/raftkv-0.1.0-amd64.cdx.json",
     )
-    parser.add_argument("--index", default="https://pypi.org", help="where PyPI's JSON API answers")
+    parser.add_argument("--index", default="https://pypi.org", help="base URL of PyPI's JSON API")
     options = parser.parse_args()
-    found, unanswered = set(), set()
-    for bill in options.bills:
-        addresses = [each["purl"] for each in json.loads(bill.read_text())["components"]]
-        for look in (vulnerable_in_debian, partial(vulnerable_in_python, index=options.index)):
+    findings, failures = set(), set()
+    for sbom in options.bills:
+        purls = [each["purl"] for each in json.loads(sbom.read_text())["components"]]
+        for check in (vulnerable_in_debian, partial(vulnerable_in_python, index=options.index)):
             try:
-                found |= set(look(addresses))
+                findings |= set(check(purls))
             except (NoResponse, debian.AptError) as error:
-                unanswered.add(f"NOT CHECKED: {error}")
-    for line in (*sorted(found), *sorted(unanswered)):
+                failures.add(f"NOT CHECKED: {error}")
+    for line in (*sorted(findings), *sorted(failures)):
         print(line)
-    if not found and not unanswered:
+    if not findings and not failures:
         print("no known vulnerability")
-    sys.exit(WEAK if found else NOT_CHECKED if unanswered else 0)
+    sys.exit(EXIT_VULNERABLE if findings else EXIT_NOT_CHECKED if failures else 0)
 
 
-def vulnerable_in_debian(addresses: Sequence[str]) -> list[str]:
-    """A line for each package that Debian has fixed since."""
+def vulnerable_in_debian(purls: Sequence[str]) -> list[str]:
+    """Returns a line for each package that has a security update."""
     status, machines = [], set()
-    for kind, name, version, qualities in map(parsed, addresses):
+    for kind, name, version, qualifiers in map(parsed, purls):
         if kind == "deb/debian":
-            status.append(debian.installed(name, version, qualities["arch"]))
-            machines.add(qualities["arch"])
+            status.append(debian.installed(name, version, qualifiers["arch"]))
+            machines.add(qualifiers["arch"])
     (machine,) = machines - {"all"}
     packages = debian.Packages(debian.CACHE, machine, None, status="\n".join(status))
     return [
-        f"Debian has fixed {line}. Take a newer SNAPSHOT in scripts/image_build/debian.py"
+        f"Debian has fixed {line}. Update SNAPSHOT in scripts/image_build/debian.py"
         for line in packages.newer()
         if "Debian-Security" in line
     ]
 
 
-def vulnerable_in_python(addresses: Sequence[str], index: str) -> list[str]:
+def vulnerable_in_python(purls: Sequence[str], index: str) -> list[str]:
     """Returns a line for each vulnerability that PyPI knows. Raises NoResponse if a look-up fails."""
-    packages = [(name, version) for kind, name, version, _ in map(parsed, addresses) if kind == "pypi"]
+    packages = [(name, version) for kind, name, version, _ in map(parsed, purls) if kind == "pypi"]
 
-    def ask(package: tuple[str, str]) -> list[str]:
+    def look_up(package: tuple[str, str]) -> list[str]:
         name, version = package
         try:
             with urllib.request.urlopen(f"{index}/pypi/{name}/{version}/json", timeout=TIMEOUT_S) as response:
-                return told_by_pypi(name, version, json.load(response))
+                return describe_advisories(name, version, json.load(response))
         except OSError as error:
-            raise NoResponse(f"{index} doesn't answer about {name} {version}: {error}") from error
+            raise NoResponse(f"{index} did not respond for {name} {version}: {error}") from error
 
-    with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
-        return [line for lines in pool.map(ask, packages) for line in lines]
+    with ThreadPoolExecutor(CONCURRENT_REQUESTS) as pool:
+        return [line for lines in pool.map(look_up, packages) for line in lines]
 
 
-def told_by_pypi(name: str, version: str, response: Mapping[str, Any]) -> list[str]:
+def describe_advisories(name: str, version: str, response: Mapping[str, Any]) -> list[str]:
     return [
         f"{name} {version} has {' '.join([each['id'], *each['aliases']])}. "
         f"Fixed in: {', '.join(each['fixed_in']) or 'no version yet'}. "
@@ -96,13 +100,13 @@ def told_by_pypi(name: str, version: str, response: Mapping[str, Any]) -> list[s
     ]
 
 
-def parsed(address: str) -> tuple[str, str, str, dict[str, str]]:
-    """(kind, name, version, qualities) of a package URL, pkg:deb/debian/libc6@2.36-9?arch=amd64."""
-    parts = urlsplit(address)
+def parsed(purl: str) -> tuple[str, str, str, dict[str, str]]:
+    """Parses a URL such as pkg:deb/debian/libc6@2.36-9?arch=amd64 into (kind, name, version, qualifiers)."""
+    parts = urlsplit(purl)
     kind, _, rest = parts.path.rpartition("/")
     name, _, version = rest.rpartition("@")
-    qualities = {key: each[0] for key, each in parse_qs(parts.query).items()}
-    return kind, unquote(name), unquote(version), qualities
+    qualifiers = {key: each[0] for key, each in parse_qs(parts.query).items()}
+    return kind, unquote(name), unquote(version), qualifiers
 
 
 if __name__ == "__main__":

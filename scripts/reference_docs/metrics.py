@@ -25,7 +25,7 @@ PROCESS_METRICS = (
     "raftkv_process_max_fds",
 )
 
-Names = Mapping[str, ast.expr]  # the expression that each variable in scope was last given
+Names = Mapping[str, ast.expr]  # the last expression assigned to each variable in scope
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -76,7 +76,7 @@ def _in_block(node: ast.AST, names: dict[str, ast.expr]) -> Iterator[Metric]:
                     yield from _in_block(statement, names)
             return
         case ast.Call(func=ast.Name(id="Sample" | "Distribution")):
-            yield from _of_call(node, names)
+            yield from _in_call(node, names)
     for child in ast.iter_child_nodes(node):
         yield from _in_block(child, names)
 
@@ -88,8 +88,8 @@ def _rows(table: ast.expr, names: Names) -> list[ast.Tuple]:
     return []
 
 
-def _of_call(call: ast.Call, names: Names) -> Iterator[Metric]:
-    """Yields nothing for a call that only passes on the sample of another process."""
+def _in_call(call: ast.Call, names: Names) -> Iterator[Metric]:
+    """Yields nothing for a call that only forwards the sample of another process."""
     match [_resolve(argument, names) for argument in call.args]:
         case [ast.Constant(value=str(name)), ast.Constant(value=str(help)), _]:
             yield Metric(f"raftkv_{name}", "histogram", (), help)

@@ -65,7 +65,7 @@ def test_scripts_image_reads_the_configuration_that_docker_build_reads() -> None
 
 
 def test_an_instruction_that_scripts_image_does_not_know_is_an_error() -> None:
-    with pytest.raises(ValueError, match="RUN isn't known"):
+    with pytest.raises(ValueError, match="RUN is not supported"):
         configuration("FROM scratch\nRUN rm -r /tmp\n", {})
 
 
@@ -260,7 +260,7 @@ def test_unchecked_packages_are_not_reported_as_safe(
     with pytest.raises(SystemExit) as ended:
         vulnerabilities.main()
     assert ended.value.code == 2
-    assert f"NOT CHECKED: {index} doesn't answer" in capsys.readouterr().out
+    assert f"NOT CHECKED: {index} did not respond" in capsys.readouterr().out
 
 
 def test_only_a_package_with_a_newer_version_is_out_of_date() -> None:
