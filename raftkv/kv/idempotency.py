@@ -35,6 +35,8 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Generator
+from contextlib import closing
 from dataclasses import replace
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -50,6 +52,9 @@ WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
 STEPS_PER_COMMAND: Final = 4
 _RECORD_OVERHEAD_BYTES: Final = 200  # object headers and dict slots of an outcome and its queue entry
 _NEVER: Final = 1 << 66  # above any log time
+_SCANNED_AT_ONCE: Final = 1_000
+_SCANNED_BYTES_MAX: Final = 1 << 20
+_DIGEST_HEADER: Final = b"\xc4\x20"  # In msgpack, the digest of every reference begins with this.
 
 _CLIENT_KEY = re.compile(rb"((?:[0-9a-z]+\0)?[A-Za-z0-9_-]{1,64})/([1-9][0-9]{0,18})")
 _QUEUE_KEY = struct.Struct(">Qc")
@@ -141,6 +146,14 @@ class IdempotencyTable:
         if match is not None and (header := self.clients.get(match[1])) is not None:
             stored = self.outcomes.get(_OUTCOME_KEY.pack(_CLIENT.unpack(header)[0], int(match[2])))
         return None if stored is None else _decode(stored)[-2]
+
+    def results_with_references(self) -> Generator[list[Result], None, None]:
+        """Yields the results that may refer to values in the store, in batches. The table may change in
+        between. Close the generator after use."""
+        with closing(self.plain.view(b"", None)) as plain, closing(self.outcomes.view(b"", None)) as outcomes:
+            for view in (plain, outcomes):
+                while rows := view.read(_SCANNED_AT_ONCE, _SCANNED_BYTES_MAX)[1]:
+                    yield [_loaded(_decode(row)[-1]) for row in rows if _DIGEST_HEADER in row]
 
     def is_new(self, key: bytes) -> bool:
         """Whether it is a plain key, or the first one of its client."""

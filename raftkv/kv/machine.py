@@ -13,7 +13,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -138,6 +138,15 @@ class Machine:
     def idempotency_bytes(self) -> int:
         """An estimate of the memory that the stored outcomes use."""
         return self._idempotency.memory_bytes
+
+    @property
+    def idempotency_due_ms(self) -> int:
+        """The log time from which applying any command expires outcomes."""
+        return self._idempotency.due_ms
+
+    def outcomes_with_references(self) -> Generator[list[Result], None, None]:
+        """See `IdempotencyTable.results_with_references`."""
+        return self._idempotency.results_with_references()
 
     # --- reading -----------------------------------------------------------------------------------
 

@@ -84,8 +84,8 @@ class Writes:
         self.forwarded_check: Callable[[], Callable[[str, Command], None] | None] = lambda: None
         self.cold = ColdWrites(lambda: consensus.machine, keys, resolver, bytes_max=bytes_in_flight_max)
         self.expects_room: Callable[[], bool] = lambda: False  # whether values are leaving memory
-        self._throttle = Throttle(lambda: consensus.machine, stall_bytes)
-        consensus.on_applied(self._throttle.applied)
+        self.throttle = Throttle(lambda: consensus.machine, stall_bytes)
+        consensus.on_applied(self.throttle.applied)
         consensus.on_forwarded(self._accept_forwarded)
 
     def check_leads(self, *, keyed: bool = False) -> None:
@@ -132,8 +132,8 @@ class Writes:
                 if may_need_values(commands[0]):
                     submit = partial(self._retry_write, owner, forward)
                     done = partial(self.cold.ended, Attempt(commands[0], done, _now() + timeout_s, submit))
-            if self._throttle.applies(commands[0]):
-                done = partial(self._throttle.hold, done, _now() + timeout_s)
+            if self.throttle.applies(commands[0]):
+                done = partial(self.throttle.hold, done, _now() + timeout_s)
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, timeout_s, size_bytes, owner)
             return 1
