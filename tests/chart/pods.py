@@ -1,11 +1,11 @@
-"""Runs the rendered chart as real processes without Kubernetes: a network namespace for each pod, with
-a new address whenever it is recreated, /etc/hosts for the Services' names, the volumes at the paths that
-the template names, and a root file system that can't be written.
+"""Runs the rendered chart as real processes, without Kubernetes.
 
-A `Namespace` emulates Kubernetes: hooks before an upgrade, pods made and ended together, as
-`Parallel` has it, replaced one by one from the last where their template changed, containers started again
-when they end, preStop before SIGTERM, volumes kept by name. It does not emulate images (the container's
-`raftkv` is this checkout's), users other than root, probes by a kubelet, and scheduling.
+Each pod has a network namespace, a new address whenever it is recreated, /etc/hosts entries for the Services,
+its volumes at the template's mount paths, and a read-only root file system.
+
+`Namespace` emulates pre-upgrade hooks, the `Parallel` pod management policy, rolling updates from the highest
+ordinal, container restarts, preStop before SIGTERM, and volumes that are retained by name. It does not
+emulate images (the container's `raftkv` is this checkout's), non-root users, kubelet probes or scheduling.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from tests.campaigns.network import SUBNET, Network
 from tests.chart.rendering import NAME, NAMESPACE, Object, container, objects, one, pod_of, secret_bytes
 
 PODS_MAX = 5
-# In a mount namespace of its own: files over /etc, the pod's volume, and one that all pods share. Nothing
-# else on the disk can be written.
+# In a new mount namespace, mounts files over /etc, the pod's volume, and a volume shared by all pods. The
+# rest of the disk is read-only.
 _ENTER = """
 set -e
 mount -t overlay overlay -o "lowerdir=$FILES:/etc" /etc
@@ -92,14 +92,14 @@ class Namespace:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        # Names of interfaces are short. The last one is for jobs and tests.
+        # Interface names must be short. The last one is for jobs and tests.
         self._slots = [f"p{number}" for number in range(PODS_MAX)]
         self.network = Network([*self._slots, "job"])
         self._objects: list[Object] = []
-        self._secrets: dict[str, Object] = {}  # kept: an upgrade and an uninstall leave them alone
+        self._secrets: dict[str, Object] = {}  # these survive an upgrade and an uninstall
         self._pods: dict[int, Pod] = {}
-        self._addresses_given = 0
-        self.hosts = directory / "hosts"  # one file for all, changed in place
+        self._addresses_assigned = 0
+        self.hosts = directory / "hosts"  # shared by all pods, updated in place
         self.shared = directory / "shared"
         self.shared.mkdir()
         self.restarts: dict[int, int] = {}
@@ -112,43 +112,43 @@ class Namespace:
             pod.kill()
         self.network.close()
 
-    # --- what a person does -------------------------------------------------------------------------
+    # --- Operator actions ---------------------------------------------------------------------------
 
     def install(self, values: Mapping[str, Any]) -> None:
-        """`helm install`."""
-        self._take(objects(values, is_install=True, there=self._there))
+        """Emulates `helm install`."""
+        self._apply(objects(values, is_install=True, existing=self._existing))
         self._scale()
 
     def upgrade(self, values: Mapping[str, Any], *, wait_s: float = 60) -> None:
-        """`helm upgrade`: hooks, then pods. Raises AssertionError where a hook fails."""
-        self._change(objects(values, is_upgrade=True, there=self._there), "pre-upgrade", wait_s)
+        """Emulates `helm upgrade`: runs hooks, then replaces pods. Raises AssertionError if a hook fails."""
+        self._apply_revision(objects(values, is_upgrade=True, existing=self._existing), "pre-upgrade", wait_s)
 
     def rollback(self, values: Mapping[str, Any], *, wait_s: float = 60) -> None:
-        """`helm rollback` to the revision that `install` made: as it was rendered then, hooks too."""
-        self._change(objects(values, is_install=True, there=[]), "pre-rollback", wait_s)
+        """Emulates `helm rollback` to the installed revision as it was rendered then, including hooks."""
+        self._apply_revision(objects(values, is_install=True, existing=[]), "pre-rollback", wait_s)
 
-    def _change(self, after: list[Object], hook: str, wait_s: float) -> None:
+    def _apply_revision(self, after: list[Object], hook: str, wait_s: float) -> None:
         before = self._objects
-        for job in (element for element in after if element["kind"] == "Job"):
+        for job in (manifest for manifest in after if manifest["kind"] == "Job"):
             assert hook in job["metadata"]["annotations"]["helm.sh/hook"]
             self.run_job(before, job["spec"]["template"])
-        self._take(after)
+        self._apply(after)
         self._scale()
         if pod_of(before) != pod_of(after):
             self._roll(wait_s)
 
     def uninstall(self) -> None:
-        """`helm uninstall`: pods go all at once; volumes and Secrets stay."""
+        """Emulates `helm uninstall`: deletes all pods at once, and keeps volumes and Secrets."""
         self._delete([*self._pods])
         self._objects = []
 
-    def scale_behind_its_back(self, replicas: int) -> None:
-        """`kubectl scale`, which runs no hook."""
+    def scale_without_upgrade(self, replicas: int) -> None:
+        """Emulates `kubectl scale`, which runs no hook."""
         one(self._objects, "StatefulSet")["spec"]["replicas"] = replicas
         self._scale()
 
     def kill(self, ordinal: int) -> None:
-        """kill -9 of the container's process; it is started again."""
+        """Sends SIGKILL to the container's process, which is then restarted."""
         self._pods[ordinal].kill()
 
     def pause(self, ordinal: int) -> None:
@@ -159,7 +159,7 @@ class Namespace:
         self._pods[ordinal].signal(signal.SIGCONT)
 
     def delete_pod(self, ordinal: int) -> None:
-        """`kubectl delete pod`: ended in order, and made anew."""
+        """Emulates `kubectl delete pod`: terminates the pod gracefully and recreates it."""
         self._delete([ordinal])
         self._create(ordinal)
 
@@ -174,7 +174,7 @@ class Namespace:
         """Emulates `kubectl exec` and returns the output. Raises AssertionError on failure."""
         return self._pods[ordinal].execute(list(command))
 
-    # --- asking -------------------------------------------------------------------------------------
+    # --- Queries ------------------------------------------------------------------------------------
 
     def volume(self, ordinal: int) -> Path:
         return self.directory / "volumes" / f"data-{NAME}-{ordinal}"
@@ -185,10 +185,10 @@ class Namespace:
     def url(self, ordinal: int, port: int = 8400) -> str:
         return f"http://{self.network.addresses[self._slots[ordinal]]}:{port}"
 
-    def probe(self, ordinal: int, which: str) -> int:
+    def probe(self, ordinal: int, kind: str) -> int:
         """Returns the status of the pod's startup, readiness or liveness probe, or 0 for no response."""
         main = container(pod_of(self._objects))
-        get = main[f"{which}Probe"]["httpGet"]
+        get = main[f"{kind}Probe"]["httpGet"]
         (port,) = (port["containerPort"] for port in main["ports"] if port["name"] == get["port"])
         assert get["scheme"] == "HTTP"
         return self.get(self.url(ordinal, port) + get["path"])[0]
@@ -216,42 +216,42 @@ class Namespace:
         return {}
 
     def listed(self, ordinal: int) -> set[str]:
-        """The members as `raftkv member list` shows them in that pod."""
+        """Returns the members that `raftkv member list` prints in that pod."""
         return set(
             re.findall(rf"^({NAME}-\d+)\t", self.execute(ordinal, "raftkv", "member", "list"), re.MULTILINE)
         )
 
     def wait(self, condition: Callable[[], bool], timeout_s: float = 120) -> None:
-        """Until it holds; meanwhile containers that end are started again."""
+        """Waits until `condition` holds, restarting containers that exit in the meantime."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             self._restart_ended()
             if time.monotonic() > deadline:
                 logs = "\n".join(f"{pod}: {self.log(pod)[-1500:]}" for pod in self._pods)
-                raise AssertionError(f"not within {timeout_s} s; members {self.members()}\n{logs}")
+                raise AssertionError(f"timed out after {timeout_s} s; members {self.members()}\n{logs}")
             time.sleep(0.05)
 
     def wait_ready(self, timeout_s: float = 120) -> None:
         self.wait(lambda: all(self.probe(pod, "readiness") == 200 for pod in self._pods), timeout_s)
 
-    # --- what Kubernetes does -----------------------------------------------------------------------
+    # --- Kubernetes emulation -----------------------------------------------------------------------
 
-    def _take(self, among: list[Object]) -> None:
-        self._objects = among
-        self._keep_secrets(among)
+    def _apply(self, manifests: list[Object]) -> None:
+        self._objects = manifests
+        self._retain_secrets(manifests)
         for pod in self._pods.values():
-            pod.write_files(among, self._secrets)
+            pod.write_files(manifests, self._secrets)
 
     @property
-    def _there(self) -> list[Object]:
+    def _existing(self) -> list[Object]:
         """Returns what Helm's `lookup` finds: the release's objects and Secrets left by an earlier one."""
         return [*self._objects, *self._secrets.values()]
 
-    def _keep_secrets(self, among: list[Object]) -> None:
-        for manifest in among:
+    def _retain_secrets(self, manifests: list[Object]) -> None:
+        for manifest in manifests:
             if manifest["kind"] == "Secret":
-                known = self._secrets.setdefault(manifest["metadata"]["name"], manifest)
-                assert known["data"] == manifest["data"], "what exists was made anew"
+                existing = self._secrets.setdefault(manifest["metadata"]["name"], manifest)
+                assert existing["data"] == manifest["data"], "an existing Secret was regenerated"
 
     @property
     def replicas(self) -> int:
@@ -271,7 +271,7 @@ class Namespace:
 
     def _create(self, ordinal: int) -> None:
         self.restarts.setdefault(ordinal, 0)
-        self._move(self._slots[ordinal])
+        self._assign_address(self._slots[ordinal])
         pod = Pod(
             self, f"{NAME}-{ordinal}", self._slots[ordinal], self.volume(ordinal), pod_of(self._objects)
         )
@@ -279,18 +279,18 @@ class Namespace:
         self._pods[ordinal] = pod
         pod.start()
 
-    def _move(self, slot: str) -> None:
-        """A new pod has a new address, which every name server knows at once."""
-        self._addresses_given += 1
-        address = f"{SUBNET}.{100 + self._addresses_given}"
+    def _assign_address(self, slot: str) -> None:
+        """Gives a recreated pod a new address, which resolves everywhere immediately."""
+        self._addresses_assigned += 1
+        address = f"{SUBNET}.{100 + self._addresses_assigned}"
         inside = [*self.network.command_prefix(slot), "ip", "addr"]
         subprocess.run([*inside, "flush", "dev", "eth0"], check=True)
         subprocess.run([*inside, "add", f"{address}/24", "dev", "eth0"], check=True)
         self.network.addresses[slot] = address
-        self.hosts.write_text(self._names())
+        self.hosts.write_text(self._hosts_entries())
 
     def _delete(self, ordinals: list[int]) -> None:
-        """All at once, as `Parallel` has it."""
+        """Deletes the pods concurrently, as the `Parallel` policy does."""
         with ThreadPoolExecutor(PODS_MAX) as pool:
             for _ in pool.map(lambda pod: self._pods[pod].end(), ordinals):
                 pass
@@ -302,8 +302,8 @@ class Namespace:
             if pod.restart_if_ended():
                 self.restarts[ordinal] += 1
 
-    def _names(self) -> str:
-        """The names that Services give: each pod's own, and for clients one that leads to any pod."""
+    def _hosts_entries(self) -> str:
+        """Returns the Services' DNS names: one per pod, and one for clients that resolves to any pod."""
         addresses = [self.network.addresses[slot] for slot in self._slots]
         lines = ["127.0.0.1 localhost"]
         lines += [
@@ -313,35 +313,37 @@ class Namespace:
         lines += [f"{addresses[ordinal]} {NAME}.{NAMESPACE}.svc" for ordinal in range(self.replicas)]
         return "\n".join(lines) + "\n"
 
-    def run_job(self, among: list[Object], template: Object) -> str:
-        """A pod that runs to its end. Raises AssertionError where it fails."""
+    def run_job(self, manifests: list[Object], template: Object) -> str:
+        """Runs a pod to completion and returns its output. Raises AssertionError if it fails."""
         pod = Pod(self, "job", "job", None, template)
-        pod.write_files(among, self._secrets)
+        pod.write_files(manifests, self._secrets)
         pod.start()
         assert pod.process is not None
         code = pod.process.wait(60)
-        printed = pod.process.log.read_text()
+        output = pod.process.log.read_text()
         pod.process.log.unlink()
-        assert code == 0, printed
-        return printed
+        assert code == 0, output
+        return output
 
 
 class Pod:
-    def __init__(self, space: Namespace, name: str, slot: str, volume: Path | None, template: Object) -> None:
+    def __init__(
+        self, namespace: Namespace, name: str, slot: str, volume: Path | None, template: Object
+    ) -> None:
         self.process: Process | None = None
-        self._space = space
+        self._namespace = namespace
         self._name = name
         self._volume = volume
         self._template = template
-        self._prefix = space.network.command_prefix(slot)
-        self._files = space.directory / "files" / name
-        self._log = space.directory / f"{name}.log"
+        self._prefix = namespace.network.command_prefix(slot)
+        self._files = namespace.directory / "files" / name
+        self._log = namespace.directory / f"{name}.log"
 
-    def write_files(self, among: list[Object], secrets: Mapping[str, Object]) -> None:
+    def write_files(self, manifests: list[Object], secrets: Mapping[str, Object]) -> None:
         """Writes the projected volume and hosts file under /etc, and the files that variables refer to."""
         self._maps = {
             manifest["metadata"]["name"]: manifest["data"]
-            for manifest in among
+            for manifest in manifests
             if manifest["kind"] == "ConfigMap"
         }
         shutil.rmtree(self._files, ignore_errors=True)
@@ -350,7 +352,7 @@ class Pod:
         (etc / "hosts").touch()
         for volume in self._template["spec"].get("volumes", ()):
             for source in volume.get("projected", {}).get("sources", ()):
-                for path, content in _content(source, among, secrets).items():
+                for path, content in _content(source, manifests, secrets).items():
                     file = etc / "raftkv" / path
                     file.parent.mkdir(parents=True, exist_ok=True)
                     file.write_bytes(content)
@@ -369,17 +371,17 @@ class Pod:
         return True
 
     def end(self) -> None:
-        """SIGTERM, then as long as the pod has."""
+        """Sends SIGTERM and waits for the pod's grace period."""
         assert self.process is not None
         spec = self._template["spec"]
-        began = time.monotonic()
+        started = time.monotonic()
         if self.process.ended is None:
             self.process.signal(signal.SIGTERM)
-        self.process.wait(spec["terminationGracePeriodSeconds"] - (time.monotonic() - began))
+        self.process.wait(spec["terminationGracePeriodSeconds"] - (time.monotonic() - started))
 
     def execute(self, command: list[str]) -> str:
         assert self.process is not None
-        done = subprocess.run(
+        result = subprocess.run(
             ["nsenter", f"--target={self.process.pid}", "--mount", "--net", "--", *command],
             env=self._environment(self._main),
             stdout=subprocess.PIPE,
@@ -388,8 +390,8 @@ class Pod:
             timeout=self._template["spec"]["terminationGracePeriodSeconds"],
             check=False,
         )
-        assert done.returncode == 0, done.stdout
-        return done.stdout
+        assert result.returncode == 0, result.stdout
+        return result.stdout
 
     def signal(self, number: signal.Signals) -> None:
         assert self.process is not None
@@ -432,26 +434,26 @@ class Pod:
                         continue
                     text = self._maps[name][key]
                 case _:
-                    raise AssertionError(f"not played here: {variable}")
+                    raise AssertionError(f"not emulated: {variable}")
             for name, value in values.items():
                 text = text.replace(f"$({name})", value)
             values[variable["name"]] = text
         return {
             **values,
             "FILES": str(self._files),
-            "HOSTS": str(self._space.hosts),
-            "SHARED": str(self._space.shared),
+            "HOSTS": str(self._namespace.hosts),
+            "SHARED": str(self._namespace.shared),
             "VOLUME": str(self._volume or ""),
         }
 
 
-def _content(source: Object, among: list[Object], secrets: Mapping[str, Object]) -> dict[str, bytes]:
+def _content(source: Object, manifests: list[Object], secrets: Mapping[str, Object]) -> dict[str, bytes]:
     if "configMap" in source:
-        data = one(among, "ConfigMap", source["configMap"]["name"])["data"]
+        data = one(manifests, "ConfigMap", source["configMap"]["name"])["data"]
         return {name: text.encode() for name, text in data.items()}
     wanted = source["secret"]
-    there = secrets.get(wanted["name"])
-    if there is None:
+    secret = secrets.get(wanted["name"])
+    if secret is None:
         assert wanted.get("optional"), f"the pod would wait for the Secret {wanted['name']}"
         return {}
-    return {item["path"]: secret_bytes(there, item["key"]) for item in wanted["items"]}
+    return {item["path"]: secret_bytes(secret, item["key"]) for item in wanted["items"]}

@@ -1,4 +1,4 @@
-"""The chart as Helm's own engine renders it, and the objects in it."""
+"""Renders the chart with Helm's engine, and finds objects in the output."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _chart() -> helm_python.Chart:
 
 
 @cache
-def _chart_that_looks() -> helm_python.Chart:
+def _chart_with_fake_lookup() -> helm_python.Chart:
     """Copies the chart so that `lookup` reads from the values, since the engine has no cluster."""
     with tempfile.TemporaryDirectory() as directory:
         copied = shutil.copytree(CHART, Path(directory) / CHART.name)
@@ -46,18 +46,19 @@ def _chart_that_looks() -> helm_python.Chart:
 
 
 def render(
-    values: Mapping[str, Any] | None = None, *, there: Iterable[Object] | None = None, **options: Any
+    values: Mapping[str, Any] | None = None, *, existing: Iterable[Object] | None = None, **options: Any
 ) -> dict[str, str]:
-    """Returns the text of each template. `there` has the existing objects for `lookup`; None disables it.
+    """Returns the text of each template.
 
-    Raises helm_python.HelmError where the schema or a template refuses the values.
+    `existing` has the objects that `lookup` finds; None disables it. Raises helm_python.HelmError if the
+    schema or a template rejects the values.
     """
     options = {"name": RELEASE, "namespace": NAMESPACE, **options}
     values = dict(values or {})
-    if there is None:
+    if existing is None:
         return _chart().render(values, **options)
-    known = {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in there}
-    return _chart_that_looks().render({**values, "global": {"there": known}}, **options)
+    by_name = {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in existing}
+    return _chart_with_fake_lookup().render({**values, "global": {"there": by_name}}, **options)
 
 
 def objects(values: Mapping[str, Any] | None = None, **options: Any) -> list[Object]:
@@ -73,29 +74,29 @@ def _objects(values: str, options: str) -> list[Object]:
     ]
 
 
-def one(among: Iterable[Object], kind: str, name: str | None = None) -> Object:
-    (found,) = (
+def one(manifests: Iterable[Object], kind: str, name: str | None = None) -> Object:
+    (match,) = (
         manifest
-        for manifest in among
+        for manifest in manifests
         if manifest["kind"] == kind and name in (None, manifest["metadata"]["name"])
     )
-    return found
+    return match
 
 
-def pod_of(among: Iterable[Object]) -> Object:
-    """The node's pod template."""
-    template: Object = one(among, "StatefulSet")["spec"]["template"]
+def pod_of(manifests: Iterable[Object]) -> Object:
+    """Returns the nodes' pod template."""
+    template: Object = one(manifests, "StatefulSet")["spec"]["template"]
     return template
 
 
 def container(template: Object, name: str = "raftkv") -> Object:
     spec = template["spec"]
-    (found,) = (
+    (match,) = (
         candidate
         for candidate in (*spec.get("initContainers", ()), *spec["containers"])
         if candidate["name"] == name
     )
-    return dict(found)
+    return dict(match)
 
 
 def secret_bytes(secret: Object, key: str) -> bytes:

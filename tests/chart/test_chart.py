@@ -1,5 +1,7 @@
-"""Lints, renders and packages the chart with Helm's engine over many sets of values, without Kubernetes. The
-output must match the schemas of every supported Kubernetes version and have the expected content."""
+"""Lints, renders and packages the chart with Helm's engine over many sets of values, without Kubernetes.
+
+The output must match the schemas of every supported Kubernetes version and have the expected content.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ from tests.chart.rendering import CHART, NAME, container, objects, one, pod_of, 
 ROOT = CHART.parents[1]
 VERSIONS = sorted({kubernetes_schemas.major_minor(version) for version in kubernetes_schemas.all_versions()})
 # These kinds belong to optional operators, so Kubernetes has no schema for them.
-OPERATORS_KINDS = {"ServiceMonitor", "PrometheusRule", "HTTPRoute"}
+CUSTOM_RESOURCE_KINDS = {"ServiceMonitor", "PrometheusRule", "HTTPRoute"}
 
 TLS = {"tls": {"enabled": True, "clientCertificates": True}, "peerTls": {"enabled": True}}
 TOKENS = {"auth": {"enabled": True}}
@@ -146,21 +148,21 @@ MATRIX: dict[str, Mapping[str, Any]] = {
     "all off": OFF,
     "all": {**EVERY_OPTION, **TLS, **TOKENS, **RESTORE, **MONITORING, "replicas": 5},
 }
-by_values = pytest.mark.parametrize("values", [*MATRIX.values()], ids=[*MATRIX])
+for_all_values = pytest.mark.parametrize("values", [*MATRIX.values()], ids=[*MATRIX])
 
 
-# --- Helm takes it, and so does every Kubernetes -------------------------------------------------------
+# --- Linting and schema validation ---------------------------------------------------------------------
 
 
-@by_values
+@for_all_values
 def test_helm_lint_passes(values: Mapping[str, Any]) -> None:
     report = helm_python.lint(CHART, dict(values), strict=True)
     assert (report["messages"], report["errors"]) == ([], [])
 
 
 @pytest.fixture(autouse=True, scope="module")
-def schemas_are_read_once() -> None:
-    """The validator reads the schemas of a version, 1 MB and more, for every object."""
+def cache_schemas() -> None:
+    """Otherwise the validator rereads a version's schemas, over 1 MB, for every object."""
     kubernetes_schemas.schema_contents = cache(kubernetes_schemas.schema_contents)
 
 
@@ -170,7 +172,7 @@ def test_manifests_match_the_kubernetes_schemas(version: str) -> None:
     for values in MATRIX.values():
         for manifest in objects(values):
             text = json.dumps(manifest, sort_keys=True)
-            if text not in seen and manifest["kind"] not in OPERATORS_KINDS:
+            if text not in seen and manifest["kind"] not in CUSTOM_RESOURCE_KINDS:
                 kubernetes_validate.validate(manifest, version, strict=True)
             seen.add(text)
     assert len(seen) > 50
@@ -191,8 +193,8 @@ def test_tested_kubernetes_versions_match_the_chart() -> None:
 
 def test_packaged_chart_is_self_contained(tmp_path: Path) -> None:
     archive = helm_python.package(CHART, destination=tmp_path)
-    with tarfile.open(archive) as packed:
-        names = {name.removeprefix("raftkv/") for name in packed.getnames()}
+    with tarfile.open(archive) as tar:
+        names = {name.removeprefix("raftkv/") for name in tar.getnames()}
     assert {"files/alerts.yml", "files/dashboard.json", "values.schema.json", "README.md"} <= names
     with helm_python.Chart.load(archive) as chart:
         for values in MATRIX.values():
@@ -209,11 +211,11 @@ def test_chart_version_matches_the_release() -> None:
     assert image["image"] == f"raftkv:{project['version']}"
 
 
-# --- bad values ----------------------------------------------------------------------------------------
+# --- Invalid values ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "message"),
     [
         ({"replicas": 0}, "'/replicas': minimum: got 0, want 1"),
         ({"replicas": 10}, "'/replicas': maximum: got 10, want 9"),
@@ -251,43 +253,43 @@ def test_chart_version_matches_the_release() -> None:
     ],
     ids=str,
 )
-def test_invalid_value_is_rejected_with_a_reason(values: Mapping[str, Any], said: str) -> None:
+def test_invalid_value_is_rejected_with_a_reason(values: Mapping[str, Any], message: str) -> None:
     with pytest.raises(helm_python.HelmError) as refused:
         render(values)
-    assert said in str(refused.value)
+    assert message in str(refused.value)
 
 
-# --- what it says --------------------------------------------------------------------------------------
+# --- Rendered objects ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("replicas", "away"), [*enumerate([0, 0, 1, 1, 2, 2, 3, 3, 4], start=1)])
-def test_disruption_budget_preserves_quorum(replicas: int, away: int) -> None:
-    among = objects({"replicas": replicas})
-    assert one(among, "PodDisruptionBudget")["spec"]["maxUnavailable"] == away
-    assert replicas - away > replicas / 2, "a majority is left"
-    assert replicas - away - 1 <= replicas / 2, "and no more than that is asked for"
+@pytest.mark.parametrize(("replicas", "max_unavailable"), [*enumerate([0, 0, 1, 1, 2, 2, 3, 3, 4], start=1)])
+def test_disruption_budget_preserves_quorum(replicas: int, max_unavailable: int) -> None:
+    manifests = objects({"replicas": replicas})
+    assert one(manifests, "PodDisruptionBudget")["spec"]["maxUnavailable"] == max_unavailable
+    assert replicas - max_unavailable > replicas / 2, "a majority must remain"
+    assert replicas - max_unavailable - 1 <= replicas / 2, "the budget must not require more than a majority"
 
 
-@by_values
+@for_all_values
 def test_selectors_match_only_member_pods(values: Mapping[str, Any]) -> None:
-    among = objects(values)
-    labels = pod_of(among)["metadata"]["labels"]
+    manifests = objects(values)
+    labels = pod_of(manifests)["metadata"]["labels"]
     others = [
-        one(among, "Pod")["metadata"]["labels"],
+        one(manifests, "Pod")["metadata"]["labels"],
         *(
             manifest["spec"]["template"]["metadata"]["labels"]
-            for manifest in among
+            for manifest in manifests
             if manifest["kind"] == "Job"
         ),
     ]
-    selectors = [manifest["spec"]["selector"] for manifest in among if manifest["kind"] == "Service"]
+    selectors = [manifest["spec"]["selector"] for manifest in manifests if manifest["kind"] == "Service"]
     for kind in ("PodDisruptionBudget", "StatefulSet"):
         selectors += [
-            manifest["spec"]["selector"]["matchLabels"] for manifest in among if manifest["kind"] == kind
+            manifest["spec"]["selector"]["matchLabels"] for manifest in manifests if manifest["kind"] == kind
         ]
     selectors += [
         manifest["spec"]["podSelector"]["matchLabels"]
-        for manifest in among
+        for manifest in manifests
         if manifest["kind"] == "NetworkPolicy"
     ]
     assert len(selectors) >= 3
@@ -296,66 +298,66 @@ def test_selectors_match_only_member_pods(values: Mapping[str, Any]) -> None:
         assert all(not selector.items() <= other.items() for other in others)
 
 
-@by_values
+@for_all_values
 def test_every_port_declares_its_protocol(values: Mapping[str, Any]) -> None:
     def ports(value: Any) -> list[Mapping[str, Any]]:
         match value:
-            case {"ports": list(found), **rest}:
-                return [*found, *ports(rest)]
+            case {"ports": list(own), **rest}:
+                return [*own, *ports(rest)]
             case dict():
                 return [port for child in value.values() for port in ports(child)]
             case list():
                 return [port for child in value for port in ports(child)]
         return []
 
-    found = [port for manifest in objects(values) for port in ports(manifest)]
-    assert len(found) >= 7
-    assert [port for port in found if "protocol" not in port] == []
+    declared = [port for manifest in objects(values) for port in ports(manifest)]
+    assert len(declared) >= 7
+    assert [port for port in declared if "protocol" not in port] == []
 
 
-@by_values
+@for_all_values
 def test_containers_run_with_least_privilege(values: Mapping[str, Any]) -> None:
-    among = objects(values)
-    templates = [pod_of(among)["spec"], one(among, "Pod")["spec"]]
-    templates += [manifest["spec"]["template"]["spec"] for manifest in among if manifest["kind"] == "Job"]
+    manifests = objects(values)
+    templates = [pod_of(manifests)["spec"], one(manifests, "Pod")["spec"]]
+    templates += [manifest["spec"]["template"]["spec"] for manifest in manifests if manifest["kind"] == "Job"]
     for spec in templates:
         assert spec["automountServiceAccountToken"] is False
         assert spec["enableServiceLinks"] is False
         security = spec["securityContext"]
         assert (security["runAsNonRoot"], security["runAsUser"], security["fsGroup"]) == (True, 10001, 10001)
         assert security["seccompProfile"] == {"type": "RuntimeDefault"}
-        of_the_chart = [
+        chart_containers = [
             entry
             for entry in (*spec.get("initContainers", ()), *spec["containers"])
             if "raftkv" in entry["image"]
         ]
-        assert of_the_chart
-        for entry in of_the_chart:
+        assert chart_containers
+        for entry in chart_containers:
             assert entry["securityContext"] == {
                 "allowPrivilegeEscalation": False,
                 "readOnlyRootFilesystem": True,
                 "capabilities": {"drop": ["ALL"]},
             }
             names = [variable["name"] for variable in entry.get("env", ())]
-            assert len(names) == len(set(names)), "server-side apply refuses a list with two of a name"
+            assert len(names) == len(set(names)), "server-side apply rejects duplicate names"
             assert {"requests", "limits"} <= set(entry["resources"])
-            assert "cpu" not in entry["resources"]["limits"], "a node that is throttled loses its leadership"
-    accounts = [manifest for manifest in among if manifest["kind"] == "ServiceAccount"]
+            assert "cpu" not in entry["resources"]["limits"], "a throttled node loses leadership"
+    accounts = [manifest for manifest in manifests if manifest["kind"] == "ServiceAccount"]
     assert all(account["automountServiceAccountToken"] is False for account in accounts)
 
 
 def test_members_resolve_each_other_before_they_are_ready() -> None:
-    among = objects()
-    headless = one(among, "Service", f"{NAME}-peers")["spec"]
+    manifests = objects()
+    headless = one(manifests, "Service", f"{NAME}-peers")["spec"]
     assert (headless["clusterIP"], headless["publishNotReadyAddresses"]) == ("None", True)
-    statefulset = one(among, "StatefulSet")["spec"]
+    statefulset = one(manifests, "StatefulSet")["spec"]
     assert statefulset["serviceName"] == f"{NAME}-peers"
     assert statefulset["podManagementPolicy"] == "Parallel"
-    assert "publishNotReadyAddresses" not in one(among, "Service", NAME)["spec"]
+    assert "publishNotReadyAddresses" not in one(manifests, "Service", NAME)["spec"]
 
 
 def settings_of(values: Mapping[str, Any]) -> dict[str, str]:
-    """The flags of `raftkv serve`, by the names of their settings."""
+    """Returns the flags of `raftkv serve`, keyed by setting name."""
     command, *flags = container(pod_of(objects(values)))["args"]
     assert command == "serve"
     pairs = [flag.removeprefix("--").partition("=") for flag in flags]
@@ -372,7 +374,7 @@ def members_of(values: Mapping[str, Any]) -> list[str]:
     return text.split()
 
 
-@by_values
+@for_all_values
 def test_node_accepts_every_rendered_setting(values: Mapping[str, Any]) -> None:
     SETTING_BY_NAME["member"].parse(members_of(values))
     for name, value in settings_of(values).items():
@@ -424,29 +426,29 @@ def test_list_setting_repeats_its_flag() -> None:
 
 def test_boolean_setting_is_a_bare_flag_or_omitted() -> None:
     def flags(*, on: bool) -> list[str]:
-        found: list[str] = container(pod_of(objects({"config": {"audit_required": on}})))["args"]
-        return [flag for flag in found if "audit" in flag]
+        arguments: list[str] = container(pod_of(objects({"config": {"audit_required": on}})))["args"]
+        return [flag for flag in arguments if "audit" in flag]
 
     assert flags(on=True) == ["--audit-required"]
     assert flags(on=False) == []
 
 
 @pytest.mark.parametrize(
-    ("limit", "config", "given"),
+    ("limit", "config", "expected"),
     [
         ("1Gi", {}, str((1 << 30) * 9 // 10)),
         ("1.5G", {}, "1350000000"),
         (1 << 30, {}, str((1 << 30) * 9 // 10)),
         ("1Gi", {"memory_bytes_max": "700MiB"}, "700MiB"),
-        ("256Mi", {}, None),  # less than a node takes
+        ("256Mi", {}, None),  # below a node's minimum
         (None, {}, None),
     ],
 )
 def test_node_memory_fits_the_container_limit(
-    limit: str | int | None, config: Mapping[str, Any], given: str | None
+    limit: str | int | None, config: Mapping[str, Any], expected: str | None
 ) -> None:
     values = {"resources": {"limits": {"memory": limit}}, "config": config}
-    assert settings_of(values).get("memory_bytes_max") == given
+    assert settings_of(values).get("memory_bytes_max") == expected
 
 
 @pytest.mark.parametrize(
@@ -459,15 +461,15 @@ def test_node_memory_fits_the_container_limit(
     ids=["drill", "audit", "service accounts"],
 )
 def test_dependent_settings_do_not_block_an_upgrade(values: Mapping[str, Any]) -> None:
-    """The job checks them before, without the nodes' volumes."""
+    """The job validates them beforehand, without the nodes' volumes."""
     check = container(one(objects(values), "Job")["spec"]["template"], "settings")
     environment = {variable["name"]: variable["value"] for variable in check["env"]}
-    done = CliRunner(env=environment).invoke(cli, check["args"])
-    assert (done.exit_code, done.output) == (0, "the settings are valid\n")
+    result = CliRunner(env=environment).invoke(cli, check["args"])
+    assert (result.exit_code, result.output) == (0, "the settings are valid\n")
 
 
 def test_scaling_restarts_no_pod_but_changing_settings_does() -> None:
-    """Settings are in the pods' template alone: a pod that is made anew gets those of its own revision."""
+    """Settings live only in the pod template, so a recreated pod gets those of its own revision."""
     three, five = objects({"replicas": 3}), objects({"replicas": 5})
     assert pod_of(three) == pod_of(five)
     assert len(members_of({"replicas": 5})) == 5
@@ -479,7 +481,7 @@ def test_scaling_restarts_no_pod_but_changing_settings_does() -> None:
 
 
 def test_member_is_named_after_its_pod() -> None:
-    among = objects({"replicas": 2})
+    manifests = objects({"replicas": 2})
     members = members_of({"replicas": 2})
     assert members[1] == (
         f"{NAME}-1={NAME}-1.{NAME}-peers.prod.svc:8401,http://{NAME}-1.{NAME}-peers.prod.svc:8400"
@@ -488,7 +490,7 @@ def test_member_is_named_after_its_pod() -> None:
         environment_of({"replicas": 2})["RAFTKV_NAME"]["valueFrom"]["fieldRef"]["fieldPath"]
         == "metadata.name"
     )
-    assert one(among, "StatefulSet")["metadata"]["name"] == NAME
+    assert one(manifests, "StatefulSet")["metadata"]["name"] == NAME
 
 
 @pytest.mark.parametrize("release", ["kv", "raftkv", "my-raftkv-store", "x" * 53])
@@ -504,7 +506,7 @@ def test_names_that_look_like_other_yaml_types_stay_strings() -> None:
     names = {"clusterSecret": {"existingSecret": "123", "key": "on"}, "priorityClassName": "1e3"}
     for manifest in objects({**MATRIX["all"], **names}, name="42", namespace="no"):
         assert manifest["metadata"].get("namespace", "no") == "no"
-        if manifest["kind"] not in OPERATORS_KINDS:
+        if manifest["kind"] not in CUSTOM_RESOURCE_KINDS:
             kubernetes_validate.validate(manifest, VERSIONS[-1], strict=True)
 
 
@@ -513,33 +515,35 @@ def test_generated_secrets_outlive_the_release() -> None:
     assert len(secrets) == 4
     for secret in secrets:
         assert secret["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
-        assert secret["immutable"] is True, "or Argo CD, which can't see them, would replace them"
+        assert secret["immutable"] is True, "Argo CD cannot look them up and would replace them"
     cluster = one(secrets, "Secret", NAME)
     assert len(secret_bytes(cluster, "secret")) == 48
-    again = one(objects(), "Secret", NAME)
-    assert secret_bytes(again, "secret") != secret_bytes(cluster, "secret"), "it is random"
+    regenerated = one(objects(), "Secret", NAME)
+    assert secret_bytes(regenerated, "secret") != secret_bytes(cluster, "secret"), "the secret must be random"
 
 
 def test_existing_secrets_survive_upgrade_and_reinstall() -> None:
     values = {**TLS, **TOKENS}
-    first = objects(values, there=[])
+    first = objects(values, existing=[])
     for options in ({"is_upgrade": True}, {"is_install": True}):
-        again = [
-            manifest for manifest in objects(values, there=first, **options) if manifest["kind"] == "Secret"
+        rerendered = [
+            manifest
+            for manifest in objects(values, existing=first, **options)
+            if manifest["kind"] == "Secret"
         ]
-        assert len(again) == 4
-        assert again == [manifest for manifest in first if manifest["kind"] == "Secret"]
-    elsewhere = one(objects(values, there=first, namespace="other"), "Secret", NAME)
-    assert elsewhere["metadata"]["namespace"] == "other"
+        assert len(rerendered) == 4
+        assert rerendered == [manifest for manifest in first if manifest["kind"] == "Secret"]
+    other_namespace = one(objects(values, existing=first, namespace="other"), "Secret", NAME)
+    assert other_namespace["metadata"]["namespace"] == "other"
 
 
 def test_certificates_cover_the_service_names() -> None:
-    among = objects(TLS)
+    manifests = objects(TLS)
     for name, wanted in (
         (f"{NAME}-tls", {f"{NAME}.prod.svc", f"*.{NAME}-peers.prod.svc", "localhost"}),
         (f"{NAME}-peer-tls", {f"{NAME}-{ordinal}.raftkv" for ordinal in range(MEMBERS_MAX)}),
     ):
-        secret = one(among, "Secret", name)
+        secret = one(manifests, "Secret", name)
         certificate = x509.load_pem_x509_certificate(secret_bytes(secret, "tls.crt"))
         authority = x509.load_pem_x509_certificate(secret_bytes(secret, "ca.crt"))
         certificate.verify_directly_issued_by(authority)
@@ -548,12 +552,12 @@ def test_certificates_cover_the_service_names() -> None:
 
 
 def test_job_renders_independently_of_cluster_state() -> None:
-    """`helm rollback` runs the one that an earlier revision rendered, and Argo CD sees nothing."""
+    """`helm rollback` runs the job that an earlier revision rendered, and Argo CD has no `lookup`."""
     three = objects({"replicas": 3})
     for replicas in (1, 3, 5):
         jobs = [
-            one(objects({"replicas": replicas}, there=there, is_upgrade=bool(there)), "Job")
-            for there in (None, [], three)
+            one(objects({"replicas": replicas}, existing=existing, is_upgrade=bool(existing)), "Job")
+            for existing in (None, [], three)
         ]
         assert jobs[0] == jobs[1] == jobs[2]
         arguments = jobs[0]["spec"]["template"]["spec"]["containers"][0]["args"]
@@ -562,9 +566,9 @@ def test_job_renders_independently_of_cluster_state() -> None:
 
 def test_job_does_not_depend_on_chart_resources() -> None:
     """Argo CD runs it before the first sync."""
-    among = objects({**TLS, **TOKENS, **CEPH})
-    spec = one(among, "Job")["spec"]["template"]["spec"]
-    assert spec["serviceAccountName"] == "default", "which every namespace has"
+    manifests = objects({**TLS, **TOKENS, **CEPH})
+    spec = one(manifests, "Job")["spec"]["template"]["spec"]
+    assert spec["serviceAccountName"] == "default", "it exists in every namespace"
     sources = [source for volume in spec["volumes"] for source in volume["projected"]["sources"]]
     references = [source["secret"] for source in sources]
     (container,) = spec["containers"]
@@ -577,21 +581,24 @@ def test_job_does_not_depend_on_chart_resources() -> None:
 
 
 def test_no_sidecar_outlives_a_job() -> None:
-    among = objects()
-    for metadata in (one(among, "Job")["spec"]["template"]["metadata"], one(among, "Pod")["metadata"]):
+    manifests = objects()
+    for metadata in (
+        one(manifests, "Job")["spec"]["template"]["metadata"],
+        one(manifests, "Pod")["metadata"],
+    ):
         assert metadata["labels"]["sidecar.istio.io/inject"] == "false"
         assert metadata["annotations"]["linkerd.io/inject"] == "disabled"
 
 
 def test_membership_does_not_change_during_a_restore() -> None:
-    there = objects({**RESTORE, "replicas": 3})
-    assert objects({**RESTORE, "replicas": 3}, there=there)
+    existing = objects({**RESTORE, "replicas": 3})
+    assert objects({**RESTORE, "replicas": 3}, existing=existing)
     with pytest.raises(helm_python.HelmError, match="replicas go from 3 to 5"):
-        render({**RESTORE, "replicas": 5}, there=there)
+        render({**RESTORE, "replicas": 5}, existing=existing)
 
 
 def test_existing_secret_is_used_instead_of_a_generated_one() -> None:
-    among = objects(
+    manifests = objects(
         {
             "clusterSecret": {"existingSecret": "a"},
             "auth": {"enabled": True, "existingSecret": "b"},
@@ -599,21 +606,21 @@ def test_existing_secret_is_used_instead_of_a_generated_one() -> None:
             "peerTls": {"enabled": True, "existingSecret": "d"},
         }
     )
-    assert [manifest for manifest in among if manifest["kind"] == "Secret"] == []
-    (files,) = (volume for volume in pod_of(among)["spec"]["volumes"] if volume["name"] == "files")
+    assert [manifest for manifest in manifests if manifest["kind"] == "Secret"] == []
+    (files,) = (volume for volume in pod_of(manifests)["spec"]["volumes"] if volume["name"] == "files")
     used = [source["secret"]["name"] for source in files["projected"]["sources"] if "secret" in source]
     assert used == ["a", "b", "c", "d"]
 
 
 def test_only_members_can_reach_the_raft_port() -> None:
-    among = objects({"networkPolicy": EVERY_OPTION["networkPolicy"]})
-    rules = {rule["ports"][0]["port"]: rule for rule in one(among, "NetworkPolicy")["spec"]["ingress"]}
+    manifests = objects({"networkPolicy": EVERY_OPTION["networkPolicy"]})
+    rules = {rule["ports"][0]["port"]: rule for rule in one(manifests, "NetworkPolicy")["spec"]["ingress"]}
     assert set(rules) == {"api", "raft", "ops"}
     (members,) = rules["raft"]["from"]
     assert members["podSelector"]["matchLabels"]["app.kubernetes.io/component"] == "node"
     own, *others = rules["api"]["from"]
-    job = one(among, "Job")["spec"]["template"]["metadata"]["labels"]
-    assert own["podSelector"]["matchLabels"].items() <= job.items(), "or no member could be added or removed"
+    job = one(manifests, "Job")["spec"]["template"]["metadata"]["labels"]
+    assert own["podSelector"]["matchLabels"].items() <= job.items(), "membership changes need it"
     assert others == EVERY_OPTION["networkPolicy"]["clients"]
     assert rules["ops"]["from"] == EVERY_OPTION["networkPolicy"]["monitoring"]
 
@@ -625,7 +632,7 @@ def test_only_prometheus_can_reach_the_metrics_port() -> None:
 
     (prometheus,) = sources()["ops"]
     assert prometheus["podSelector"]["matchLabels"] == {"app.kubernetes.io/name": "prometheus"}
-    assert "ops" not in sources(monitoring=[]), "a rule without sources lets everyone in"
+    assert "ops" not in sources(monitoring=[]), "a rule without sources allows all traffic"
 
 
 def test_member_egress_can_be_restricted() -> None:
@@ -654,10 +661,10 @@ def test_job_mounts_a_private_key_only_for_client_authentication() -> None:
 
 def test_nodes_need_no_admin_token_after_bootstrap() -> None:
     values = {"auth": {"enabled": True, "inPods": False}, "persistence": {"replaceLost": False}}
-    among = objects(values)
-    assert "admin-token" not in json.dumps(pod_of(among))
-    assert "lifecycle" not in container(pod_of(among))
-    assert "admin-token" in json.dumps(one(among, "Job")), "it changes members"
+    manifests = objects(values)
+    assert "admin-token" not in json.dumps(pod_of(manifests))
+    assert "lifecycle" not in container(pod_of(manifests))
+    assert "admin-token" in json.dumps(one(manifests, "Job")), "the job changes the membership"
     with pytest.raises(helm_python.HelmError, match=r"auth\.inPods"):
         objects({"auth": values["auth"]})
 
@@ -701,12 +708,14 @@ def test_alert_rules_are_scoped_to_the_release() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: apt-get install prometheus")
 def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
     monitor = one(objects(MONITORING), "ServiceMonitor")["spec"]
-    assert monitor["jobLabel"] == "app.kubernetes.io/instance", "so the job is called as the release is"
+    assert monitor["jobLabel"] == "app.kubernetes.io/instance", "the job must be named after the release"
 
     def unavailable(series: dict[str, str], *, fires: bool) -> dict[str, Any]:
         labels = {"severity": "critical", "namespace": "prod", "job": "kv"}
         (rule,) = (rule for rule in rules_of(MONITORING) if rule["alert"] == "RaftkvUnavailable")
-        said = {name: text.replace("{{ $labels.job }}", "kv") for name, text in rule["annotations"].items()}
+        annotations = {
+            name: text.replace("{{ $labels.job }}", "kv") for name, text in rule["annotations"].items()
+        }
         return {
             "interval": "30s",
             "input_series": [{"series": name, "values": values} for name, values in series.items()],
@@ -714,13 +723,13 @@ def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
                 {
                     "alertname": "RaftkvUnavailable",
                     "eval_time": "10m",
-                    "exp_alerts": [{"exp_labels": labels, "exp_annotations": said}] if fires else [],
+                    "exp_alerts": [{"exp_labels": labels, "exp_annotations": annotations}] if fires else [],
                 }
             ],
         }
 
     def pods(value: int, job: str = "kv") -> dict[str, str]:
-        instances = [f"{job}-{at}" for at in range(3)]
+        instances = [f"{job}-{ordinal}" for ordinal in range(3)]
         return {
             f'up{{namespace="prod", job="{job}", instance="{instance}"}}': f"{value}x30"
             for instance in instances
@@ -734,10 +743,10 @@ def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
     ]
     document = {"rule_files": ["rules.yml"], "evaluation_interval": "30s", "tests": tests}
     (tmp_path / "test.yml").write_text(json.dumps(document))
-    done = subprocess.run(
+    result = subprocess.run(
         ["promtool", "test", "rules", str(tmp_path / "test.yml")], capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: apt-get install prometheus")
@@ -746,14 +755,14 @@ def test_failed_restore_drill_fires_an_alert(tmp_path: Path) -> None:
     (tmp_path / "rules.yml").write_text(yaml.safe_dump(one(objects(values), "PrometheusRule")["spec"]))
     drill = one(objects(values), "CronJob")["metadata"]["name"]
 
-    def drilled(began: list[int], succeeded: list[int], *, fires: bool) -> dict[str, Any]:
+    def drill_case(scheduled: list[int], succeeded: list[int], *, fires: bool) -> dict[str, Any]:
         """Returns the series that kube-state-metrics would export, with one value per hour."""
         series = [
             {
-                "series": f'kube_cronjob_status_last_{what}_time{{namespace="prod", cronjob="{drill}"}}',
+                "series": f'kube_cronjob_status_last_{event}_time{{namespace="prod", cronjob="{drill}"}}',
                 "values": " ".join(f"{time}x11" for time in times),
             }
-            for what, times in (("schedule", began), ("successful", succeeded))
+            for event, times in (("schedule", scheduled), ("successful", succeeded))
             if times
         ]
         firing = 'count(ALERTS{alertname="RaftkvDrillFailing", alertstate="firing"})'
@@ -762,17 +771,17 @@ def test_failed_restore_drill_fires_an_alert(tmp_path: Path) -> None:
         return {"interval": "5m", "input_series": series, "promql_expr_test": [checked]}
 
     tests = [
-        drilled([100] * 8, [200] * 8, fires=False),
-        drilled([100] * 3 + [300] * 5, [200] * 8, fires=True),
-        drilled([100] * 8, [], fires=True),
-        drilled([100] * 6 + [300] * 2, [200] * 8, fires=False),  # it is under way
+        drill_case([100] * 8, [200] * 8, fires=False),
+        drill_case([100] * 3 + [300] * 5, [200] * 8, fires=True),
+        drill_case([100] * 8, [], fires=True),
+        drill_case([100] * 6 + [300] * 2, [200] * 8, fires=False),  # still running
     ]
     document = {"rule_files": ["rules.yml"], "evaluation_interval": "10m", "tests": tests}
     (tmp_path / "test.yml").write_text(json.dumps(document))
-    done = subprocess.run(
+    result = subprocess.run(
         ["promtool", "test", "rules", str(tmp_path / "test.yml")], capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_alert_runbook_links_are_configurable() -> None:
@@ -793,21 +802,21 @@ def test_dashboard_is_rendered_unchanged() -> None:
 
 
 def test_every_pod_is_scraped_once() -> None:
-    among = objects(MONITORING)
-    monitor = one(among, "ServiceMonitor")
+    manifests = objects(MONITORING)
+    monitor = one(manifests, "ServiceMonitor")
     selector = monitor["spec"]["selector"]["matchLabels"]
-    services = [manifest for manifest in among if manifest["kind"] == "Service"]
-    chosen = [service for service in services if selector.items() <= service["metadata"]["labels"].items()]
-    assert [service["metadata"]["name"] for service in chosen] == [f"{NAME}-peers"]
+    services = [manifest for manifest in manifests if manifest["kind"] == "Service"]
+    selected = [service for service in services if selector.items() <= service["metadata"]["labels"].items()]
+    assert [service["metadata"]["name"] for service in selected] == [f"{NAME}-peers"]
     (endpoint,) = monitor["spec"]["endpoints"]
-    assert endpoint["port"] in {port["name"] for port in chosen[0]["spec"]["ports"]}
+    assert endpoint["port"] in {port["name"] for port in selected[0]["spec"]["ports"]}
     assert monitor["metadata"]["labels"]["release"] == "prometheus"
     (relabeling,) = endpoint["relabelings"]
     assert relabeling["sourceLabels"] == ["__meta_kubernetes_pod_name"]
     assert relabeling["targetLabel"] == "instance"
 
 
-# --- what a person reads -------------------------------------------------------------------------------
+# --- Notes and generated files -------------------------------------------------------------------------
 
 
 def test_notes_describe_exposure_and_access() -> None:
@@ -822,10 +831,10 @@ def test_notes_describe_exposure_and_access() -> None:
 
 
 def test_generated_files_are_up_to_date() -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, ROOT / "scripts" / "chart.py", "--check"], capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
 def test_schema_covers_every_value() -> None:

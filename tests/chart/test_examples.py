@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from tests.chart.rendering import CHART, NAME, Object, container, objects, one, pod_of, render
-from tests.chart.test_chart import VERSIONS, schemas_are_read_once  # noqa: F401  # a fixture
+from tests.chart.test_chart import VERSIONS, cache_schemas  # noqa: F401  # a fixture
 
 FILES = sorted((CHART / "examples").glob("*.yaml"))
 # Built-in API versions. The schemas of the others come with their operators.
@@ -31,12 +31,12 @@ def values_in(path: Path) -> Mapping[str, Any]:
 
 
 VALUES = {path.stem: values_in(path) for path in FILES}
-by_example = pytest.mark.parametrize("name", VALUES)
+for_all_examples = pytest.mark.parametrize("name", VALUES)
 
 
-def pods(among: list[Object]) -> Iterator[Object]:
-    """The spec of every pod that these objects are or make."""
-    for manifest in among:
+def pods(manifests: list[Object]) -> Iterator[Object]:
+    """Yields the spec of every pod that these objects define."""
+    for manifest in manifests:
         match manifest["kind"]:
             case "Pod":
                 yield manifest["spec"]
@@ -63,7 +63,7 @@ def test_examples_match_the_newest_schemas(version: str) -> None:
         assert one(objects(values), "StatefulSet"), name
 
 
-@by_example
+@for_all_examples
 def test_examples_are_admitted_to_a_restricted_namespace(name: str) -> None:
     """Checks the rules of the Pod Security Standard `restricted`."""
     for spec in pods(objects(VALUES[name])):
@@ -88,8 +88,10 @@ def test_argo_cd_rendering_is_deterministic() -> None:
 
 
 def test_argo_cd_presync_hooks_have_their_dependencies() -> None:
-    """It runs Helm's hooks for installing and for upgrading before every sync, the first one too. Nothing of
-    the chart is there by then. It leaves out those for a rollback and for `helm test`."""
+    """Argo CD runs Helm's install and upgrade hooks before every sync, including the first.
+
+    None of the chart's objects exist at that point. It skips rollback and test hooks.
+    """
     before = [
         manifest
         for manifest in objects(VALUES["argo-cd"])
@@ -111,15 +113,15 @@ def hooks_of(manifest: Object) -> str:
 
 
 def test_flux_reconciliation_is_idempotent() -> None:
-    installed = objects(VALUES["flux"], there=[], is_install=True)
-    upgraded = objects(VALUES["flux"], there=copy.deepcopy(installed), is_upgrade=True)
+    installed = objects(VALUES["flux"], existing=[], is_install=True)
+    upgraded = objects(VALUES["flux"], existing=copy.deepcopy(installed), is_upgrade=True)
     assert upgraded == installed
 
 
 def test_a_dual_stack_cluster_listens_on_both_families() -> None:
-    among = objects(VALUES["dual-stack"])
+    manifests = objects(VALUES["dual-stack"])
     for name in (NAME, f"{NAME}-peers"):
-        service = one(among, "Service", name)["spec"]
+        service = one(manifests, "Service", name)["spec"]
         assert (service["ipFamilyPolicy"], service["ipFamilies"]) == ("PreferDualStack", ["IPv6", "IPv4"])
     for values, address in (
         (VALUES["dual-stack"], "[::]:8401"),
@@ -138,7 +140,7 @@ def test_an_image_can_be_pinned() -> None:
     assert image.endswith(f"@sha256:{'0123456789abcdef' * 4}")
 
 
-def test_streams_pass_an_ingress_and_a_gateway() -> None:
+def test_ingress_and_gateway_support_streaming() -> None:
     for name in (NAME, f"{NAME}-grpc"):
         ingress = one(objects(VALUES["tokens"]), "Ingress", name)
         nginx = {key.partition("/")[2]: value for key, value in ingress["metadata"]["annotations"].items()}

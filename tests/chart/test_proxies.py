@@ -1,4 +1,4 @@
-"""Long requests through a real nginx, set up as ingress-nginx does it for the chart's Ingress objects."""
+"""Long requests through a real nginx, configured as ingress-nginx would for the chart's Ingresses."""
 
 from __future__ import annotations
 
@@ -26,42 +26,46 @@ def ingresses() -> list[Object]:
 
 
 def locations(ingress: Object, node: str) -> Iterator[str]:
-    """One for each path, with the directives that the annotations stand for."""
-    notes = {key.partition("/")[2]: value for key, value in ingress["metadata"]["annotations"].items()}
+    """Yields an nginx `location` block for each path, with the directives that the annotations imply."""
+    annotations = {key.partition("/")[2]: value for key, value in ingress["metadata"]["annotations"].items()}
     directives = {
-        "client_max_body_size": notes["proxy-body-size"],
-        "proxy_buffering": notes["proxy-buffering"],
-        "proxy_request_buffering": notes["proxy-request-buffering"],
-        "proxy_read_timeout": notes["proxy-read-timeout"] + "s",
-        "grpc_read_timeout": notes["proxy-read-timeout"] + "s",
-        "grpc_send_timeout": notes["proxy-send-timeout"] + "s",
+        "client_max_body_size": annotations["proxy-body-size"],
+        "proxy_buffering": annotations["proxy-buffering"],
+        "proxy_request_buffering": annotations["proxy-request-buffering"],
+        "proxy_read_timeout": annotations["proxy-read-timeout"] + "s",
+        "grpc_read_timeout": annotations["proxy-read-timeout"] + "s",
+        "grpc_send_timeout": annotations["proxy-send-timeout"] + "s",
         "proxy_http_version": "1.1",
     }
-    to = {"HTTP": f"proxy_pass http://{node}", "GRPC": f"grpc_pass grpc://{node}"}[notes["backend-protocol"]]
+    upstream = {"HTTP": f"proxy_pass http://{node}", "GRPC": f"grpc_pass grpc://{node}"}[
+        annotations["backend-protocol"]
+    ]
     text = "".join(f"{name} {value}; " for name, value in directives.items())
     (rule,) = ingress["spec"]["rules"]
     for path in rule["http"]["paths"]:
-        yield f"location {path['path'].rstrip('/')}/ {{ {text} {to}; }}"
+        yield f"location {path['path'].rstrip('/')}/ {{ {text} {upstream}; }}"
 
 
 @pytest.fixture
 def proxied(tmp_path: Path) -> Iterator[tuple[LocalCluster, int, int]]:
-    """One node, and nginx' ports for HTTP/1.1 and for HTTP/2."""
+    """Provides a node, and nginx's ports for HTTP/1.1 and HTTP/2."""
     base = find_base_port(2)
-    plain, calls = base + 10, base + 11
+    http_port, grpc_port = base + 10, base + 11
     with LocalCluster(tmp_path, nodes=1, base_port=base) as nodes:
         nodes.start_all()
         node = nodes.api_url(nodes.names[0]).removeprefix("http://")
-        places = "\n".join(location for ingress in ingresses() for location in locations(ingress, node))
+        location_blocks = "\n".join(
+            location for ingress in ingresses() for location in locations(ingress, node)
+        )
         (tmp_path / "nginx.conf").write_text(
             f"daemon off; pid {tmp_path}/pid; error_log stderr; events {{}}\n"
             "http { access_log off; server {\n"
-            f"listen 127.0.0.1:{plain}; listen 127.0.0.1:{calls} http2;\n{places} }} }}"
+            f"listen 127.0.0.1:{http_port}; listen 127.0.0.1:{grpc_port} http2;\n{location_blocks} }} }}"
         )
         nginx = subprocess.Popen(["/usr/sbin/nginx", "-c", tmp_path / "nginx.conf", "-p", tmp_path])
         try:
             nodes.wait_ready()
-            yield nodes, plain, calls
+            yield nodes, http_port, grpc_port
         finally:
             nginx.terminate()
             nginx.wait(10)
@@ -71,19 +75,19 @@ def proxied(tmp_path: Path) -> Iterator[tuple[LocalCluster, int, int]]:
 def test_ingress_does_not_buffer_watches_on_either_protocol(
     proxied: tuple[LocalCluster, int, int],
 ) -> None:
-    nodes, plain, calls = proxied
+    nodes, http_port, grpc_port = proxied
     with SyncClient(nodes.api_urls()) as client:
-        url = f"http://127.0.0.1:{plain}/v1/watch?key=seen"
+        url = f"http://127.0.0.1:{http_port}/v1/watch?key=seen"
         with urllib.request.urlopen(url, timeout=20) as events:
             client.put("seen", b"1")
             assert any(b'"seen"' in line for line in iter(events.readline, b""))
-        command = ["etcdctl", "--endpoints", f"127.0.0.1:{calls}", "watch", "called", "--rev=1"]
+        command = ["etcdctl", "--endpoints", f"127.0.0.1:{grpc_port}", "watch", "called", "--rev=1"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={"ETCDCTL_API": "3"}) as watch:
             client.put("called", b"2")
             assert watch.stdout is not None
-            said = [watch.stdout.readline().strip() for _ in range(3)]
+            output = [watch.stdout.readline().strip() for _ in range(3)]
             watch.terminate()
-        assert said == ["PUT", "called", "2"]
+        assert output == ["PUT", "called", "2"]
 
 
 def test_every_grpc_service_has_a_route() -> None:

@@ -19,7 +19,7 @@ from tests.console.browser import CHROMIUM, chromium
 DEADLINE_MS = 120_000
 LIMITS = json.dumps({"requests": 50, "timeout": "2s"}, indent=2)
 
-Open = Callable[..., Page]
+OpenPage = Callable[..., Page]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -46,35 +46,36 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def client(nodes: LocalCluster) -> Iterator[SyncClient]:
-    with SyncClient(nodes.api_urls()) as made:
-        made.put("app/limits", LIMITS, content_type="application/json")
-        yield made
+    with SyncClient(nodes.api_urls()) as client:
+        client.put("app/limits", LIMITS, content_type="application/json")
+        yield client
 
 
 @pytest.fixture
-def open_page(browser: Browser) -> Iterator[Open]:
-    """`open_page(url, key="app/limits")`, or `view="locks"`. Other arguments go to Playwright's context.
+def open_page(browser: Browser) -> Iterator[OpenPage]:
+    """Provides `open_page(url, key="app/limits")` and `open_page(url, view="locks")`.
 
-    The test fails if a page has had a script error or a policy violation.
+    Other arguments go to Playwright's context. The test fails if a page has a script error or a policy
+    violation.
     """
     contexts, errors = [], []
 
-    def note(message: ConsoleMessage) -> None:
+    def record_error(message: ConsoleMessage) -> None:
         # Responses such as 404 and 412 are expected.
         if message.type == "error" and "Failed to load resource" not in message.text:
             errors.append(message.text)
 
-    def make(url: str, *, view: str = "keys", key: str = "", **options: object) -> Page:
+    def open_console(url: str, *, view: str = "keys", key: str = "", **options: object) -> Page:
         context = browser.new_context(**options)  # type: ignore[arg-type]
         contexts.append(context)
         context.set_default_timeout(DEADLINE_MS)
         context.on("weberror", lambda error: errors.append(str(error.error)))
-        context.on("console", note)
+        context.on("console", record_error)
         page = context.new_page()
         page.goto(f"{url}/#/{view}" + (f"/{quote(key, safe='')}" if key else ""))
         return page
 
-    yield make
+    yield open_console
     for context in contexts:
         context.close()
     assert errors == []

@@ -8,12 +8,12 @@ from playwright.sync_api import expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
-from tests.console.conftest import Open
+from tests.console.conftest import OpenPage
 from tests.console.test_keys import edit
 
 
 def test_a_value_is_saved_while_the_leader_dies(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     """The write waits for the next leader, and is applied once."""
     client.put("app/saved", "before")
@@ -32,7 +32,7 @@ def test_a_value_is_saved_while_the_leader_dies(
 
 
 def test_the_page_recovers_when_its_node_restarts(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     nodes.wait_ready()
     client.put("app/kept", "before")
@@ -56,7 +56,7 @@ def test_the_page_recovers_when_its_node_restarts(
     assert client.get("app/kept").value == b"saved now"
 
 
-def test_quorum_loss_is_reported(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_quorum_loss_is_reported(nodes: LocalCluster, client: SyncClient, open_page: OpenPage) -> None:
     nodes.wait_ready()
     page = open_page(nodes.api_url("n1"), key="app/limits")
     expect(page.get_by_text("3 of 3 members answer")).to_be_visible()

@@ -41,7 +41,7 @@ def test_a_key_and_a_folder_of_the_same_name_can_both_be_reached(nodes, client, 
     expect(page.get_by_role("textbox", name="Value")).to_have_value("a key, too")
 
 
-def test_a_large_folder_is_counted_whole_and_listed_in_pages(nodes, client, open_page):
+def test_a_large_folder_is_fully_counted_and_paged(nodes, client, open_page):
     client.batch(({"key": f"large/{n}", "value": ""} for n in range(1050)), lambda result: None)
     page = open_page(nodes.api_url("n1"), key="large/")
     expect(page.locator(".facts")).to_have_text("1,050 keys")
@@ -50,7 +50,7 @@ def test_a_large_folder_is_counted_whole_and_listed_in_pages(nodes, client, open
     expect(page.locator("tbody tr")).to_have_count(200)
 
 
-def test_a_deleted_folder_comes_back_from_its_export(nodes, client, shop, open_page):
+def test_a_deleted_folder_can_be_restored_from_its_export(nodes, client, shop, open_page):
     before = {item.key: item.value for item in client.list("shop")}
     page = open_page(nodes.api_url("n2"), key="shop/")
     with page.expect_download() as download:
@@ -83,9 +83,9 @@ def test_stray_spaces_in_keys_are_visible(nodes, client, open_page):
     for name in names:
         client.put(f"spaces/{name}", "")
     page = open_page(nodes.api_url("n1"), key="spaces/")
-    for shown in names.values():
-        expect(page.get_by_role("treeitem", name=shown, exact=True)).to_be_visible()
-        expect(page.get_by_role("link", name=shown, exact=True)).to_be_visible()
+    for label in names.values():
+        expect(page.get_by_role("treeitem", name=label, exact=True)).to_be_visible()
+        expect(page.get_by_role("link", name=label, exact=True)).to_be_visible()
     page.get_by_role("button", name="New key").click()
     page.get_by_role("textbox", name="Name").fill("spaces /b")
     expect(page.get_by_text("stray spaces or invisible characters: spaces␣/b")).to_be_visible()

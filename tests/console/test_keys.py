@@ -7,7 +7,7 @@ from playwright.sync_api import APIResponse, Page, Route, expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
-from tests.console.conftest import LIMITS, Open
+from tests.console.conftest import LIMITS, OpenPage
 
 CONFLICT = "Somebody else changed this key"
 
@@ -24,7 +24,7 @@ def save(page: Page) -> None:
 
 
 def test_a_value_is_saved_after_its_diff_is_shown(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
     value = page.get_by_role("textbox", name="Value")
@@ -42,7 +42,9 @@ def test_a_value_is_saved_after_its_diff_is_shown(
     assert (item.value, item.content_type) == (LIMITS.replace("50", "80").encode(), "application/json")
 
 
-def test_invalid_json_is_not_saved_as_json(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_invalid_json_is_not_saved_as_json(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
     page.get_by_role("textbox", name="Value").fill('{"requests": 50,}')
     expect(page.get_by_text("Not valid JSON")).to_be_visible()
@@ -51,7 +53,7 @@ def test_invalid_json_is_not_saved_as_json(nodes: LocalCluster, client: SyncClie
 
 @pytest.mark.parametrize("choice", ["theirs", "yours", "neither"])
 def test_a_conflict_shows_both_values_and_overwrites_only_on_confirmation(
-    nodes: LocalCluster, client: SyncClient, open_page: Open, choice: str
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage, choice: str
 ) -> None:
     client.put("app/conflict", "first")
     page = open_page(nodes.api_url("n2"), key="app/conflict")
@@ -74,8 +76,8 @@ def test_a_conflict_shows_both_values_and_overwrites_only_on_confirmation(
     assert client.get("app/conflict").value == (b"mine" if choice == "yours" else b"theirs")
 
 
-def test_a_conflict_may_end_while_it_is_shown(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+def test_a_conflict_can_resolve_itself_while_displayed(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     """Another client writes exactly what the user has typed."""
     client.put("app/agreed", "first")
@@ -94,9 +96,9 @@ def test_a_conflict_may_end_while_it_is_shown(
     expect(value).to_have_value("mine")
 
 
-@pytest.mark.parametrize("act", ["save", "delete"])
+@pytest.mark.parametrize("action", ["save", "delete"])
 def test_a_late_response_does_not_hide_a_newer_value(
-    nodes: LocalCluster, client: SyncClient, open_page: Open, act: str
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage, action: str
 ) -> None:
     client.put("app/late-answer", "first")
     page = open_page(nodes.api_url("n1"), key="app/late-answer")
@@ -111,7 +113,7 @@ def test_a_late_response_does_not_hide_a_newer_value(
             responses.append((route, route.fetch()))
 
     page.route("**/v1/kv?*", hold)
-    if act == "save":
+    if action == "save":
         edit(page, "mine")
     else:
         page.get_by_role("button", name="Delete…").click()
@@ -119,14 +121,14 @@ def test_a_late_response_does_not_hide_a_newer_value(
     expect(page.get_by_text("Changed at")).to_be_visible()  # reported by a watch
     client.put("app/late-answer", "theirs")
     expect(value).to_have_value("theirs")
-    ((route, answer),) = responses
-    route.fulfill(response=answer)
-    expect(page.get_by_text("Saved as revision" if act == "save" else "Deleted.")).to_be_visible()
+    ((route, response),) = responses
+    route.fulfill(response=response)
+    expect(page.get_by_text("Saved as revision" if action == "save" else "Deleted.")).to_be_visible()
     expect(value).to_have_value("theirs")
 
 
 def test_an_unnoticed_conflict_is_detected_by_the_node(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     client.put("app/late", "first")
     page = open_page(nodes.api_url("n1"), key="app/late")
@@ -151,7 +153,9 @@ VALUES = {
 }
 
 
-def test_an_edit_preserves_all_other_bytes(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_an_edit_preserves_all_other_bytes(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
     """One edit changes only the type, and another adds a byte in the displayed form."""
     page = open_page(nodes.api_url("n1"), key="app/bytes")
     kind = page.get_by_role("combobox", name="Type")
@@ -171,19 +175,24 @@ def test_an_edit_preserves_all_other_bytes(nodes: LocalCluster, client: SyncClie
         assert client.get("app/bytes").value == before + b"!", name
 
 
-def test_each_form_of_a_value_can_be_edited(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_each_form_of_a_value_can_be_edited(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
     client.put("app/forms", b"\x00\x01")
     page = open_page(nodes.api_url("n1"), key="app/forms")
-    value, form = page.get_by_role("textbox", name="Value"), page.get_by_role("combobox", name="Show as")
+    value, display_format = (
+        page.get_by_role("textbox", name="Value"),
+        page.get_by_role("combobox", name="Show as"),
+    )
     expect(value).to_have_value("00 01")
-    form.select_option("Text")  # which can't hold a zero
-    expect(form).to_have_value("hex")
+    display_format.select_option("Text")  # text cannot hold a NUL byte
+    expect(display_format).to_have_value("hex")
     value.fill("68 6")
     expect(page.get_by_text("one is missing")).to_be_visible()
     value.fill("68 69")
-    form.select_option("Base64")
+    display_format.select_option("Base64")
     expect(value).to_have_value("aGk=")
-    form.select_option("Text")
+    display_format.select_option("Text")
     expect(value).to_have_value("hi")
 
 
@@ -203,19 +212,19 @@ KEYS = [
 ]
 
 
-def test_hostile_keys_are_text_like_any_other(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+def test_hostile_keys_are_rendered_as_text(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
-    """Their values are the same texts. Each key is found, opened and saved, and every list shows it."""
+    """Each key is also its own value. It can be found, opened and saved, and every list shows it."""
     for key in KEYS:
         client.put(f"hostile/{key}", key)
     page = open_page(nodes.api_url("n1"))
     page.on("dialog", lambda dialog: pytest.fail(f"a script ran: {dialog.message}"))
     page.get_by_role("searchbox").fill("hostile/")
-    found = page.locator(".found a")
-    expect(found).to_have_count(len(KEYS))
-    for at, key in enumerate(sorted(KEYS)):
-        found.nth(at).click()
+    results = page.locator(".found a")
+    expect(results).to_have_count(len(KEYS))
+    for index, key in enumerate(sorted(KEYS)):
+        results.nth(index).click()
         expect(page.get_by_text("written 1 time")).to_be_visible()
         page.get_by_role("combobox", name="Type").fill("text/html")
         save(page)
@@ -232,14 +241,16 @@ def test_hostile_keys_are_text_like_any_other(
 
 
 def test_a_url_may_contain_unescaped_key_slashes(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n1"), view="keys/app/limits")
     expect(page.get_by_role("textbox", name="Value")).to_have_value(LIMITS)
     expect(page.get_by_role("treeitem", name="limits")).to_have_attribute("aria-selected", "true")
 
 
-def test_a_changed_key_updates_immediately(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_a_changed_key_updates_immediately(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
     client.put("app/live", "one")
     page = open_page(nodes.api_url("n3"), key="app/live")
     value = page.get_by_role("textbox", name="Value")
@@ -252,7 +263,7 @@ def test_a_changed_key_updates_immediately(nodes: LocalCluster, client: SyncClie
 
 
 def test_a_deleted_value_is_restored_from_the_history(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     client.put("app/restored", "worth keeping", content_type="text/plain")
     page = open_page(nodes.api_url("n1"), key="app/restored")
@@ -268,7 +279,7 @@ def test_a_deleted_value_is_restored_from_the_history(
 
 
 def test_an_unsaved_edit_survives_navigation(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
     page.get_by_role("textbox", name="Value").fill("{}")
@@ -280,7 +291,7 @@ def test_an_unsaved_edit_survives_navigation(
 
 
 def test_an_invalid_edit_survives_concurrent_writes(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
     value = page.get_by_role("textbox", name="Value")
@@ -291,7 +302,7 @@ def test_an_invalid_edit_survives_concurrent_writes(
 
 
 def test_creating_a_key_never_overwrites_one(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     client.delete_prefix("new/")
     page = open_page(nodes.api_url("n1"))
@@ -305,7 +316,7 @@ def test_creating_a_key_never_overwrites_one(
 
 
 def test_many_keys_are_paged_and_searched_on_demand(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     names = (name for n in range(1500) for name in (f"many/{n:04}-{n % 7}", f"many/{n:04}/x"))
     client.batch(({"op": "put", "key": name, "value": ""} for name in names), lambda result: None)
@@ -320,7 +331,7 @@ def test_many_keys_are_paged_and_searched_on_demand(
 
 
 def test_the_tree_supports_keyboard_navigation(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     client.put("walk/in/deep", "found")
     page = open_page(nodes.api_url("n1"))
@@ -328,9 +339,9 @@ def test_the_tree_supports_keyboard_navigation(
     folder.focus()
     for parent, child in ((folder, inner), (inner, key)):
         expect(parent).to_be_focused()
-        page.keyboard.press("ArrowRight")  # opens it
+        page.keyboard.press("ArrowRight")  # expands it
         expect(child).to_be_visible()
-        page.keyboard.press("ArrowRight")  # goes into it
+        page.keyboard.press("ArrowRight")  # moves to its first child
     expect(key).to_be_focused()
     page.keyboard.press("Enter")
     expect(page.get_by_role("textbox", name="Value")).to_have_value("found")

@@ -1,4 +1,4 @@
-"""A key that came through etcd's API may be any bytes. The console shows it, and opens it by its address."""
+"""A key written through etcd's API may contain any bytes. The console shows it, and opens it by URL."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="needs the package chro
 
 
 def test_a_key_that_is_not_text_can_be_found_and_opened() -> None:
-    with SyncClient("http://127.0.0.1:1") as starter:
-        node = starter.run(start_node(Limits()))
+    with SyncClient("http://127.0.0.1:1") as runner:
+        node = runner.run(start_node(Limits()))
         node.consensus.keep_history()
         url = f"http://127.0.0.1:{node.api.port}"
         with SyncClient(url) as client, chromium() as browser:
@@ -29,4 +29,4 @@ def test_a_key_that_is_not_text_can_be_found_and_opened() -> None:
             page.get_by_text("what is in it").first.wait_for()
             page.get_by_role("link", name="Changes").click()
             page.get_by_text(r"ä\u{dcff}/\u{dcfe}=").first.wait_for()
-        starter.run(node.api.close())
+        runner.run(node.api.close())

@@ -9,8 +9,8 @@ from playwright.sync_api import Page, expect
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import ClientError, SyncClient
-from tests.console.conftest import Open
-from tests.console.test_views import faults
+from tests.console.conftest import OpenPage
+from tests.console.test_views import find_violations
 
 
 @pytest.fixture(scope="module")
@@ -23,10 +23,10 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def admin(nodes: LocalCluster) -> Iterator[SyncClient]:
-    with SyncClient(nodes.api_urls(), token=nodes.token) as made:
-        made.put("app/limits", "{}")
-        made.put("other/secret", "hidden")
-        yield made
+    with SyncClient(nodes.api_urls(), token=nodes.token) as client:
+        client.put("app/limits", "{}")
+        client.put("other/secret", "hidden")
+        yield client
 
 
 def sign_in(page: Page, token: str | None) -> None:
@@ -36,10 +36,10 @@ def sign_in(page: Page, token: str | None) -> None:
 
 
 def test_a_token_signs_a_user_in_until_sign_out(
-    nodes: LocalCluster, admin: SyncClient, open_page: Open
+    nodes: LocalCluster, admin: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="other/secret")
-    assert faults(page) == []
+    assert find_violations(page) == []
     sign_in(page, "rkv_0000000000000000_" + "0" * 64)
     expect(page.get_by_text("This node does not know that token.")).to_be_visible()
     sign_in(page, nodes.token)
@@ -52,7 +52,7 @@ def test_a_token_signs_a_user_in_until_sign_out(
 
 
 def test_a_restricted_token_sees_only_what_it_may_access(
-    nodes: LocalCluster, admin: SyncClient, open_page: Open
+    nodes: LocalCluster, admin: SyncClient, open_page: OpenPage
 ) -> None:
     created = admin.create_token("reader", [("read", "app/")])
     page = open_page(nodes.api_url("n2"))
@@ -79,7 +79,9 @@ def test_a_restricted_token_sees_only_what_it_may_access(
     assert page.get_by_role("alert").filter(visible=True).count() == 0
 
 
-def test_a_revoked_token_returns_to_sign_in(nodes: LocalCluster, admin: SyncClient, open_page: Open) -> None:
+def test_a_revoked_token_returns_to_sign_in(
+    nodes: LocalCluster, admin: SyncClient, open_page: OpenPage
+) -> None:
     created = admin.create_token("brief", [("read", "app/")])
     page = open_page(nodes.api_url("n1"))
     sign_in(page, created["token"])
@@ -89,7 +91,7 @@ def test_a_revoked_token_returns_to_sign_in(nodes: LocalCluster, admin: SyncClie
 
 
 def test_an_administrator_creates_and_revokes_a_token(
-    nodes: LocalCluster, admin: SyncClient, open_page: Open
+    nodes: LocalCluster, admin: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n2"), view="tokens")
     sign_in(page, nodes.token)
@@ -101,14 +103,14 @@ def test_an_administrator_creates_and_revokes_a_token(
     dialog.get_by_role("combobox", name="Role").last.select_option("operator")
     dialog.get_by_role("button", name="Create").click()
     expect(dialog.get_by_role("alert")).to_contain_text("name")
-    assert faults(page) == []
+    assert find_violations(page) == []
     dialog.get_by_role("textbox", name="Name").fill("deploy")
     dialog.get_by_role("button", name="Create").click()
     secret = dialog.get_by_role("textbox", name="Token").input_value()
     dialog.get_by_role("button", name="Done").click()
     expect(page.get_by_role("row", name="deploy")).to_contain_text("read app/operator")
     assert secret not in page.content()
-    assert faults(page) == []
+    assert find_violations(page) == []
     with SyncClient(nodes.api_url("n2"), token=secret) as deploy:
         assert deploy.get("app/limits").value == b"{}"
         with pytest.raises(ClientError, match="forbidden"):

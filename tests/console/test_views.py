@@ -1,4 +1,4 @@
-"""The views other than keys, and axe's checks of every view: light and dark, wide and narrow."""
+"""The views other than keys, and axe's accessibility checks of every view in each theme and width."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from playwright.sync_api import Page, Route, expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
-from tests.console.conftest import Open
+from tests.console.conftest import OpenPage
 
 PHONE, SCREEN = {"width": 360, "height": 640}, {"width": 1280, "height": 800}
 
 
-def test_locks_show_who_holds_them_and_who_waits(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+def test_the_locks_view_shows_holders_and_waiters(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n2"), view="locks")
     with client.lock("nightly", ttl_s=60, value="worker-1") as lock:
@@ -28,25 +28,25 @@ def test_locks_show_who_holds_them_and_who_waits(
 
 
 def test_one_lease_or_name_does_not_hide_the_others(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     """A lease may end between the list and its lookup, and no URL can name a lock called `..`."""
 
-    def add_ended(route: Route) -> None:
+    def add_expired_lease(route: Route) -> None:
         response = route.fetch()
         document = response.json()
-        ended = {"id": "dead", "ttl_ms": 1000, "expires_in_ms": 0, "keys_total": 1}
-        route.fulfill(response=response, json={**document, "leases": [ended, *document["leases"]]})
+        expired = {"id": "dead", "ttl_ms": 1000, "expires_in_ms": 0, "keys_total": 1}
+        route.fulfill(response=response, json={**document, "leases": [expired, *document["leases"]]})
 
     with client.lock("..", ttl_s=60), client.lock("hourly", ttl_s=60):
         page = open_page(nodes.api_url("n1"))
-        page.route("**/v1/leases?*", add_ended)
+        page.route("**/v1/leases?*", add_expired_lease)
         page.get_by_role("link", name="Locks").click()
         expect(page.get_by_role("region", name="Locks and elections").get_by_text("hourly")).to_be_visible()
 
 
 def test_revoking_a_lease_requires_confirmation(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     client.put("brief", "x", ttl_s=600)
     page = open_page(nodes.api_url("n1"), view="locks")
@@ -59,7 +59,7 @@ def test_revoking_a_lease_requires_confirmation(
     expect(page.get_by_role("row", name="brief")).to_have_count(0)
 
 
-def test_changes_appear_as_they_happen(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_the_changes_view_updates_live(nodes: LocalCluster, client: SyncClient, open_page: OpenPage) -> None:
     page = open_page(nodes.api_url("n1"), view="changes")
     expect(page.locator("summary").first).to_be_visible()
     client.put("feed/1", "hello there")
@@ -67,7 +67,7 @@ def test_changes_appear_as_they_happen(nodes: LocalCluster, client: SyncClient, 
 
 
 def test_the_cluster_shows_members_rates_and_snapshots(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
     """Runs on a follower, which must ask the leader for the other members' lag."""
     follower = next(name for name in nodes.names if name != nodes.wait_leader())
@@ -83,88 +83,90 @@ def test_the_cluster_shows_members_rates_and_snapshots(
     expect(page.get_by_text("Taking a snapshot")).to_have_count(0)
 
 
-def conflict(page: Page, client: SyncClient) -> None:
+def show_conflict(page: Page, client: SyncClient) -> None:
     page.get_by_role("textbox", name="Value").fill("[]")
     client.put("app/limits", "{}", content_type="application/json")
     page.get_by_role("button", name="Compare…").click()
     expect(page.get_by_role("dialog")).to_be_visible()
 
 
-def difference(page: Page, client: SyncClient) -> None:
+def show_diff(page: Page, client: SyncClient) -> None:
     page.get_by_role("textbox", name="Value").fill("[]")
     page.get_by_role("button", name="Save…").click()
     expect(page.get_by_role("dialog")).to_be_visible()
 
 
-def history(page: Page, client: SyncClient) -> None:
+def show_history(page: Page, client: SyncClient) -> None:
     page.locator("summary").first.click()
     expect(page.locator(".difference")).to_be_visible()
 
 
-def search(page: Page, client: SyncClient) -> None:
+def show_search(page: Page, client: SyncClient) -> None:
     page.get_by_role("searchbox").fill("lim")
     expect(page.get_by_text("match")).to_be_visible()
 
 
-def tree(page: Page, client: SyncClient) -> None:
+def show_tree(page: Page, client: SyncClient) -> None:
     page.get_by_role("treeitem", name="app/").click()
     expect(page.get_by_role("treeitem", name="limits")).to_be_visible()
     expect(page.get_by_role("row", name="limits")).to_be_visible()
 
 
-def locks(page: Page, client: SyncClient) -> None:
+def show_locks(page: Page, client: SyncClient) -> None:
     client.put("brief", "x", ttl_s=600)
     expect(page.get_by_role("row", name="brief")).to_be_visible()
 
 
-def charts(page: Page, client: SyncClient) -> None:
+def show_charts(page: Page, client: SyncClient) -> None:
     expect(page.get_by_role("img")).to_have_count(4)
 
 
 VIEWS: dict[str, tuple[dict[str, str], Callable[[Page, SyncClient], None]]] = {
-    "tree": ({}, tree),
-    "search": ({}, search),
-    "key": ({"key": "app/limits"}, history),
-    "difference": ({"key": "app/limits"}, difference),
-    "conflict": ({"key": "app/limits"}, conflict),
-    "changes": ({"view": "changes"}, history),
-    "locks": ({"view": "locks"}, locks),
-    "cluster": ({"view": "cluster"}, charts),
+    "tree": ({}, show_tree),
+    "search": ({}, show_search),
+    "key": ({"key": "app/limits"}, show_history),
+    "difference": ({"key": "app/limits"}, show_diff),
+    "conflict": ({"key": "app/limits"}, show_conflict),
+    "changes": ({"view": "changes"}, show_history),
+    "locks": ({"view": "locks"}, show_locks),
+    "cluster": ({"view": "cluster"}, show_charts),
 }
 
 
 @pytest.mark.parametrize("name", VIEWS)
-def test_axe_finds_no_violations(nodes: LocalCluster, client: SyncClient, open_page: Open, name: str) -> None:
-    place, prepare = VIEWS[name]
-    page = open_page(nodes.api_url("n1"), **place, color_scheme="light", viewport=SCREEN)
+def test_axe_finds_no_violations(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage, name: str
+) -> None:
+    location, prepare = VIEWS[name]
+    page = open_page(nodes.api_url("n1"), **location, color_scheme="light", viewport=SCREEN)
     expect(page.get_by_text("members answer")).to_be_visible()
     prepare(page, client)
-    assert faults(page) == []
+    assert find_violations(page) == []
     page.emulate_media(color_scheme="dark")
-    assert faults(page, "color-contrast") == []
+    assert find_violations(page, "color-contrast") == []
     page.set_viewport_size(PHONE)  # type: ignore[arg-type]
-    assert faults(page, "target-size", "scrollable-region-focusable") == []
+    assert find_violations(page, "target-size", "scrollable-region-focusable") == []
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
 
 
-def faults(page: Page, *rules: str) -> list[str]:
+def find_violations(page: Page, *rules: str) -> list[str]:
     """Returns axe's violations of the given rules, or of all rules."""
-    only = {"runOnly": {"type": "rule", "values": rules}} if rules else {}
-    violations = Axe().run(page, options=only).response["violations"]
+    options = {"runOnly": {"type": "rule", "values": rules}} if rules else {}
+    violations = Axe().run(page, options=options).response["violations"]
     return [f"{violation['id']}: {node['html']}" for violation in violations for node in violation["nodes"]]
 
 
 @pytest.mark.parametrize(
-    ("rule", "fault"),
+    ("rule", "markup"),
     [
         ("button-name", "document.querySelector('main').append(document.createElement('button'))"),
         ("color-contrast", "document.querySelector('h1 a').style.color = '#8888'"),
     ],
 )
 def test_axe_finds_a_planted_violation(
-    nodes: LocalCluster, client: SyncClient, open_page: Open, rule: str, fault: str
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage, rule: str, markup: str
 ) -> None:
     page = open_page(nodes.api_url("n1"))
     expect(page.get_by_role("treeitem", name="app/")).to_be_visible()
-    page.evaluate(fault)
-    assert [violation.partition(":")[0] for violation in faults(page, rule)] == [rule]
+    page.evaluate(markup)
+    assert [violation.partition(":")[0] for violation in find_violations(page, rule)] == [rule]

@@ -1,16 +1,16 @@
-"""The examples in the documentation, read out of it and run as they stand.
+"""Extracts the examples from the documentation and runs them verbatim.
 
-Every ```sh block is run, command by command, in one bash; every ```python block as a program of its own. What
-an example prints stands behind it, as a comment that the shell passes over, so it can be copied as it is:
+All ```sh blocks run in one bash, command by command. Each ```python block runs as a separate program. A
+command's expected output follows it as a comment, so the example can be copied as it is:
 
     raftkv kv get hello                       # world
-    raftkv kv list                            # or below, where it is more than a line
+    raftkv kv list                            # or below, if it is longer than a line
     # key    revision  …
 
-`…` stands for anything within a line, and alone in a line for any number of lines. A comment that does not
-directly follow a command is only a comment. Of a program, each comment behind a `print` is a line of its
-output. A block with `title="NAME"` is saved as a file of that name, for the commands that follow.
-Reading is pure; `Shell` runs.
+`…` matches anything within a line, and on its own line matches any number of lines. A comment that does not
+directly follow a command is an ordinary comment. In a program, each comment after a `print` is a line of
+expected output. A block with `title="NAME"` is saved under that name for the commands that follow. Parsing is
+pure, and `Shell` does the I/O.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _BLOCK = re.compile(r'^```(\w*)(?: title="(?P<file>[^"]+)")?\n(?P<text>.*?)^```$', re.MULTILINE | re.DOTALL)
-_BEHIND = re.compile(r"^(.*?\S)(?: {2,}|\t+)# ?(.*)$")
+_TRAILING_COMMENT = re.compile(r"^(.*?\S)(?: {2,}|\t+)# ?(.*)$")
 _PRINTED = re.compile(r"^\s*print\(.*?\)  # (.*)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """One command, or one program. `printed` is None where nothing is said of its output."""
+    """A command or a program. `printed` is its expected output, or None if the page gives none."""
 
     line: int
     text: str
@@ -43,7 +43,7 @@ class Example:
 
 
 def examples(markdown: str) -> Iterator[Example]:
-    """In the order of the page."""
+    """Yields the examples in page order."""
     for block in _BLOCK.finditer(markdown):
         line = markdown[: block.start("text")].count("\n") + 1
         if block["file"]:
@@ -56,32 +56,32 @@ def examples(markdown: str) -> Iterator[Example]:
 
 
 def _commands(block: str, first_line: int) -> Iterator[Example]:
-    """A command goes on while a quote is open or a backslash ends a line; its output, while comments do."""
+    """A command continues while a quote is open or a line ends in a backslash. Its output follows it."""
     lines = block.splitlines()
-    at = 0
-    while at < len(lines):
-        if not lines[at].strip() or lines[at].startswith("#"):
-            at += 1
+    index = 0
+    while index < len(lines):
+        if not lines[index].strip() or lines[index].startswith("#"):
+            index += 1
             continue
-        start, text, behind = at, "", None
+        start, text, comment = index, "", None
         while True:
-            found = _BEHIND.match(lines[at])
-            if found is not None and _complete(text + found[1]):
-                text, behind = text + found[1], found[2]
+            match = _TRAILING_COMMENT.match(lines[index])
+            if match is not None and _is_complete(text + match[1]):
+                text, comment = text + match[1], match[2]
             else:
-                text += lines[at]
-            at += 1
-            if _complete(text) or at == len(lines):
+                text += lines[index]
+            index += 1
+            if _is_complete(text) or index == len(lines):
                 break
             text += "\n"
-        printed = [] if behind is None else [behind]
-        while at < len(lines) and lines[at].startswith("#"):
-            printed.append(lines[at].removeprefix("#").removeprefix(" "))
-            at += 1
+        printed = [] if comment is None else [comment]
+        while index < len(lines) and lines[index].startswith("#"):
+            printed.append(lines[index].removeprefix("#").removeprefix(" "))
+            index += 1
         yield Example(first_line + start, text, "\n".join(printed) if printed else None)
 
 
-def _complete(text: str) -> bool:
+def _is_complete(text: str) -> bool:
     if text.endswith("\\"):
         return False
     try:
@@ -91,33 +91,33 @@ def _complete(text: str) -> bool:
     return True
 
 
-def agrees(printed: str, shown: str) -> bool:
-    """Whether what was shown is what the page says is printed, however wide its blanks are."""
+def output_matches(expected: str, output: str) -> bool:
+    """Returns whether the output matches the page, ignoring the width of whitespace."""
     pattern = ""
-    for line in printed.strip().splitlines():
+    for line in expected.strip().splitlines():
         if line.strip() == "…":
             pattern += r"(?:[^\n]*\n)*?"
         else:
-            pattern += "[^\n]*".join(_literally(part) for part in line.rstrip().split("…")) + "\n"
-    lines = [line.rstrip() for line in shown.strip().splitlines()]
+            pattern += "[^\n]*".join(_line_pattern(part) for part in line.rstrip().split("…")) + "\n"
+    lines = [line.rstrip() for line in output.strip().splitlines()]
     return re.fullmatch(pattern, "".join(line + "\n" for line in lines)) is not None
 
 
-def _literally(text: str) -> str:
-    """A table has tabs where no terminal reads it, and a page shows it as people see it."""
+def _line_pattern(text: str) -> str:
+    """Matches any whitespace, because piped tables use tabs while the page shows them aligned."""
     return r"[ \t]+".join(re.escape(word) for word in re.split(r"[ \t]+", text))
 
 
 class Failed(Exception):
-    """An example did not do what the page says. The message is for a person."""
+    """An example did not behave as documented."""
 
 
 class Shell:
-    """One bash, in a directory, that keeps its variables from one command to the next."""
+    """A bash process that keeps its directory and variables between commands."""
 
     def __init__(self, directory: Path, environment: Mapping[str, str]) -> None:
-        self._mark = secrets.token_hex(8)
-        self._errors = directory / f".{self._mark}"
+        self._marker = secrets.token_hex(8)
+        self._errors = directory / f".{self._marker}"
         self._process = subprocess.Popen(
             ["bash", "--noprofile", "--norc"],
             cwd=directory,
@@ -136,36 +136,36 @@ class Shell:
         self._errors.unlink(missing_ok=True)
 
     def run(self, command: str, timeout_s: float = 60) -> tuple[int, str, str]:
-        """(exit code, stdout, stderr). Raises Failed where it does not end in time."""
+        """Returns (exit code, stdout, stderr). Raises Failed on a timeout."""
         assert self._process.stdin is not None
         self._process.stdin.write(
             f"eval {shlex.quote(command)} </dev/null 2>{shlex.quote(str(self._errors))}\n"
-            f"printf '\\n{self._mark} %d\\n' $?\n".encode()
+            f"printf '\\n{self._marker} %d\\n' $?\n".encode()
         )
         self._process.stdin.flush()
-        shown = self._read_to_mark(command, time.monotonic() + timeout_s)
-        output, _, code = shown.rpartition(f"\n{self._mark} ")
+        raw = self._read_to_marker(command, time.monotonic() + timeout_s)
+        output, _, code = raw.rpartition(f"\n{self._marker} ")
         return int(code), output, self._errors.read_text(errors="replace")
 
     def check(self, example: Example, timeout_s: float = 60) -> str:
-        """Runs it, and returns what it printed. Raises Failed where it fails or prints something else."""
-        code, shown, errors = self.run(example.text, timeout_s)
-        what = f"line {example.line}: {example.text}"
+        """Runs an example and returns its output. Raises Failed if it fails or the output differs."""
+        code, output, errors = self.run(example.text, timeout_s)
+        location = f"line {example.line}: {example.text}"
         if code != 0:
-            raise Failed(f"{what}\nexit code {code}\n{shown}\n{errors}")
-        if example.printed is not None and not agrees(example.printed, shown):
-            raise Failed(f"{what}\nshould print\n{example.printed}\nand printed\n{shown}\n{errors}")
-        return shown
+            raise Failed(f"{location}\nexit code {code}\n{output}\n{errors}")
+        if example.printed is not None and not output_matches(example.printed, output):
+            raise Failed(f"{location}\nshould print\n{example.printed}\nand printed\n{output}\n{errors}")
+        return output
 
-    def _read_to_mark(self, command: str, deadline: float) -> str:
+    def _read_to_marker(self, command: str, deadline: float) -> str:
         assert self._process.stdout is not None
-        shown = b""
-        end = re.compile(rf"\n{self._mark} \d+\n$".encode())
-        while not end.search(shown):
+        output = b""
+        end = re.compile(rf"\n{self._marker} \d+\n$".encode())
+        while not end.search(output):
             ready, _, _ = select.select([self._process.stdout], [], [], max(0, deadline - time.monotonic()))
-            piece = os.read(self._process.stdout.fileno(), 1 << 16) if ready else b""
-            if not piece:
-                why = "the shell ended" if ready else "it did not end in time"
-                raise Failed(f"{command}\n{why}\n{shown.decode(errors='replace')}")
-            shown += piece
-        return shown.decode(errors="replace")
+            chunk = os.read(self._process.stdout.fileno(), 1 << 16) if ready else b""
+            if not chunk:
+                reason = "the shell ended" if ready else "it did not end in time"
+                raise Failed(f"{command}\n{reason}\n{output.decode(errors='replace')}")
+            output += chunk
+        return output.decode(errors="replace")

@@ -1,7 +1,7 @@
-"""Hosts for the page about production, each with its own network, /etc, /var/lib, /var/log and /run.
+"""Hosts for the production guide, each with its own network, /etc, /var/lib, /var/log and /run.
 
 The nodes, `useradd` and the file permissions are real. `ssh` enters a host's namespaces, and `systemctl.py`
-stands in for systemd. Nothing outside the namespaces changes. Linux and root only.
+stands in for systemd. Nothing outside the namespaces changes. This needs Linux and root.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Draws docs/images/console.png: the console over three nodes of its own.
+"""Generates docs/images/console.png, a screenshot of the console on a new three-node cluster.
 
 .venv/bin/python -m tests.documentation.picture_console [FILE]
 """
@@ -14,9 +14,9 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.console.browser import chromium
 
-PLACE = Path(__file__).resolve().parents[2] / "docs" / "images" / "console.png"
+OUTPUT = Path(__file__).resolve().parents[2] / "docs" / "images" / "console.png"
 SIZE = {"width": 1120, "height": 600}
-SHOWN = "shop/checkout/limits"
+SELECTED_KEY = "shop/checkout/limits"
 VALUES = {
     "billing/currency": "EUR",
     "billing/vat/de": "19",
@@ -29,27 +29,29 @@ VALUES = {
 def fill(client: SyncClient) -> None:
     for key, value in VALUES.items():
         client.put(key, value.encode())
-    for a_minute, timeout in ((50, "2s"), (80, "2s"), (80, "5s")):
+    for per_minute, timeout in ((50, "2s"), (80, "2s"), (80, "5s")):
         limits = {
-            "requests_per_minute": a_minute,
+            "requests_per_minute": per_minute,
             "payment": {"timeout": timeout, "retries": 3},
             "regions": ["eu-west", "us-east"],
         }
-        client.put(SHOWN, json.dumps(limits, indent=2).encode() + b"\n", content_type="application/json")
+        client.put(
+            SELECTED_KEY, json.dumps(limits, indent=2).encode() + b"\n", content_type="application/json"
+        )
 
 
-def draw(url: str, place: Path) -> None:
+def take_screenshot(url: str, path: Path) -> None:
     with chromium() as browser:
         page = browser.new_page(viewport=SIZE, device_scale_factor=1.5)  # type: ignore[arg-type]
-        page.goto(f"{url}/#/keys/{SHOWN.replace('/', '%2F')}")
+        page.goto(f"{url}/#/keys/{SELECTED_KEY.replace('/', '%2F')}")
         page.get_by_text("members answer").wait_for()
         page.get_by_role("treeitem", name="limits").wait_for()
         page.locator("summary").nth(2).wait_for()
-        page.screenshot(path=place)
+        page.screenshot(path=path)
 
 
 def main() -> None:
-    place = Path(sys.argv[1]) if len(sys.argv) > 1 else PLACE
+    path = Path(sys.argv[1]) if len(sys.argv) > 1 else OUTPUT
     with (
         tempfile.TemporaryDirectory() as directory,
         LocalCluster(Path(directory), base_port=find_base_port()) as cluster,
@@ -58,9 +60,9 @@ def main() -> None:
         cluster.wait_ready()
         with SyncClient(cluster.api_urls()) as client:
             fill(client)
-        draw(cluster.api_url("n1"), place)
+        take_screenshot(cluster.api_url("n1"), path)
         cluster.stop_all()
-    print(f"drawn: {place}")
+    print(f"drawn: {path}")
 
 
 if __name__ == "__main__":

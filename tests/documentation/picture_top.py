@@ -1,4 +1,4 @@
-"""Draws docs/images/top.svg: `raftkv top` over three nodes of its own, under load from wrk.
+"""Generates docs/images/top.svg: `raftkv top` on a new three-node cluster under load from wrk.
 
 .venv/bin/python -m tests.documentation.picture_top [FILE]
 """
@@ -22,16 +22,15 @@ from loadtest.bench.requests import Case, requests
 from raftkv.client import Client
 
 ROOT = Path(__file__).resolve().parents[2]
-PLACE = ROOT / "docs" / "images" / "top.svg"
+OUTPUT = ROOT / "docs" / "images" / "top.svg"
 COLUMNS = 104
-LOOKS = 20
-SECONDS = LOOKS + 4
+SAMPLES = 20
+SECONDS = SAMPLES + 4
 WRITES = Case("put", 128, 64)
 READS = Case("get", 128, 16)
 
 
-async def drawing(cluster: LocalCluster) -> str:
-    """As SVG."""
+async def render_svg(cluster: LocalCluster) -> str:
     leader = cluster.wait_leader()
     cases = [(name, WRITES if name == leader else READS) for name in cluster.names]
     load = [
@@ -42,7 +41,7 @@ async def drawing(cluster: LocalCluster) -> str:
     async with Client(cluster.api_urls()) as client:
         watch = Watch(client, 2.0)
         await watch.sample()
-        for _ in range(LOOKS):
+        for _ in range(SAMPLES):
             await asyncio.sleep(1)
             now = await watch.sample()
     await loads
@@ -52,14 +51,14 @@ async def drawing(cluster: LocalCluster) -> str:
 
 
 def self_contained(svg: str) -> str:
-    """Without the fonts that rich would have a viewer fetch; any monospaced one will do."""
+    """Removes the web fonts that rich links to, since any monospaced font will do."""
     svg = re.sub(r"@font-face\s*{.*?}\s*", "", svg, flags=re.DOTALL)
     svg = svg.replace("Fira Code, monospace", "ui-monospace, Menlo, 'DejaVu Sans Mono', monospace")
     return "\n".join(line.rstrip() for line in svg.splitlines()) + "\n"
 
 
 def main() -> None:
-    place = Path(sys.argv[1]) if len(sys.argv) > 1 else PLACE
+    path = Path(sys.argv[1]) if len(sys.argv) > 1 else OUTPUT
     os.environ["COLUMNS"] = str(COLUMNS)
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -67,11 +66,11 @@ def main() -> None:
     ):
         cluster.start_all()
         cluster.wait_ready()
-        svg = asyncio.run(drawing(cluster))
+        svg = asyncio.run(render_svg(cluster))
         cluster.stop_all()
-    place.parent.mkdir(parents=True, exist_ok=True)
-    place.write_text(svg)
-    print(f"drawn: {place}")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(svg)
+    print(f"drawn: {path}")
 
 
 if __name__ == "__main__":

@@ -1,14 +1,12 @@
-"""A page of the documentation, walked through from top to bottom: each example is run as it stands there, and
-must print what the page says.
+"""Runs the examples of a documentation page from top to bottom, and compares their output with the page.
 
-`up` commands, which stay in the foreground, are put into the background until the next one comes, as with a
-second terminal; what stands behind them is not compared. If the ports of the page are taken on this machine,
-others stand in for them, in the text and in what is printed. A command that can't be run in a walk is left
-out for a reason, which is told. After a command that kills a node, the walk goes on once `up` has started the
-node again.
+`up` commands stay in the foreground, so they run in the background until the next `up`, as if in a second
+terminal. Their output is not compared. If the page's ports are in use on this machine, free ones are
+substituted in both commands and expected output. A command that cannot run here is skipped, and the reason is
+reported. After a command kills a node, the walk continues once `up` has restarted it.
 
-`python -m tests.documentation.walk` walks through README, and the trial of a Ceph, in a fresh clone.
-`scripts/walk` does only what README asks of a newcomer first.
+`python -m tests.documentation.walk` runs README and the Ceph tutorial in a fresh clone. `scripts/walk` runs
+only README's first steps.
 """
 
 from __future__ import annotations
@@ -31,25 +29,25 @@ from tests.console.browser import CHROMIUM, chromium
 from tests.documentation.examples import Example, Failed, Shell, examples
 
 ROOT = Path(__file__).parents[2]
-BASE_PORT = 8400  # of the pages
-NODES = 5  # as many as a page may have: `up`'s three, and those that are added
+BASE_PORT = 8400  # as used in the pages
+NODES = 5  # the most that a page may use: three from `up`, plus added members
 UP = re.compile(r"^((?:\S*/)?(?:scripts/up|raftkv up)\b)(.*)$", re.DOTALL)
 KILLS_A_NODE = re.compile(r"kill -9 .*\bleader\.pid\b")
 EXAMPLE_SECONDS = 300  # the first `scripts/up` installs from a package index
 STOP_SECONDS = 30
 FIRST_STEPS_SECONDS_MAX = 180
 READY = "ready: 3 of 3"
-RAFTKV_RUNS = "```sh\nraftkv up\n```\n"  # what a page takes for granted, where it starts no nodes itself
-PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # with `raftkv`
+RAFTKV_RUNS = "```sh\nraftkv up\n```\n"  # assumed by pages that start no nodes themselves
+PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # includes `raftkv`
 
-# What is left out of README's walk: a pattern, and why.
+# README commands to skip, as patterns with their reasons.
 LEFT_OUT = {
     r"^scripts/test\b": "it takes many minutes, and this walk is one of its tests",
 }
 
 
 class Walk:
-    """A shell in `directory`, and the cluster that the page's commands started there last."""
+    """A shell in `directory`, and the cluster that the page's commands most recently started there."""
 
     def __init__(
         self,
@@ -63,14 +61,14 @@ class Walk:
         self.base_port = base_port or free_base_port()
         self.left_out: list[tuple[str, str]] = []
         self._directory = directory
-        self._reasons = left_out or {}
+        self._skip_reasons = left_out or {}
         self._say = say
         endpoints = ",".join(f"127.0.0.1:{self.base_port + 10 * number}" for number in range(3))
-        moved = {} if self.base_port == BASE_PORT else {"RAFTKV_ENDPOINTS": endpoints}
+        overrides = {} if self.base_port == BASE_PORT else {"RAFTKV_ENDPOINTS": endpoints}
         self._endpoints = endpoints
-        self._shell = Shell(directory, {**moved, **(environment or {})})
+        self._shell = Shell(directory, {**overrides, **(environment or {})})
         self._log = Path(tempfile.mkstemp(prefix="raftkv-walk-")[1])
-        self._up: int | None = None
+        self._up_pid: int | None = None
 
     def __enter__(self) -> Walk:
         return self
@@ -79,14 +77,14 @@ class Walk:
         try:
             self._stop()
         except Failed:
-            if kind is None:  # else what came first says more
+            if kind is None:  # otherwise the earlier error is more informative
                 raise
         finally:
             self._shell.__exit__()
             self._log.unlink(missing_ok=True)
 
     def through(self, page: str) -> int:
-        """Runs every example, and returns how many. Raises Failed at the first that is otherwise."""
+        """Runs every example and returns their number. Raises Failed at the first mismatch."""
         count = 0
         for example in examples(self.with_ports(page)):
             self.run(example)
@@ -94,14 +92,16 @@ class Walk:
         return count
 
     def run(self, example: Example) -> None:
-        reason = next((why for what, why in self._reasons.items() if re.search(what, example.text)), None)
+        reason = next(
+            (why for pattern, why in self._skip_reasons.items() if re.search(pattern, example.text)), None
+        )
         if reason is not None:
             self.left_out.append((example.text, reason))
             self._say(f"left out: {example.text}\n    {reason}")
             return
         self._say(f"$ {example.text}")
         if example.program:
-            self._program(example)
+            self._run_program(example)
         elif (up := UP.match(example.text)) is not None:
             self._start(example, f"{up[1]} --base-port {self.base_port}{up[2]}")
         else:
@@ -111,52 +111,52 @@ class Walk:
                 self._wait_ready(example, before + 1)
 
     def with_ports(self, text: str) -> str:
-        """8400 and 8401 are the first node's, 8410 and 8411 the second's, and so on."""
+        """Substitutes this walk's ports. The first node has 8400 and 8401, the second 8410 and 8411, etc."""
 
-        def moved(port: re.Match[str]) -> str:
+        def replace_port(port: re.Match[str]) -> str:
             return f"127.0.0.1:{self.base_port + int(port[1])}"
 
-        return re.sub(r"127\.0\.0\.1:84([0-4][01])\b", moved, text)
+        return re.sub(r"127\.0\.0\.1:84([0-4][01])\b", replace_port, text)
 
-    # --- the parts ----------------------------------------------------------------------------------
+    # --- Internals ----------------------------------------------------------------------------------
 
-    def _program(self, example: Example) -> None:
+    def _run_program(self, example: Example) -> None:
         python = self._directory / ".venv" / "bin" / "python"
         words = [str(python if python.exists() else sys.executable), "-c", example.text]
         self._shell.check(Example(example.line, shlex.join(words), example.printed), EXAMPLE_SECONDS)
 
     def _start(self, example: Example, command: str) -> None:
-        """In the background, until it says that it is ready."""
+        """Runs an `up` command in the background and waits until it reports readiness."""
         self._stop()
-        self._log.write_bytes(b"")  # the shell's child does it too, but after `echo`
-        code, shown, errors = self._shell.run(f"{command} >>{self._log} 2>&1 & echo $!")
+        self._log.write_bytes(b"")  # the shell's child does this too, but only after `echo`
+        code, output, errors = self._shell.run(f"{command} >>{self._log} 2>&1 & echo $!")
         if code != 0:
-            raise Failed(f"{command}\n{shown}\n{errors}")
-        self._up = int(shown)
+            raise Failed(f"{command}\n{output}\n{errors}")
+        self._up_pid = int(output)
         self._wait_ready(example, 1)
 
     def _wait_ready(self, example: Example, times: int) -> None:
-        """Until the cluster has said so that many times."""
+        """Waits until the cluster has reported readiness `times` times."""
         deadline = time.monotonic() + EXAMPLE_SECONDS
         while (log := self._log.read_text()).count(READY) < times:
-            gone = not Path(f"/proc/{self._up}").exists()
-            if gone or time.monotonic() > deadline:
-                self._up = None if gone else self._up
+            exited = not Path(f"/proc/{self._up_pid}").exists()
+            if exited or time.monotonic() > deadline:
+                self._up_pid = None if exited else self._up_pid
                 raise Failed(f"line {example.line}: {example.text} did not get ready\n{log}")
             time.sleep(0.1)
 
     def _stop(self) -> None:
-        if self._up is None:
+        if self._up_pid is None:
             return
-        pid, self._up = self._up, None
-        # The shell is its parent, so its `wait` alone can tell that it is gone.
+        pid, self._up_pid = self._up_pid, None
+        # The shell is its parent, so only the shell's `wait` can reap it.
         code, _, _ = self._shell.run(f"kill -TERM {pid}; wait {pid}", STOP_SECONDS)
         if code not in (0, 128 + signal.SIGTERM):
             raise Failed(f"the cluster ended with code {code}\n{self._log.read_text()}")
 
 
 def free_base_port() -> int:
-    """The pages' own, or another where one of those is taken."""
+    """Returns the base port of the pages, or a free one if any of their ports is in use."""
     if all(port_is_free("127.0.0.1", port) for port in ports_of(BASE_PORT, NODES)):
         return BASE_PORT
     return find_base_port(NODES)
@@ -165,10 +165,10 @@ def free_base_port() -> int:
 # --- README in a fresh clone -----------------------------------------------------------------------------
 
 
-def in_a_fresh_clone(directory: Path, say: Callable[[str], None]) -> Walk:
+def clone_and_walk(directory: Path, say: Callable[[str], None]) -> Walk:
     clone = directory / "raftkv"
     subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", str(ROOT), str(clone)], check=True)
-    # As a newcomer's shell: without the venv that this one may run in.
+    # Leave this process's venv, which a new user's shell would not have.
     path = os.pathsep.join(
         entry for entry in os.environ["PATH"].split(os.pathsep) if Path(entry) != Path(sys.executable).parent
     )
@@ -180,14 +180,16 @@ def in_a_fresh_clone(directory: Path, say: Callable[[str], None]) -> Walk:
 
 
 def start_and_rest(readme: str) -> tuple[str, str]:
-    """README up to the end of its section "Start", and what comes then, in its own lines."""
+    """Splits README after its "Start" section, preserving line numbers."""
     end = readme.index("\n## ", readme.index("\n## Start\n") + 1)
     return readme[:end], "\n" * readme[:end].count("\n") + readme[end:]
 
 
 def first_steps(walk: Walk, start: str, say: Callable[[str], None]) -> int:
-    """Follows README up to the end of its section "Start", and opens the console where it says. Returns how
-    many commands that took, without `git clone`. Raises Failed."""
+    """Runs README through its "Start" section and opens the console.
+
+    Returns the number of commands, not counting `git clone`. Raises Failed.
+    """
     count = walk.through(start)
     page = re.search(r"<(http://\S+)>", walk.with_ports(start))
     assert page is not None
@@ -204,10 +206,12 @@ def first_steps(walk: Walk, start: str, say: Callable[[str], None]) -> int:
 
 
 def newcomer(directory: Path, say: Callable[[str], None]) -> Walk:
-    """Walks through all of README in a fresh clone, and then through docs/ceph.md where Debian's ceph-mon and
-    ceph-osd are installed. Raises Failed."""
+    """Runs all of README in a fresh clone, then docs/ceph.md if ceph-mon and ceph-osd are installed.
+
+    Raises Failed if an example fails.
+    """
     clone = directory / "raftkv"
-    with in_a_fresh_clone(directory, say) as walk:
+    with clone_and_walk(directory, say) as walk:
         start, rest = start_and_rest((clone / "README.md").read_text())
         try:
             count = first_steps(walk, start, say) + walk.through(rest)
@@ -238,7 +242,7 @@ def main() -> int:
         try:
             if arguments.first_steps:
                 began = time.monotonic()
-                with in_a_fresh_clone(Path(directory), say) as walk:
+                with clone_and_walk(Path(directory), say) as walk:
                     start, _ = start_and_rest((Path(directory) / "raftkv" / "README.md").read_text())
                     count = first_steps(walk, start, say)
                     seconds = time.monotonic() - began

@@ -13,5 +13,5 @@ __all__ = ["raftkv_node", "raftkv_settings"]
 
 @pytest.fixture
 async def client(raftkv_node: Node) -> AsyncIterator[Client]:
-    async with Client(raftkv_node.url, timeout_s=100) as made:
-        yield made
+    async with Client(raftkv_node.url, timeout_s=100) as client:
+        yield client

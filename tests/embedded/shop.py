@@ -1,5 +1,7 @@
-"""A program for test_crashes.py: an embedded member that counts and records numbered orders until it is
-killed. It prints `acknowledged KEY COUNT` for each one. With `report` it prints the state instead."""
+"""An embedded member for `test_crashes.py` that counts and records orders until it is killed.
+
+It prints `acknowledged KEY COUNT` for each order. With `report` it prints the state instead.
+"""
 
 from __future__ import annotations
 
@@ -14,18 +16,18 @@ from raftkv.embedded import Node
 from raftkv.objects import Replica, replica
 
 
-async def main(settings: dict, life: str) -> None:
+async def main(settings: dict, run_name: str) -> None:
     replica.SEGMENT_ENTRIES_MAX = 8  # so that kills also hit checkpoints
     counter, orders, pool = ReplCounter(), ReplDict(), ReplSet()
     async with Node(**settings, client_options={"timeout_s": 100}) as node:
         await node.ready
         async with Replica(node.client, "shop", {"counter": counter, "orders": orders, "pool": pool}) as shop:
-            if life == "report":
+            if run_name == "report":
                 await shop.refresh()
                 print(json.dumps([counter.get(), orders.rawData(), sorted(pool.rawData())]), flush=True)
                 await asyncio.Future()
             for number in itertools.count():
-                key = f"{life}-{number}"
+                key = f"{run_name}-{number}"
                 count = await counter.inc()
                 pool.update({key + "a", key + "b"})
                 pool.pop()

@@ -1,4 +1,4 @@
-"""What replicated objects can hold, and what a reader refuses."""
+"""The types that replicated objects can hold, and the data that the decoder rejects."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_types_are_preserved(value: object) -> None:
     assert repr(CODEC.decode(CODEC.encode(value))) == repr(value)
 
 
-def test_shared_and_cyclic_objects_stay_so() -> None:
+def test_shared_and_cyclic_references_are_preserved() -> None:
     basket = Basket([])
     basket.orders.append(basket)
     state = CODEC.decode(CODEC.encode({"pair": Pair(1, basket.orders), "a": basket, "b": [basket]}))
@@ -93,7 +93,7 @@ def test_shared_and_cyclic_objects_stay_so() -> None:
 
 
 @pytest.mark.parametrize("value", [Basket([]), Colour.RED, Pair(1, []), print, Basket], ids=repr)
-def test_a_type_that_is_not_registered_is_neither_written_nor_read(value: object) -> None:
+def test_an_unregistered_type_is_neither_encoded_nor_decoded(value: object) -> None:
     with pytest.raises(TypeError, match="is not plain data"):
         Codec().encode([value])
     if value is not print:

@@ -19,14 +19,14 @@ ROOT = Path(__file__).parents[2]
 class Programs:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.lives = 0
+        self.starts = 0
         self._settings = [{**member, "data_dir": str(directory / member["name"])} for member in members(3)]
         self._running: dict[int, tuple[subprocess.Popen, Path]] = {}
 
-    def start(self, number: int, life: str = "") -> None:
-        self.lives += 1
-        output = self.directory / f"{self.lives}.{life or 'out'}"
-        arguments = [json.dumps(self._settings[number]), life or f"life{self.lives}"]
+    def start(self, number: int, run_name: str = "") -> None:
+        self.starts += 1
+        output = self.directory / f"{self.starts}.{run_name or 'out'}"
+        arguments = [json.dumps(self._settings[number]), run_name or f"life{self.starts}"]
         with output.open("w") as file:
             command = [sys.executable, "-m", "tests.embedded.shop", *arguments]
             self._running[number] = subprocess.Popen(command, stdout=file, cwd=ROOT), output
@@ -40,7 +40,7 @@ class Programs:
 
     def lines(self, number: int) -> list[str]:
         process, output = self._running[number]
-        assert process.poll() is None, "a program has ended by itself"
+        assert process.poll() is None, "a program exited unexpectedly"
         return output.read_text().split("\n")[:-1]
 
     def wait_for_progress(self) -> None:
@@ -50,9 +50,9 @@ class Programs:
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Iterator[Programs]:
-    made = Programs(tmp_path)
-    yield made
-    made.kill(0, 1, 2)
+    programs = Programs(tmp_path)
+    yield programs
+    programs.kill(0, 1, 2)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_no_call_is_lost_or_repeated(programs: Programs, kills: list[tuple[int, 
         if len(victims) == 1:
             programs.wait_for_progress()
         down = victims
-    writers = programs.lives
+    writers = programs.starts
     for number in range(3):
         programs.start(number, "report")
     reports = [json.loads(wait_until(lambda n=number: programs.lines(n))[0]) for number in range(3)]

@@ -1,4 +1,4 @@
-"""A mirror shows whole revisions, and survives whatever happens to its watch."""
+"""A mirror exposes only complete revisions, and survives failures of its watch."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.fake_node import FakeNode, Reply
 from tests.waiting import until
 
 
-async def test_a_snapshot_never_changes_and_has_keys_without_the_prefix(client: Client) -> None:
+async def test_a_snapshot_is_immutable_and_strips_the_prefix(client: Client) -> None:
     await client.txn([], [Put("app/host", "a"), Put("app/limits", '{"rate": 5}'), Put("apple", "no")])
     async with client.mirror("app/") as mirror:
         before = mirror.current
@@ -31,12 +31,12 @@ async def test_a_snapshot_never_changes_and_has_keys_without_the_prefix(client: 
         after.text("host")
 
 
-def test_a_reader_on_another_thread_never_sees_half_a_transaction(raftkv_node: Node) -> None:
+def test_a_reader_thread_never_sees_a_partial_transaction(raftkv_node: Node) -> None:
     client, names = raftkv_node.client, [f"app/{number}" for number in range(50)]
 
     def write() -> None:
-        for round in range(31):
-            client.txn([], [Put(name, str(round)) for name in names])
+        for generation in range(31):
+            client.txn([], [Put(name, str(generation)) for name in names])
 
     with client.mirror("app/") as mirror, ThreadPoolExecutor() as pool:
         writing = pool.submit(write)
@@ -48,7 +48,7 @@ def test_a_reader_on_another_thread_never_sees_half_a_transaction(raftkv_node: N
         writing.result()
 
 
-async def test_it_is_ready_only_once_every_page_has_been_loaded(client: Client) -> None:
+async def test_a_mirror_is_ready_only_after_loading_every_page(client: Client) -> None:
     await client.batch(({"key": f"app/{n}", "value": "v"} for n in range(700)), lambda _: None)
     async with client.mirror("app/", wait=False) as mirror:
         assert not mirror.ready
@@ -58,7 +58,7 @@ async def test_it_is_ready_only_once_every_page_has_been_loaded(client: Client) 
         assert mirror.ready
 
 
-async def test_updates_end_with_the_block(client: Client) -> None:
+async def test_updates_end_when_the_mirror_closes(client: Client) -> None:
     async with client.mirror("app/") as mirror:
         updates = mirror.updates()
         assert len(await anext(updates)) == 0
@@ -75,19 +75,21 @@ def page(revision: int, *keys: str) -> dict:
     return {"revision": revision, "items": [{"key": key, **fields} for key in keys]}
 
 
-@pytest.mark.parametrize("left", [(), ("c",)])
-async def test_a_new_listing_replaces_everything_and_a_cut_one_is_ignored(left: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("remaining", [(), ("c",)])
+async def test_a_new_listing_replaces_the_state_and_a_truncated_one_is_ignored(
+    remaining: tuple[str, ...],
+) -> None:
     replies = (
         stream(page(5, "a", "b"), {"revision": 5, "ready": True}, {"code": "compacted"}),
         stream(page(8, "cut")),
-        stream(*([page(9, *left)] if left else []), {"revision": 9, "ready": True}),
+        stream(*([page(9, *remaining)] if remaining else []), {"revision": 9, "ready": True}),
     )
     async with FakeNode(*replies) as node, Client(node.url) as client, client.mirror("") as mirror:
-        assert tuple(await mirror.wait(9)) == left
+        assert tuple(await mirror.wait(9)) == remaining
         assert all("after=5" in request.target for request in node.requests[1:3])
 
 
-async def test_it_keeps_its_snapshot_through_an_outage_and_then_catches_up(tmp_path: Path) -> None:
+async def test_a_mirror_keeps_its_snapshot_through_an_outage_and_catches_up(tmp_path: Path) -> None:
     node = Node(data_dir=tmp_path, **single_node())
     async with node:
         await node.client.put("app/colour", "red")
@@ -106,8 +108,8 @@ async def test_it_keeps_its_snapshot_through_an_outage_and_then_catches_up(tmp_p
 async def test_a_rejected_watch_is_an_error_on_entry(tmp_path: Path) -> None:
     async with (
         Node(data_dir=tmp_path, auth="tokens", bootstrap_token=new_token()[1]) as node,
-        Client(node.url) as stranger,
+        Client(node.url) as anonymous,
     ):
         with pytest.raises(BadRequest, match="unauthenticated"):
-            async with stranger.mirror("app/"):
+            async with anonymous.mirror("app/"):
                 pass

@@ -1,4 +1,4 @@
-"""A node inside a program: how it starts, stops and fails, and what it leaves alone."""
+"""An embedded node: how it starts, stops and fails, and that it leaves its host process unchanged."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.waiting import HANG_S, wait_until
 
 
 def python(program: str, *arguments: object) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "error", "-c", program, *map(str, arguments)], capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def test_data_survives_a_restart(tmp_path: Path) -> None:
@@ -108,13 +108,13 @@ def test_settings_come_from_arguments_then_the_environment_then_the_file(tmp_pat
     file = tmp_path / "raftkv.toml"
     file.write_text("key_bytes_max = 100\nexports_max = 1\nheaders_max = 10\n")
     environment = {"RAFTKV_EXPORTS_MAX": "2", "RAFTKV_HEADERS_MAX": "20"}
-    given = {"data_dir": tmp_path / "data", "headers_max": 30, "archive_interval": 0.5, **single_node()}
-    with Node(config=file, environment=environment, **given) as node:
+    arguments = {"data_dir": tmp_path / "data", "headers_max": 30, "archive_interval": 0.5, **single_node()}
+    with Node(config=file, environment=environment, **arguments) as node:
         limits = {limit["name"]: limit["value"] for limit in node.client.limits()["limits"]}
     assert (limits["key_bytes_max"], limits["exports_max"], limits["headers_max"]) == (100, 2, 30)
 
 
-def test_the_variables_of_the_process_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_environment_variables_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_AUTH", "nonsense")
     monkeypatch.setenv("RAFTKV_ENDPOINTS", "127.0.0.1:1")
     with Node(data_dir=tmp_path) as node:
@@ -132,7 +132,7 @@ def test_the_variables_of_the_process_are_ignored(tmp_path: Path, monkeypatch: p
         ({"name": "n1", "member": "n1=127.0.0.1:1,http://127.0.0.1:2"}, "--secret-file is not set"),
     ],
 )
-def test_a_bad_setting_is_named(settings: dict, message: str, tmp_path: Path) -> None:
+def test_an_invalid_setting_is_named_in_the_error(settings: dict, message: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=message), Node(**{"data_dir": tmp_path, **settings}):
         pass
 
@@ -146,15 +146,15 @@ def test_the_client_of_a_secured_node_has_credentials(tmp_path: Path) -> None:
         assert node.client.put("hello", "world").created
 
 
-def test_each_node_has_its_own_audit_file_whatever_the_log_level(tmp_path: Path, caplog) -> None:
+def test_each_node_has_its_own_audit_file_at_any_log_level(tmp_path: Path, caplog) -> None:
     caplog.set_level(logging.CRITICAL, "raftkv")
 
     def audited(name: str) -> Node:
         secured = {"auth": "tokens", "bootstrap_token": new_token()[1]}
         return Node(data_dir=tmp_path / name, audit_file=tmp_path / f"{name}.log", **secured)
 
-    with audited("a") as node, audited("b"), SyncClient(node.url) as stranger, pytest.raises(BadRequest):
-        stranger.get("hello")
+    with audited("a") as node, audited("b"), SyncClient(node.url) as anonymous, pytest.raises(BadRequest):
+        anonymous.get("hello")
     events = {
         name: [line.split()[3] for line in (tmp_path / f"{name}.log").read_text().splitlines()]
         for name in "ab"
@@ -165,19 +165,19 @@ def test_each_node_has_its_own_audit_file_whatever_the_log_level(tmp_path: Path,
 # --- failures ----------------------------------------------------------------------------------------------
 
 
-def descriptors() -> int:
+def open_file_count() -> int:
     return len(os.listdir("/dev/fd"))
 
 
 def test_a_failed_start_releases_everything(tmp_path: Path) -> None:
     with Node(data_dir=tmp_path) as node:
         node.client.put("hello", "world")
-    before = descriptors(), threading.active_count()
+    before = open_file_count(), threading.active_count()
     with Node(data_dir=tmp_path), pytest.raises(JournalLocked), Node(data_dir=tmp_path):
         pass
     for setting in ("api", "raft"):
-        with socket.create_server(("127.0.0.1", 0)) as taken:
-            address = {setting: f"127.0.0.1:{taken.getsockname()[1]}"}
+        with socket.create_server(("127.0.0.1", 0)) as occupied:
+            address = {setting: f"127.0.0.1:{occupied.getsockname()[1]}"}
             with pytest.raises(ConfigError, match="already in use"), Node(data_dir=tmp_path, **address):
                 pass
     segment = min((tmp_path / "journal").iterdir())
@@ -188,7 +188,7 @@ def test_a_failed_start_releases_everything(tmp_path: Path) -> None:
     segment.write_bytes(intact)
     with Node(data_dir=tmp_path) as node:
         assert node.client.get("hello").value == b"world"
-    assert descriptors() <= before[0]
+    assert open_file_count() <= before[0]
     assert threading.active_count() <= before[1]
 
 
@@ -202,7 +202,7 @@ def test_a_start_that_fails_late_releases_the_journal(tmp_path: Path) -> None:
             pass
 
 
-def break_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def fail_disk_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise OSError(5, "Input/output error")
 
@@ -213,7 +213,7 @@ def test_a_failed_node_stops_serving_and_raises_at_the_end(tmp_path: Path, monke
     with ExitStack() as block:
         node = block.enter_context(Node(data_dir=tmp_path))
         node.client.put("hello", "world")
-        break_the_disk(monkeypatch)
+        fail_disk_writes(monkeypatch)
         while not node.stopped.done():
             with pytest.raises(ClientError):
                 node.client.put("hello", "lost", timeout_s=0.5)
@@ -229,7 +229,7 @@ def test_a_failed_node_stops_serving_and_raises_at_the_end(tmp_path: Path, monke
 async def test_a_failed_node_interrupts_an_asynchronous_block(tmp_path: Path, monkeypatch) -> None:
     async def application() -> None:
         async with Node(data_dir=tmp_path) as node:
-            break_the_disk(monkeypatch)
+            fail_disk_writes(monkeypatch)
             await node.client.put("hello", "lost", timeout_s=100)
 
     with pytest.raises(Fatal, match="Input/output error"):
@@ -254,9 +254,9 @@ async def test_cancellation_stops_the_node(tmp_path: Path, when: str) -> None:
     assert node.stopped.result(0) is None
 
 
-# --- the host ----------------------------------------------------------------------------------------------
+# --- The host process --------------------------------------------------------------------------------------
 
-HOST = """
+HOST_PROGRAM = """
 import asyncio, gc, logging, os, resource, signal, sys, threading
 
 def state():
@@ -294,8 +294,8 @@ for other in (during, state()):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("workers", [0, 1])
-def test_nothing_process_wide_changes(tmp_path: Path, workers: int) -> None:
-    assert python(HOST, tmp_path / "data", workers) == ""
+def test_no_process_wide_state_changes(tmp_path: Path, workers: int) -> None:
+    assert python(HOST_PROGRAM, tmp_path / "data", workers) == ""
 
 
 def test_a_program_can_exit_without_leaving_the_block(tmp_path: Path) -> None:
@@ -321,11 +321,11 @@ def test_with_a_fresh_node(raftkv_node, raftkv_settings):
     assert raftkv_node.client.put("hello", "world").created
     assert raftkv_node.client.status()["name"] == raftkv_settings.get("name", "n1")
 """)
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-W", "error"],
         cwd=tmp_path,
         env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
     )
-    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert "3 passed" in result.stdout, result.stdout + result.stderr

@@ -42,7 +42,7 @@ def short_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def shared(client: Client, consumer, **options) -> AsyncIterator:
+async def replicated_object(client: Client, consumer, **options) -> AsyncIterator:
     async with Replica(client, "app", {"it": consumer}, **options):
         yield consumer
 
@@ -127,7 +127,7 @@ def test_threads_use_sync_callbacks_and_futures(raftkv_node) -> None:
     assert (raised.value.errorCode, raised.value.outcome) == (FAIL_REASON.DISCARDED, "not_applied")
 
 
-async def test_concurrent_writers_agree_on_one_order_that_keeps_their_own(client: Client) -> None:
+async def test_concurrent_writers_agree_on_an_order_consistent_with_their_own(client: Client) -> None:
     lists = [ReplList() for _ in range(3)]
 
     async def write(number: int) -> None:
@@ -143,15 +143,15 @@ async def test_concurrent_writers_agree_on_one_order_that_keeps_their_own(client
         await asyncio.gather(*map(write, range(3)))
         for opened in (first, second, third):
             await opened.refresh()
-    async with shared(client, ReplList()) as late:
-        assert all(copy.rawData() == late.rawData() for copy in lists)
+    async with replicated_object(client, ReplList()) as late_joiner:
+        assert all(copy.rawData() == late_joiner.rawData() for copy in lists)
     for number in range(3):
-        assert [step for writer, step in late.rawData() if writer == number] == list(range(60))
+        assert [step for writer, step in late_joiner.rawData() if writer == number] == list(range(60))
 
 
-async def test_an_exception_goes_to_the_caller_and_stops_nobody(client: Client, caplog) -> None:
+async def test_an_exception_reaches_the_caller_and_stops_no_replica(client: Client, caplog) -> None:
     outcomes = []
-    async with shared(client, ReplSet()) as members:
+    async with replicated_object(client, ReplSet()) as members:
         with pytest.raises(KeyError):
             await members.remove("missing")
         members.remove("missing", callback=lambda *outcome: outcomes.append(outcome))
@@ -164,12 +164,12 @@ async def test_an_exception_goes_to_the_caller_and_stops_nobody(client: Client, 
     assert [message.split()[:2] for message in caplog.messages if "it.remove" in message] == [
         ["call_failed", "method=it.remove"]
     ]
-    async with shared(client, ReplSet()) as other:
+    async with replicated_object(client, ReplSet()) as other:
         assert other.rawData() == {"a", "b", "c"}
 
 
-async def test_a_bad_call_is_refused_before_it_reaches_the_log(client: Client) -> None:
-    async with shared(client, ReplList()) as items:
+async def test_an_invalid_call_is_rejected_before_it_is_logged(client: Client) -> None:
+    async with replicated_object(client, ReplList()) as items:
         with pytest.raises(TypeError, match="Item is not plain data"):
             items.append(Item("hat"))
         with pytest.raises(RuntimeError, match="would block"):
@@ -189,42 +189,45 @@ async def test_nested_calls_and_calls_through_super_are_applied_once(client: Cli
         def add_checked(self, name: str):
             return super().add(Item(name.lower()))
 
-    async with shared(client, Checked(), types=[Item]) as one, shared(client, Checked(), types=[Item]) as two:
-        assert await one.add_twice("hat") == 2
-        assert await two.add_checked("CAP") == 3
-        assert await one.add(item=Item("last")) == 4
-        assert isinstance(one, Checked)
+    async with (
+        replicated_object(client, Checked(), types=[Item]) as first,
+        replicated_object(client, Checked(), types=[Item]) as second,
+    ):
+        assert await first.add_twice("hat") == 2
+        assert await second.add_checked("CAP") == 3
+        assert await first.add(item=Item("last")) == 4
+        assert isinstance(first, Checked)
 
 
-async def test_a_checkpoint_keeps_shared_objects_shared(client: Client) -> None:
-    async with shared(client, Shop(), types=[Item]) as shop:
+async def test_a_checkpoint_preserves_shared_references(client: Client) -> None:
+    async with replicated_object(client, Shop(), types=[Item]) as shop:
         for number in range(5):
             await shop.add(Item(str(number)))
-    async with shared(client, Shop(), types=[Item]) as restored:
+    async with replicated_object(client, Shop(), types=[Item]) as restored:
         assert restored.stock[0] is restored.by_name["0"]
 
 
 async def test_locks_exclude_each_other_and_are_renewed(client: Client) -> None:
-    one, two = ReplLockManager(3600), ReplLockManager(3600)
+    first, second = ReplLockManager(3600), ReplLockManager(3600)
     try:
-        async with shared(client, one), shared(client, two):
-            assert await one.tryAcquire("job") is True
-            assert await asyncio.to_thread(two.tryAcquire, "job", sync=True) is False
-            assert (one.isAcquired("job"), two.isAcquired("job")) == (True, False)
-            await one.release("job")
-            assert await two.tryAcquire("job") is True
+        async with replicated_object(client, first), replicated_object(client, second):
+            assert await first.tryAcquire("job") is True
+            assert await asyncio.to_thread(second.tryAcquire, "job", sync=True) is False
+            assert (first.isAcquired("job"), second.isAcquired("job")) == (True, False)
+            await first.release("job")
+            assert await second.tryAcquire("job") is True
             async for change in client.watch(prefix="app/log/", after=1):
                 if b"prolongate" in (change.value or b""):
                     break
     finally:
-        one.destroy()
-        two.destroy()
+        first.destroy()
+        second.destroy()
 
 
-# --- exactly once ------------------------------------------------------------------------------------------
+# --- Exactly-once delivery ---------------------------------------------------------------------------------
 
 
-async def test_an_append_that_is_repeated_at_any_later_time_does_nothing(client: Client, monkeypatch) -> None:
+async def test_a_retried_append_is_never_applied_twice(client: Client, monkeypatch) -> None:
     sent, append = [], Log.append
 
     async def lose_the_response(log: Log, *arguments) -> None:
@@ -234,11 +237,11 @@ async def test_an_append_that_is_repeated_at_any_later_time_does_nothing(client:
             raise OutcomeUnknown(LOST)
 
     monkeypatch.setattr(Log, "append", lose_the_response)
-    async with shared(client, ReplCounter()) as counter:
+    async with replicated_object(client, ReplCounter()) as counter:
         assert [await counter.inc() for _ in range(11)] == list(range(1, 12))
     for arguments in sent:  # most of these entries have been compacted
         await append(Log(client, "app"), *arguments)
-    async with shared(client, ReplCounter()) as other:
+    async with replicated_object(client, ReplCounter()) as other:
         assert other.get() == 11
 
 
@@ -247,20 +250,20 @@ async def test_calls_wait_through_an_outage_and_the_queue_is_bounded(client: Cli
         raise Unavailable(Problem(0, "unreachable", "", "not_applied", True))
 
     monkeypatch.setattr(replica, "QUEUED_CALLS_MAX", 2)
-    async with shared(client, ReplCounter()) as counter:
+    async with replicated_object(client, ReplCounter()) as counter:
         with monkeypatch.context() as outage:
             outage.setattr(Log, "append", unavailable)
-            with pytest.raises(CallFailed) as late:
+            with pytest.raises(CallFailed) as late_joiner:
                 await asyncio.to_thread(counter.inc, sync=True, timeout=0.05)
             calls = [counter.inc() for _ in range(3)]
-        assert (late.value.errorCode, late.value.outcome) == ("Timeout", "unknown")
+        assert (late_joiner.value.errorCode, late_joiner.value.outcome) == ("Timeout", "unknown")
         assert calls[2].exception(0).errorCode == FAIL_REASON.QUEUE_FULL
         assert await calls[0] == 2
 
 
-@pytest.mark.parametrize("calls_of_others", [1, 10], ids=["in the log", "in a checkpoint"])
+@pytest.mark.parametrize("missed_calls", [1, 10], ids=["in the log", "in a checkpoint"])
 async def test_a_replica_that_missed_history_catches_up(
-    client: Client, monkeypatch, calls_of_others: int
+    client: Client, monkeypatch, missed_calls: int
 ) -> None:
     follow, resume = replica.follow, asyncio.Event()
 
@@ -274,39 +277,39 @@ async def test_a_replica_that_missed_history_catches_up(
 
     with monkeypatch.context() as patch:
         patch.setattr(replica, "follow", paused)
-        async with shared(client, ReplCounter()) as behind:
-            await until(lambda: not behind._syncObj._getLeader())
-            call = behind.inc()
+        async with replicated_object(client, ReplCounter()) as lagging:
+            await until(lambda: not lagging._syncObj._getLeader())
+            call = lagging.inc()
             await client.changed("app/log/", after=1, timeout_s=100)
             patch.setattr(replica, "follow", lambda r, p, after: (paused if after else follow)(r, p, after))
-            async with shared(client, ReplCounter()) as other:
-                for _ in range(calls_of_others):
+            async with replicated_object(client, ReplCounter()) as other:
+                for _ in range(missed_calls):
                     await other.inc()
             await client._requests.write(
                 Request("DELETE", "/v1/history", {"before": await client.revision()})
             )
             resume.set()
-            if calls_of_others == 1:
+            if missed_calls == 1:
                 assert await call == 1
             else:
                 with pytest.raises(CallFailed) as raised:
                     await call
                 assert raised.value.outcome == "unknown"
-            assert await behind.inc() == calls_of_others + 2
+            assert await lagging.inc() == missed_calls + 2
 
 
 async def test_a_watch_that_hangs_is_replaced(client: Client, monkeypatch) -> None:
     follow = replica.follow
 
-    async def hangs_the_first_time(requests, prefix: str, after: int | None):
+    async def hang_once(requests, prefix: str, after: int | None):
         async for update in follow(requests, prefix, after):
             yield update
             if after is None:
                 await asyncio.Future()
 
-    monkeypatch.setattr(replica, "follow", hangs_the_first_time)
+    monkeypatch.setattr(replica, "follow", hang_once)
     monkeypatch.setattr(replica, "WATCH_PATIENCE_S", 0.01)
-    async with shared(client, ReplCounter()) as counter:
+    async with replicated_object(client, ReplCounter()) as counter:
         assert [await counter.inc(), await counter.inc()] == [1, 2]
 
 
@@ -315,25 +318,25 @@ async def test_a_watch_that_hangs_is_replaced(client: Client, monkeypatch) -> No
 
 async def test_checkpoints_bound_the_log_also_for_short_lived_processes(client: Client) -> None:
     for expected in range(1, 21):
-        async with shared(client, ReplCounter()) as counter:
+        async with replicated_object(client, ReplCounter()) as counter:
             assert await counter.inc() == expected
         assert len(await keys(client)) <= 6
 
 
 @pytest.mark.parametrize("raftkv_settings", [{"value_bytes_max": 4096}])
 async def test_a_large_state_is_chunked_and_an_unfinished_checkpoint_is_ignored(client: Client) -> None:
-    async with shared(client, ReplDict()) as mapping:
+    async with replicated_object(client, ReplDict()) as mapping:
         for number in range(20):
             await mapping.set(number, "x" * 1000)
     assert len(await keys(client, "checkpoints/")) > 2
     await client.put("app/checkpoints/000000000099/1-of-2", "half")
-    async with shared(client, ReplDict()) as restored:
+    async with replicated_object(client, ReplDict()) as restored:
         assert restored.rawData() == mapping.rawData()
 
 
 async def test_the_order_survives_an_export_and_an_import(client: Client, monkeypatch) -> None:
     monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 12)
-    async with shared(client, ReplList()) as items:
+    async with replicated_object(client, ReplList()) as items:
         for number in range(20):
             await items.append(number)
     async for item in client.export("app/"):
@@ -342,12 +345,12 @@ async def test_the_order_survives_an_export_and_an_import(client: Client, monkey
         assert copy.rawData() == list(range(20))
 
 
-# --- what a replica refuses --------------------------------------------------------------------------------
+# --- Errors ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("victim", ["segment", "log/000000000002", "log/000000000002/", "checkpoints/"])
-async def test_a_missing_key_is_noticed(client: Client, victim: str) -> None:
-    async with shared(client, ReplCounter()) as counter:
+async def test_a_missing_key_is_detected(client: Client, victim: str) -> None:
+    async with replicated_object(client, ReplCounter()) as counter:
         for _ in range(5):
             await counter.inc()
     await client.delete((await keys(client, victim))[0])
@@ -368,7 +371,7 @@ async def test_an_entry_that_cannot_be_applied_stops_the_replica(
     client: Client, line: str, message: str
 ) -> None:
     async def application() -> None:
-        async with shared(client, ReplCounter()):
+        async with replicated_object(client, ReplCounter()):
             await client.put("app/log/000000000001/x", "calls/1\n" + line)
             await asyncio.Future()
 
@@ -377,7 +380,7 @@ async def test_an_entry_that_cannot_be_applied_stops_the_replica(
 
 
 async def test_a_new_version_is_deployed_first_and_used_later(client: Client) -> None:
-    class New(ReplCounter):
+    class CounterV1(ReplCounter):
         @replicated
         def bump(self) -> int:
             return self.add(1)
@@ -386,9 +389,9 @@ async def test_a_new_version_is_deployed_first_and_used_later(client: Client) ->
         def bump(self) -> int:  # noqa: F811
             return self.add(100)
 
-    async with Replica(client, "app", {"it": (deployed := New()), "unused": ReplDict()}):
+    async with Replica(client, "app", {"it": (deployed := CounterV1()), "unused": ReplDict()}):
         assert [await deployed.bump() for _ in range(5)] == [1, 2, 3, 4, 5]
-        async with shared(client, New(), version=1) as switched:
+        async with replicated_object(client, CounterV1(), version=1) as switched:
             assert await switched.bump() == 105
         assert await deployed.bump() == 106
 
@@ -401,7 +404,7 @@ async def test_access_control_applies(raftkv_node) -> None:
     async with (
         Client(raftkv_node.url, token=token("read")) as reader,
         Client(raftkv_node.url, token=token("admin")) as writer,
-        shared(writer, ReplCounter()) as writable,
+        replicated_object(writer, ReplCounter()) as writable,
         Replica(reader, "app", {"it": (readable := ReplCounter())}) as reading,
     ):
         with pytest.raises(CallFailed, match="forbidden") as raised:
@@ -414,7 +417,7 @@ async def test_access_control_applies(raftkv_node) -> None:
     assert not list(raftkv_node.client.list("app/log/000000000001"))
 
 
-async def test_misuse_is_explained(client: Client) -> None:
+async def test_misuse_raises_a_helpful_error(client: Client) -> None:
     class Wrapped(SyncObjConsumer):
         @(lambda method: functools.wraps(method)(lambda self: method(self)))
         @replicated
@@ -428,6 +431,6 @@ async def test_misuse_is_explained(client: Client) -> None:
         Replica(client, "app", {}).__enter__()
     with pytest.raises(TypeError, match="outermost decorator"):
         await Replica(client, "app", {"it": Wrapped()}).__aenter__()
-    async with shared(client, ReplCounter()) as counter:
+    async with replicated_object(client, ReplCounter()) as counter:
         with pytest.raises(ValueError, match="already belongs"):
             Replica(client, "other", {"it": counter})

@@ -14,7 +14,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "embedded.md"
 
 
 @pytest.mark.slow
-def test_every_example_prints_what_the_page_says(tmp_path: Path) -> None:
+def test_examples_match_their_documented_output(tmp_path: Path) -> None:
     base_port = find_base_port(3)
     page = re.sub(r"\b84([0-2]\d)\b", lambda port: str(base_port + int(port[1])), PAGE.read_text())
     environment = {"PATH": PATH, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

@@ -24,7 +24,7 @@ async def fail(queue: Queue, message: str = "no route") -> int:
     return job.attempt
 
 
-async def listed(queue: Queue, state=None) -> list[JobStatus]:
+async def list_jobs(queue: Queue, state=None) -> list[JobStatus]:
     return [job async for job in queue.jobs(state)]
 
 
@@ -40,7 +40,7 @@ async def test_a_failed_job_is_delayed_while_others_go_ahead(client: Client) -> 
         await queue.put(str(number))
         async with queue.take() as job:
             assert job.value == b"%d" % number
-    assert await listed(queue) == [JobStatus(1, "delayed", 1, "ValueError: no route", b"bad")]
+    assert await list_jobs(queue) == [JobStatus(1, "delayed", 1, "ValueError: no route", b"bad")]
 
 
 async def test_the_delay_doubles_up_to_its_limit(client: Client) -> None:
@@ -59,7 +59,7 @@ async def test_a_job_that_succeeds_after_its_delay_leaves_nothing_behind(client:
     await fail(queue)
     async with queue.take() as job:
         assert (job.id, job.attempt) == (1, 2)
-        assert [job.state for job in await listed(queue)] == ["running"]
+        assert [job.state for job in await list_jobs(queue)] == ["running"]
     assert await keys(client) == ["mail/last"]
 
 
@@ -70,8 +70,8 @@ async def test_a_dead_letter_keeps_its_value_and_error_and_can_be_retried(
     queue = client.queue("mail", attempts_max=3, backoff_s=0)
     await queue.put(value)
     assert [await fail(queue, f"error {n}") for n in (1, 2, 3)] == [1, 2, 3]
-    assert await listed(queue) == [JobStatus(1, "dead", 3, "ValueError: error 3", value)]
-    assert await listed(queue, "ready") == []
+    assert await list_jobs(queue) == [JobStatus(1, "dead", 3, "ValueError: error 3", value)]
+    assert await list_jobs(queue, "ready") == []
     await queue.retry(1)
     with pytest.raises(NotFound, match="no dead letter 1"):
         await queue.retry(1)
@@ -91,7 +91,7 @@ async def test_a_job_that_kills_its_workers_becomes_a_dead_letter(client: Client
     await anext(client.watch(prefix="mail/dead/", initial=True))
     worker.cancel()
     await asyncio.wait([worker])
-    (dead,) = await listed(queue)
+    (dead,) = await list_jobs(queue)
     assert (dead.state, dead.attempts) == ("dead", 2)
     assert "worker stopped" in dead.error
 
@@ -102,7 +102,7 @@ async def test_a_cancelled_worker_releases_its_job_without_a_delay(client: Clien
     with suppress(asyncio.CancelledError):
         async with queue.take():
             raise asyncio.CancelledError
-    assert await listed(queue) == [JobStatus(1, "ready", 1, "", b"slow")]
+    assert await list_jobs(queue) == [JobStatus(1, "ready", 1, "", b"slow")]
 
 
 async def test_a_worker_that_lost_its_claim_does_not_disturb_the_next_one(client: Client) -> None:
@@ -112,7 +112,7 @@ async def test_a_worker_that_lost_its_claim_does_not_disturb_the_next_one(client
         async with queue.take():
             await client.put(CLAIM, "", ttl_s=HOUR_S)
             raise ValueError
-    assert [job.state for job in await listed(queue)] == ["running"]
+    assert [job.state for job in await list_jobs(queue)] == ["running"]
 
 
 async def test_queues_of_released_versions_keep_working(client: Client) -> None:
@@ -128,13 +128,13 @@ async def test_any_error_text_is_stored_and_truncated(client: Client) -> None:
     queue = client.queue("mail", attempts_max=1)
     await queue.put("bad")
     await fail(queue, "\udcff" + "x" * (2 << 20))
-    (dead,) = await listed(queue, "dead")
+    (dead,) = await list_jobs(queue, "dead")
     assert dead.error.startswith("ValueError: \\udcffxx")
     assert len(dead.error) < 1100
 
 
 @pytest.mark.parametrize("option", [{"attempts_max": 0}, {"backoff_s": -1}, {"backoff_s_max": float("nan")}])
-def test_a_bad_option_is_named(option: dict) -> None:
+def test_an_invalid_option_is_named_in_the_error(option: dict) -> None:
     with pytest.raises(ValueError, match=f"{next(iter(option))} must be"):
         Client("http://127.0.0.1:1").queue("mail", **option)
 

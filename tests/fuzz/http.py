@@ -1,7 +1,7 @@
-"""HTTP as bytes: one connection of a real `ApiServer`, without a socket.
+"""Fuzzes one socketless connection of a real `ApiServer` with raw bytes.
 
-The transport records the output, and the loop runs until it is idle. Every response must be valid
-HTTP/1.1, and none may be an internal error.
+The transport records the output, and the loop runs until it is idle. Every response must be valid HTTP/1.1,
+and none may be an internal error.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
 from tests.contract.local import LocalConsensus
 
-CONNECTIONS_A_SERVER = 500  # then the server is replaced, to bound the data that inputs write
-TURNS_MAX = 400  # loop iterations per input; a read takes twenty
-TURNS_IDLE = 30  # in a row without a write: it waits for the client
+CONNECTIONS_PER_SERVER = 500  # then the server is replaced, to bound the data that inputs write
+ITERATIONS_MAX = 400  # loop iterations per input; a read takes twenty
+IDLE_ITERATIONS = 30  # after this many without a write, the server is waiting for the client
 
 _STATUS = re.compile(rb"HTTP/1\.1 ([0-9]{3}) ")
 _INTERNAL = b'"code":"internal"'
@@ -86,31 +86,31 @@ class Wire(asyncio.Transport):
 
 
 class _Server:
-    """A node with a few keys. Whatever it would have logged or swallowed is kept in `complaints`."""
+    """A node with a few keys. Errors that the loop would have logged are kept in `loop_errors`."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self.loop.set_exception_handler(lambda _, context: self.complaints.append(repr(context)))
-        self.complaints: list[str] = []
-        self.left = 0
+        self.loop.set_exception_handler(lambda _, context: self.loop_errors.append(repr(context)))
+        self.loop_errors: list[str] = []
+        self.connections_left = 0
 
-    def renew(self) -> None:
+    def restart(self) -> None:
         consensus = LocalConsensus()
         for number, key in enumerate((b"a", b"b/c", b"n"), 1):
             consensus.machine.apply(number, 0, Put(key, b"%d" % number))
         self.api = ApiServer(KVService(consensus, name="n1"), limits=Limits(timeout_seconds_max=1))
-        self.left = CONNECTIONS_A_SERVER
+        self.connections_left = CONNECTIONS_PER_SERVER
 
-    async def converse(self, data: bytes) -> bytes:
-        self.left -= 1
+    async def exchange(self, data: bytes) -> bytes:
+        self.connections_left -= 1
         wire = Wire(self.loop)
         wire.protocol = protocol = self.api.connect()
         protocol.connection_made(wire)
-        rng, at = random.Random(data[0] if data else 0), 1
-        while at < len(data) and not wire.is_closing():
+        rng, offset = random.Random(data[0] if data else 0), 1
+        while offset < len(data) and not wire.is_closing():
             size = rng.choice((1, 5, 100, 10_000))
-            wire.protocol.data_received(data[at : at + size])
-            at += size
+            wire.protocol.data_received(data[offset : offset + size])
+            offset += size
             if rng.random() < 0.3:
                 await asyncio.sleep(0)
         await self._settle(wire)
@@ -118,7 +118,7 @@ class _Server:
             wire.close()
         await self._settle(wire)
         wire.close()
-        for _ in range(TURNS_MAX):
+        for _ in range(ITERATIONS_MAX):
             await asyncio.sleep(0)
             if not self.api.requests_in_flight and not self.api.connections_open:
                 break
@@ -126,11 +126,11 @@ class _Server:
 
     async def _settle(self, wire: Wire) -> None:
         idle, before = 0, -1
-        for _ in range(TURNS_MAX):
+        for _ in range(ITERATIONS_MAX):
             await asyncio.sleep(0)
             idle = idle + 1 if len(wire.written) == before else 0
             before = len(wire.written)
-            if wire.is_closing() or idle >= TURNS_IDLE:
+            if wire.is_closing() or idle >= IDLE_ITERATIONS:
                 return
 
 
@@ -142,18 +142,18 @@ def run(data: bytes) -> None:
     if _server is None:
         logging.getLogger("raftkv.http").setLevel(logging.CRITICAL)
         _server = _Server()
-    if not _server.left:
-        _server.renew()
-    written = _server.loop.run_until_complete(_server.converse(data))
-    assert not _server.complaints, _server.complaints
-    assert not written or _STATUS.match(written), f"an answer that is not HTTP/1.1: {written[:60]!r}"
-    assert _INTERNAL not in written, f"the node's own fault: {written[:2000]!r}"
+    if not _server.connections_left:
+        _server.restart()
+    written = _server.loop.run_until_complete(_server.exchange(data))
+    assert not _server.loop_errors, _server.loop_errors
+    assert not written or _STATUS.match(written), f"not an HTTP/1.1 response: {written[:60]!r}"
+    assert _INTERNAL not in written, f"internal error: {written[:2000]!r}"
     assert _server.api.connections_open == 0, "the connection is still counted"
     assert _server.api.requests_in_flight == 0, "a request is still counted"
 
 
 def samples() -> Sequence[bytes]:
-    """Each with a byte before it, which draws how it is cut."""
+    """Returns sample requests, each prefixed by a byte that seeds how it is split."""
     host = b"Host: n1\r\n"
 
     def request(line: bytes, headers: bytes = b"", body: bytes = b"") -> bytes:
@@ -161,7 +161,7 @@ def samples() -> Sequence[bytes]:
         return line + b" HTTP/1.1\r\n" + host + headers + length + b"\r\n" + body
 
     json = b"Content-Type: application/json\r\n"
-    made = [
+    requests = [
         request(b"GET /v1/kv/a"),
         request(b"GET /v1/kv/b%2Fc?format=json&consistency=stale&max_staleness_ms=5"),
         request(b"HEAD /v1/kv/a?min_revision=2&timeout=10ms", b'If-None-Match: "2", W/"3"\r\n'),
@@ -196,5 +196,10 @@ def samples() -> Sequence[bytes]:
         request(b"OPTIONS *"),
         b"GET /v1/kv/a HTTP/1.0\r\n\r\n",
     ]
-    pipelined = [b"".join(made[:2]), made[3] + made[4] + made[0], made[0] * 70, made[7] + made[12] + made[0]]
-    return [bytes([n % 256]) + payload for n, payload in enumerate((*made, *pipelined))]
+    pipelined = [
+        b"".join(requests[:2]),
+        requests[3] + requests[4] + requests[0],
+        requests[0] * 70,
+        requests[7] + requests[12] + requests[0],
+    ]
+    return [bytes([n % 256]) + payload for n, payload in enumerate((*requests, *pipelined))]

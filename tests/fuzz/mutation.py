@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 
-CHANGES_MAX = 6
+MUTATIONS_MAX = 6
 INPUT_BYTES_MAX = 8192
 INTERESTING = (
     0,
@@ -30,7 +30,7 @@ INTERESTING = (
     2**63,
     2**64 - 1,
 )
-FORMS = ("<B", "<H", "<I", "<Q", ">H", ">I", ">Q")
+INTEGER_FORMATS = ("<B", "<H", "<I", "<Q", ">H", ">I", ">Q")
 
 
 def inputs(samples: Sequence[bytes], seed: int) -> Iterator[bytes]:
@@ -39,8 +39,8 @@ def inputs(samples: Sequence[bytes], seed: int) -> Iterator[bytes]:
     rng = Random(seed)
     while True:
         data = bytearray(rng.choice(samples))
-        for _ in range(rng.randint(1, CHANGES_MAX)):
-            rng.choice(CHANGES)(rng, data, samples)
+        for _ in range(rng.randint(1, MUTATIONS_MAX)):
+            rng.choice(MUTATIONS)(rng, data, samples)
         yield bytes(data[:INPUT_BYTES_MAX])
 
 
@@ -55,18 +55,18 @@ def _set(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
 
 
 def _number(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
-    form = rng.choice(FORMS)
-    size = struct.calcsize(form)
+    integer_format = rng.choice(INTEGER_FORMATS)
+    size = struct.calcsize(integer_format)
     if len(data) >= size:
-        at = rng.randrange(len(data) - size + 1)
-        (there,) = struct.unpack_from(form, data, at)
-        value = rng.choice((*INTERESTING, there + 1, there - 1, len(data)))
-        struct.pack_into(form, data, at, value % 256**size)
+        offset = rng.randrange(len(data) - size + 1)
+        (current,) = struct.unpack_from(integer_format, data, offset)
+        value = rng.choice((*INTERESTING, current + 1, current - 1, len(data)))
+        struct.pack_into(integer_format, data, offset, value % 256**size)
 
 
 def _insert(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
-    at = rng.randint(0, len(data))
-    data[at:at] = rng.randbytes(rng.randint(1, 8))
+    offset = rng.randint(0, len(data))
+    data[offset:offset] = rng.randbytes(rng.randint(1, 8))
 
 
 def _repeat(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
@@ -80,31 +80,31 @@ def _delete(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
     del data[start:end]
 
 
-def _cut(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
+def _truncate(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
     del data[rng.randint(0, len(data)) :]
 
 
 def _splice(rng: Random, data: bytearray, samples: Sequence[bytes]) -> None:
     other = rng.choice(samples)
     start, end = _span(rng, other)
-    at, behind = _span(rng, data)
-    data[at : rng.choice((at, behind))] = other[start:end]
+    offset, stop = _span(rng, data)
+    data[offset : rng.choice((offset, stop))] = other[start:end]
 
 
 def _digits(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
-    """Numbers in text: other lengths, other signs."""
-    places = [at for at, byte in enumerate(data) if 48 <= byte <= 57]
-    if places:
-        at = rng.choice(places)
-        data[at : at + 1] = rng.choice(
+    """Changes the length or sign of a decimal number."""
+    offsets = [offset for offset, byte in enumerate(data) if 48 <= byte <= 57]
+    if offsets:
+        offset = rng.choice(offsets)
+        data[offset : offset + 1] = rng.choice(
             (b"-1", b"0", b"99999999999999999999", b"1e9", b"1.5", b"", b"18446744073709551616")
         )
 
 
 def _nest(rng: Random, data: bytearray, _: Sequence[bytes]) -> None:
-    """Deep nesting, in JSON and in msgpack."""
-    at = rng.randint(0, len(data))
-    data[at:at] = rng.choice((b"[", b'{"a":', b"\x91", b"\x81\xa1a")) * rng.choice((3, 1500))
+    """Inserts deep nesting, in JSON or msgpack."""
+    offset = rng.randint(0, len(data))
+    data[offset:offset] = rng.choice((b"[", b'{"a":', b"\x91", b"\x81\xa1a")) * rng.choice((3, 1500))
 
 
 def _span(rng: Random, data: bytes | bytearray) -> tuple[int, int]:
@@ -112,7 +112,7 @@ def _span(rng: Random, data: bytes | bytearray) -> tuple[int, int]:
     return start, min(len(data), start + rng.choice((1, 2, 4, 8, 16, 64, 256)))
 
 
-CHANGES: tuple[Callable[[Random, bytearray, Sequence[bytes]], None], ...] = (
+MUTATIONS: tuple[Callable[[Random, bytearray, Sequence[bytes]], None], ...] = (
     _flip,
     _flip,
     _set,
@@ -124,7 +124,7 @@ CHANGES: tuple[Callable[[Random, bytearray, Sequence[bytes]], None], ...] = (
     _repeat,
     _delete,
     _delete,
-    _cut,
+    _truncate,
     _splice,
     _splice,
     _digits,

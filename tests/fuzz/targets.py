@@ -1,9 +1,8 @@
 """Fuzz targets for every parser of external bytes.
 
-A target takes one input. It passes where its reader returns, or raises one of the errors that it documents;
-a parsed value must round-trip. Formats that are guarded by a checksum
-or a MAC have two targets: the raw bytes, and the payload under a valid checksum or MAC, since no random
-change ever gets past it. The caller bounds time and memory: `tests/fuzz/watch.py`.
+A target takes one input. It passes if the parser raises a documented error, or returns a value that
+round-trips. A format that is guarded by a checksum or a MAC has two targets: the raw bytes, and the payload
+under a valid checksum or MAC, which random mutation would never reach. `watch.py` bounds time and memory.
 """
 
 from __future__ import annotations
@@ -43,8 +42,8 @@ from tests.golden.test_state_formats import (
     COMMANDS,
     LOG_TIME_MS,
     TOKEN_COMMANDS,
-    a_machine,
-    a_machine_with_tokens,
+    machine_with_tokens,
+    sample_machine,
 )
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, dump, pages_of
 from tests.unit.test_handshake import acceptor, admission_state, dialer
@@ -56,13 +55,14 @@ UNPACKED_BYTES_MAX = 1 << 22  # declared by the samples' headers; a false size m
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """`run` raises for a finding. An input of n bytes may allocate `bytes_fixed + bytes_each * n`."""
+    """`run` raises on a finding. An input of n bytes may allocate `bytes_fixed + bytes_per_input_byte *
+    n`."""
 
     name: str
     run: Callable[[bytes], None]
     samples: Callable[[], Sequence[bytes]]
-    share: float = 1.0  # of all inputs: less for the slow ones
-    bytes_each: int = 100  # Python's objects are large: an empty one of ours, read from three bytes, has 64
+    share: float = 1.0  # the fraction of inputs to run, lower for slow targets
+    bytes_per_input_byte: int = 100  # three bytes of input can decode to a 64-byte Python object
     bytes_fixed: int = 1 << 20
 
 
@@ -80,64 +80,64 @@ WITH_LEARNER = msgspec.structs.replace(
 # --- the raft port ---------------------------------------------------------------------------------------
 
 
-def _pieces(data: bytes) -> Iterator[bytes]:
-    """The input as a network brings it: in pieces, whose sizes its first byte draws."""
+def _split_randomly(data: bytes) -> Iterator[bytes]:
+    """Splits the input as a network would, into chunks whose sizes are seeded by its first byte."""
     if not data:
         return
-    rng, at = random.Random(data[0]), 1
-    while at < len(data):
+    rng, offset = random.Random(data[0]), 1
+    while offset < len(data):
         size = rng.choice((1, 3, 20, 40, 1000, 10_000))
-        yield data[at : at + size]
-        at += size
+        yield data[offset : offset + size]
+        offset += size
 
 
 def run_acceptor(data: bytes) -> None:
     with suppress(HandshakeFailed):
         end = acceptor(admission_state("n2"), nonce=b"f" * 32)
-        for piece in _pieces(data):
-            assert not any(isinstance(event, Established) for event in end.feed(piece)), (
-                "let in without the secret"
+        for chunk in _split_randomly(data):
+            assert not any(isinstance(event, Established) for event in end.feed(chunk)), (
+                "authenticated without the secret"
             )
 
 
 def run_dialer(data: bytes) -> None:
     with suppress(HandshakeFailed):
         end = dialer(admission_state("n1"), nonce=b"f" * 32)
-        for piece in _pieces(data):
-            assert not any(isinstance(event, Established) for event in end.feed(piece)), (
-                "let in without the secret"
+        for chunk in _split_randomly(data):
+            assert not any(isinstance(event, Established) for event in end.feed(chunk)), (
+                "authenticated without the secret"
             )
 
 
 def handshake_samples() -> list[bytes]:
     """Returns the bytes that each end receives in a valid handshake, prefixed by a byte that splits them."""
-    one, other = dialer(admission_state("n1")), acceptor(admission_state("n2"))
-    to_other = [one.greeting]
-    to_one = [event.data for event in other.feed(one.greeting) if isinstance(event, Send)]
-    to_other += [event.data for event in one.feed(to_one[0]) if isinstance(event, Send)]
-    to_one += [event.data for event in other.feed(to_other[1]) if isinstance(event, Send)]
-    return [b"\0" + b"".join(frames) for frames in (to_other, to_one)]
+    first, second = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+    to_acceptor = [first.greeting]
+    to_dialer = [event.data for event in second.feed(first.greeting) if isinstance(event, Send)]
+    to_acceptor += [event.data for event in first.feed(to_dialer[0]) if isinstance(event, Send)]
+    to_dialer += [event.data for event in second.feed(to_acceptor[1]) if isinstance(event, Send)]
+    return [b"\0" + b"".join(frames) for frames in (to_acceptor, to_dialer)]
 
 
-class _Statements:
-    """Arbitrary statements under a valid MAC, as from a member that runs a different build."""
+class _AuthenticatedPayloads:
+    """Sends arbitrary payloads under a valid MAC, as a member that runs a different build could."""
 
     def __init__(self) -> None:
-        self._one, self._other = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+        self._dialer, self._acceptor = dialer(admission_state("n1")), acceptor(admission_state("n2"))
 
     def to_acceptor(self, payload: bytes) -> None:
         (greeting,) = (
-            event.data for event in self._other.feed(self._one.greeting) if isinstance(event, Send)
+            event.data for event in self._acceptor.feed(self._dialer.greeting) if isinstance(event, Send)
         )
-        self._one.feed(greeting)
-        self._feed(self._other, self._one._keys, "hello", b"", payload)
+        self._dialer.feed(greeting)
+        self._feed(self._acceptor, self._dialer._keys, "hello", b"", payload)
 
     def to_dialer(self, payload: bytes) -> None:
         (greeting,) = (
-            event.data for event in self._other.feed(self._one.greeting) if isinstance(event, Send)
+            event.data for event in self._acceptor.feed(self._dialer.greeting) if isinstance(event, Send)
         )
-        self._one.feed(greeting)
-        self._feed(self._one, self._one._keys, "reply", self._one._statement, payload)
+        self._dialer.feed(greeting)
+        self._feed(self._dialer, self._dialer._keys, "reply", self._dialer._statement, payload)
 
     def _feed(self, end: Acceptor | Dialer, keys: object, key: str, before: bytes, payload: bytes) -> None:
         payload = payload[: handshake.STATEMENT_BYTES_MAX]
@@ -147,21 +147,21 @@ class _Statements:
 
 
 def run_hello(data: bytes) -> None:
-    _Statements().to_acceptor(data)
+    _AuthenticatedPayloads().to_acceptor(data)
 
 
-def run_answer(data: bytes) -> None:
-    _Statements().to_dialer(data)
+def run_hello_response(data: bytes) -> None:
+    _AuthenticatedPayloads().to_dialer(data)
 
 
 def hello_samples() -> list[bytes]:
-    told = [
+    hellos = [
         admission_state(name, formed=formed).hello(target="n2", release="0")
         for name in ("n1", "n3")
         for formed in (0, 1)
     ]
-    return [msgspec.msgpack.encode(message) for message in told] + [
-        msgspec.msgpack.encode(HelloReply(told[0]))
+    return [msgspec.msgpack.encode(message) for message in hellos] + [
+        msgspec.msgpack.encode(HelloReply(hellos[0]))
     ]
 
 
@@ -169,9 +169,9 @@ def run_frames(data: bytes) -> None:
     """Feeds bytes after a handshake. Only frames sealed for this position may be accepted."""
     opener = Opener(b"k" * 32, frame_bytes_max=FRAME_BYTES_MAX)
     with suppress(FrameError):
-        for piece in _pieces(data):
-            for payload in opener.feed(piece):
-                assert bytes(payload) in FRAME_PAYLOADS, "a frame that nobody sealed"
+        for chunk in _split_randomly(data):
+            for payload in opener.feed(chunk):
+                assert bytes(payload) in FRAME_PAYLOADS, "accepted a forged frame"
             assert opener.buffered_bytes <= FRAME_BYTES_MAX + 64
 
 
@@ -192,7 +192,7 @@ def run_message(data: bytes) -> None:
 
 def message_samples() -> list[bytes]:
     entries = (messages.Entry(3, b"\x00first"), messages.Entry(4, b"\x01"))
-    made: list[messages.Message] = [
+    samples: list[messages.Message] = [
         messages.PreVote(3, 9, 2),
         messages.PreVoteReply(3, True, 2),
         messages.RequestVote(4, 9, 2),
@@ -213,7 +213,7 @@ def message_samples() -> list[bytes]:
         messages.Forward(4, 2**62, 7, 4.5, [("token", b"command")]),
         messages.ForwardRejected(2**62, 7, 1, "quota_exceeded", "full", {"limit": 100}),
     ]
-    return [messages.encode(message) for message in made]
+    return [messages.encode(message) for message in samples]
 
 
 def run_control(data: bytes) -> None:
@@ -223,14 +223,14 @@ def run_control(data: bytes) -> None:
 
 
 def control_samples() -> list[bytes]:
-    made = (
+    samples = (
         forming.Probe("a" * 32),
         forming.Ready("a" * 32),
         forming.Found(MEMBERSHIP),
         forming.Found(MEMBERSHIP, WITH_LEARNER),
         forming.Confirmed("a" * 32),
     )
-    return [forming.encode_control(message) for message in made]
+    return [forming.encode_control(message) for message in samples]
 
 
 # --- the journal -----------------------------------------------------------------------------------------
@@ -263,15 +263,15 @@ def run_records(data: bytes) -> None:
     body, frames = data[1:], bytearray(record.encode_header(header))
     bodies = [body[: len(body) // 2], body[len(body) // 2 :]] if data[:1] >= b"\x80" else [body]
     for number, part in enumerate(bodies, 1):
-        frames += record.encode_frame(header.seed, number, _count(part), [part])
+        frames += record.encode_frame(header.seed, number, _count_records(part), [part])
     _recover({record.segment_name(1): bytes(frames)})
 
 
-def _count(body: bytes) -> int:
-    count = at = 0
-    while at + 5 <= len(body):
-        (length,) = struct.unpack_from("<I", body, at + 1)
-        at, count = at + 5 + length, count + 1
+def _count_records(body: bytes) -> int:
+    count = offset = 0
+    while offset + 5 <= len(body):
+        (length,) = struct.unpack_from("<I", body, offset + 1)
+        offset, count = offset + 5 + length, count + 1
     return count
 
 
@@ -289,13 +289,13 @@ def record_samples() -> list[bytes]:
         record.encode(record.Carry(5, "größe", 102, 103, (b"\x00first", 101, 3))),
         record.encode(record.Carry(5, None, 0, 0, None)),
     ]
-    return [b"\0" + b"".join(parts[:upto]) for upto in range(1, len(parts) + 1)] + [
+    return [b"\0" + b"".join(parts[:count]) for count in range(1, len(parts) + 1)] + [
         b"\xff" + b"".join(parts[:9])
     ]
 
 
 def run_header(data: bytes) -> None:
-    """A header whose checksum is right."""
+    """Wraps the input in a segment header with a valid checksum."""
     fixed = data[:60].ljust(60, b"\0")
     with suppress(record.Unreadable):
         header = record.decode_header(fixed + struct.pack("<I", zlib.crc32(fixed)))
@@ -324,14 +324,14 @@ def run_manifest_text(data: bytes) -> None:
 
 
 def run_chunk(data: bytes) -> None:
-    """A chunk that fits its manifest's hash, and is none: a store's own fault, or someone's work in it."""
+    """Decodes a malformed chunk that matches its manifest's hash, as after tampering with the store."""
     chunk = Chunk("c", len(data), UNPACKED_BYTES_MAX, hashlib.sha256(data).hexdigest())
     with suppress(SnapshotDamaged):
         assert len(codec.decompress(chunk, data)) == UNPACKED_BYTES_MAX
 
 
 def chunk_samples() -> list[bytes]:
-    packed = [codec.compress(raw) for raw in (bytes(UNPACKED_BYTES_MAX), dump(a_machine()), b"")]
+    packed = [codec.compress(raw) for raw in (bytes(UNPACKED_BYTES_MAX), dump(sample_machine()), b"")]
     return [*packed, zstandard.ZstdCompressor(write_content_size=False).compress(bytes(1 << 16))]
 
 
@@ -349,21 +349,21 @@ def _records(pages: Sequence[Page]) -> list[tuple[Section, bytes, bytes]]:
 
 
 def page_samples() -> list[bytes]:
-    return [dump(a_machine()), dump(a_machine_with_tokens())]
+    return [dump(sample_machine()), dump(machine_with_tokens())]
 
 
 def run_range(data: bytes) -> None:
     with suppress(SnapshotDamaged):
-        found = ranges.decode_range(data)
-        assert found.head.last - found.head.first + 1 == len(found.entries)
-        assert len(list(found.times())) == len(found.entries)
+        decoded = ranges.decode_range(data)
+        assert decoded.head.last - decoded.head.first + 1 == len(decoded.entries)
+        assert len(list(decoded.times())) == len(decoded.entries)
 
 
-def run_range_inside(data: bytes) -> None:
-    """Head and body under the right hash. The first two bytes are where the one ends."""
+def run_range_payload(data: bytes) -> None:
+    """Wraps a head and a body in a valid hash. The first two bytes give the length of the head."""
     split = struct.unpack("<H", data[:2].ljust(2, b"\0"))[0]
-    inside = data[2:]
-    text = struct.pack("<I", split) + inside
+    payload = data[2:]
+    text = struct.pack("<I", split) + payload
     run_range(text + hashlib.sha256(text).digest())
 
 
@@ -371,7 +371,7 @@ def range_samples() -> list[bytes]:
     return [path.read_bytes() for path in sorted(GOLDEN.glob("range_*.range"))]
 
 
-def range_inside_samples() -> list[bytes]:
+def range_payload_samples() -> list[bytes]:
     return [data[:2] + data[4:-32] for data in range_samples()]
 
 
@@ -399,7 +399,7 @@ def run_entry(data: bytes) -> None:
         log_time_ms, commands = decode_entry(data)
     except ValueError:
         return
-    machine = a_machine()
+    machine = sample_machine()
     for index, command in enumerate(commands, machine.applied_index + 1):
         machine.apply(index, log_time_ms, command)
         assert decode_entry(encode_entry(log_time_ms, [encode(command)])) == (log_time_ms, [command])
@@ -412,10 +412,10 @@ def entry_samples() -> list[bytes]:
 
 
 def run_membership(data: bytes) -> None:
-    """An entry that changes the members."""
+    """Decodes a membership entry."""
     with suppress(ValueError):
-        found = membership.decode_membership(data)
-        assert membership.decode_membership(membership.encode_membership(found)) == found
+        decoded = membership.decode_membership(data)
+        assert membership.decode_membership(membership.encode_membership(decoded)) == decoded
 
 
 def membership_samples() -> list[bytes]:
@@ -439,7 +439,7 @@ def run_identity(data: bytes) -> None:
         identity.load_or_create(path.parent, "n1")
 
 
-def run_identity_inside(data: bytes) -> None:
+def run_identity_payload(data: bytes) -> None:
     """Wraps the input in a valid checksum."""
     with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         file = msgspec.json.decode(data, type=identity._File)
@@ -476,17 +476,17 @@ def transaction_samples() -> list[bytes]:
 
 
 def run_batch_line(data: bytes) -> None:
-    """One line alone, and lines together, which are taken in another way and must come out the same."""
+    """Checks that parsing lines together, which is a separate code path, matches parsing each alone."""
     lines = data.split(b"\n")
-    one_by_one: list[Line | str] = []
+    individually: list[Line | str] = []
     for line in lines:
         try:
-            one_by_one.append(parse_line(line, LIMITS))
+            individually.append(parse_line(line, LIMITS))
         except RaftkvError as error:
-            one_by_one.append(str(error))
+            individually.append(str(error))
     assert [
-        made if isinstance(made, Line) else str(made) for made in parse_lines(lines, LIMITS)
-    ] == one_by_one
+        parsed if isinstance(parsed, Line) else str(parsed) for parsed in parse_lines(lines, LIMITS)
+    ] == individually
 
 
 def batch_line_samples() -> list[bytes]:
@@ -506,7 +506,7 @@ TARGETS: dict[str, Target] = {
         Target("handshake_acceptor", run_acceptor, handshake_samples),
         Target("handshake_dialer", run_dialer, handshake_samples),
         Target("handshake_hello", run_hello, hello_samples),
-        Target("handshake_answer", run_answer, hello_samples),
+        Target("handshake_answer", run_hello_response, hello_samples),
         Target("frames", run_frames, frame_samples),
         Target("messages", run_message, message_samples, 2.0),
         Target("control", run_control, control_samples),
@@ -518,12 +518,12 @@ TARGETS: dict[str, Target] = {
         Target("snapshot_chunk", run_chunk, chunk_samples, 0.5, bytes_fixed=3 * UNPACKED_BYTES_MAX),
         Target("snapshot_pages", run_pages, page_samples, 2.0),
         Target("log_range", run_range, range_samples),
-        Target("log_range_inside", run_range_inside, range_inside_samples),
+        Target("log_range_inside", run_range_payload, range_payload_samples),
         Target("store_catalogue", run_catalogue, catalogue_samples),
         Target("log_entry", run_entry, entry_samples, 2.0),
         Target("membership", run_membership, membership_samples),
         Target("identity", run_identity, identity_samples, 0.5),
-        Target("identity_inside", run_identity_inside, identity_samples, 0.5),
+        Target("identity_inside", run_identity_payload, identity_samples, 0.5),
         Target("http", http.run, http.samples, 1.5, bytes_fixed=4 << 20),
         Target("transaction", run_transaction, transaction_samples),
         Target("batch_line", run_batch_line, batch_line_samples),

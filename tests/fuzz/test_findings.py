@@ -20,22 +20,22 @@ MANIFEST = next((Path(__file__).parents[1] / "golden" / "snapshot_1").glob("*.ma
 NOT_UTF8, DEEP = b'"\x82"', b"[" * 5000
 
 
-def checked(text: bytes) -> bytes:
+def with_checksum(text: bytes) -> bytes:
     return text + b"\n" + hashlib.sha256(text).hexdigest().encode() + b"\n"
 
 
-@pytest.mark.parametrize("inside", [NOT_UTF8, DEEP])
-def test_malformed_manifest_with_a_valid_checksum_is_corrupt(inside: bytes) -> None:
+@pytest.mark.parametrize("payload", [NOT_UTF8, DEEP])
+def test_malformed_manifest_with_a_valid_checksum_is_corrupt(payload: bytes) -> None:
     text = MANIFEST.partition(b"\n")[0]
     with pytest.raises(SnapshotDamaged):
-        decode_manifest(checked(text.replace(b'"1f0c2a77', inside, 1)))
+        decode_manifest(with_checksum(text.replace(b'"1f0c2a77', payload, 1)))
     with pytest.raises(SnapshotDamaged):
-        decode_manifest(checked(text[:-1] + b',"added":' + inside))
+        decode_manifest(with_checksum(text[:-1] + b',"added":' + payload))
 
 
-@pytest.mark.parametrize("inside", [NOT_UTF8, DEEP])
-def test_malformed_catalogue_with_a_valid_checksum_is_corrupt(inside: bytes) -> None:
-    text = b'{"cluster":' + inside
+@pytest.mark.parametrize("payload", [NOT_UTF8, DEEP])
+def test_malformed_catalogue_with_a_valid_checksum_is_corrupt(payload: bytes) -> None:
+    text = b'{"cluster":' + payload
     with pytest.raises(SnapshotDamaged):
         catalogue.decode(text + b"\n" + hashlib.sha256(text).hexdigest().encode())
     digest = hashlib.sha256(b"s/1\n" + text).hexdigest()[:32].encode()

@@ -1,4 +1,4 @@
-"""Runs one input of a target and holds it to its bounds: an error that is documented, in time, in memory."""
+"""Runs a fuzz target on one input, and enforces its bounds on errors, time and memory."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ ADDRESS_SPACE_BYTES = 1 << 30  # above current usage; an input that needs more f
 
 
 class Finding(AssertionError):
-    """A bound that an input broke."""
+    """An input exceeded a bound."""
 
 
 class Watch:
-    """`run` raises whatever the target raises, and Finding."""
+    """`run` raises Finding, or whatever the target raises."""
 
     def __init__(self, target: Target) -> None:
         self._target = target
@@ -46,13 +46,13 @@ class Watch:
         self.hungriest_bytes = max(self.hungriest_bytes, peak)
         if seconds > SECONDS_MAX:
             raise Finding(f"{seconds:.2f} s for {len(data)} bytes; {SECONDS_MAX} s are allowed")
-        bound = self._target.bytes_fixed + self._target.bytes_each * len(data)
+        bound = self._target.bytes_fixed + self._target.bytes_per_input_byte * len(data)
         if peak > bound:
             raise Finding(f"{peak} bytes allocated for an input of {len(data)}; {bound} are allowed")
 
 
 def limit_memory() -> None:
-    """A hard bound on every input: an allocation beyond it is a MemoryError, which no target documents."""
+    """Caps the address space. A larger allocation raises MemoryError, which no target documents."""
     with open("/proc/self/statm", encoding="ascii") as file:
         now = int(file.read().split()[0]) * resource.getpagesize()
     limits: Any = resource.getrlimit(resource.RLIMIT_AS)

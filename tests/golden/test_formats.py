@@ -27,7 +27,7 @@ ENCRYPTION_KEY = bytes(range(32))
 
 MEMBERS = tuple(Member(f"n{i}", f"10.0.0.{i}:8401", f"http://10.0.0.{i}:8400") for i in (1, 2))
 FOUNDING = Membership("c1" * 16, MEMBERS, (("n1", "1a" * 16), ("n2", "2b" * 16)))
-GROWN = msgspec.structs.replace(
+EXPANDED = msgspec.structs.replace(
     FOUNDING,
     members=(*MEMBERS, Member("n3", "[::1]:8421", "https://n3.example:8420")),
     instances=(*FOUNDING.instances, ("n3", "")),
@@ -39,7 +39,7 @@ GROWN = msgspec.structs.replace(
 ENTRIES = [(3, b"\x00" + encode_entry(4_711, [b"first"])), (3, b"\x01"), (5, b"\x02" + bytes(range(256)))]
 
 
-def a_range() -> bytes:
+def sample_range() -> bytes:
     head = Head(
         cluster="c1" * 16,
         first=7,
@@ -63,12 +63,12 @@ def write_identity(directory: Path) -> identity.Stored:
     return identity.record_founding(directory, stored, FOUNDING)
 
 
-def comparable(found: Range) -> object:
+def comparable(decoded: Range) -> object:
     """Ignores zstd's output, which may differ between releases."""
-    return found.head, found.entries
+    return decoded.head, decoded.entries
 
 
-def test_a_range_of_format_1_is_read() -> None:
+def test_range_format_1_is_readable() -> None:
     decoded = decode_range(RANGE_1.read_bytes())
     assert (decoded.head.cluster, decoded.head.first, decoded.head.last, decoded.head.base_term) == (
         "c1" * 16,
@@ -83,50 +83,50 @@ def test_a_range_of_format_1_is_read() -> None:
     ]
 
 
-def test_a_range_of_format_2() -> None:
-    assert comparable(decode_range(RANGE_2.read_bytes())) == comparable(decode_range(a_range()))
+def test_range_format_2_is_stable() -> None:
+    assert comparable(decode_range(RANGE_2.read_bytes())) == comparable(decode_range(sample_range()))
 
 
-def test_an_identity_of_format_1(tmp_path: Path) -> None:
+def test_identity_format_1_is_stable(tmp_path: Path) -> None:
     shutil.copy(IDENTITY, tmp_path / identity.FILE)
     written = write_identity(tmp_path / "new")
     assert identity.load_or_create(tmp_path, "n1") == written
     assert (tmp_path / "new" / identity.FILE).read_bytes() == IDENTITY.read_bytes()
 
 
-def test_memberships_of_level_1() -> None:
-    for line, membership in zip(MEMBERSHIP.read_bytes().splitlines(), (FOUNDING, GROWN), strict=True):
+def test_level_1_memberships_are_stable() -> None:
+    for line, membership in zip(MEMBERSHIP.read_bytes().splitlines(), (FOUNDING, EXPANDED), strict=True):
         assert decode_membership(b"\x02" + line) == membership
         assert encode_membership(membership) == b"\x02" + line
 
 
-def an_encrypted_object() -> bytes:
+def sample_encrypted_object() -> bytes:
     memory = MemoryBucket()
     EncryptedBucket(memory, [ENCRYPTION_KEY]).write([("name", b"content")])
     return memory.objects["name"]
 
 
-def test_an_encrypted_object_of_format_1() -> None:
+def test_encrypted_object_format_1_is_stable() -> None:
     memory = MemoryBucket()
     memory.objects["name"] = ENCRYPTED.read_bytes()
     assert EncryptedBucket(memory, [ENCRYPTION_KEY]).read("name") == b"content"
 
 
-def write() -> None:
+def write_missing_files() -> None:
     with tempfile.TemporaryDirectory() as directory:
         write_identity(Path(directory))
-        made = {
-            RANGE_2: a_range(),
-            ENCRYPTED: an_encrypted_object(),
+        contents = {
+            RANGE_2: sample_range(),
+            ENCRYPTED: sample_encrypted_object(),
             IDENTITY: (Path(directory) / identity.FILE).read_bytes(),
             MEMBERSHIP: b"".join(
-                encode_membership(membership)[1:] + b"\n" for membership in (FOUNDING, GROWN)
+                encode_membership(membership)[1:] + b"\n" for membership in (FOUNDING, EXPANDED)
             ),
         }
-    for path, data in made.items():
+    for path, data in contents.items():
         if not path.exists():
             path.write_bytes(data)
 
 
 if __name__ == "__main__":
-    write()
+    write_missing_files()

@@ -36,31 +36,33 @@ from tests.unit.test_handshake import MEMBERSHIP, acceptor, admission_state
 from tests.unit.test_journal_golden import GOLDEN as JOURNAL
 
 HERE = Path(__file__).parent
-START = "start the release that wrote it, or a newer one"
+REMEDY = "start the release that wrote it, or a newer one"
 
 
-def greeting(_: Path) -> None:
+def newer_greeting(_: Path) -> None:
     acceptor(admission_state("n2")).feed(b"RAFTKV\x02D" + b"d" * 32)
 
 
-def refusal(refused: handshake.Refusal | None) -> None:
+def raise_if_refused(refused: handshake.Refusal | None) -> None:
     assert refused is not None
     raise ValueError(refused.reason)
 
 
-def hello(_: Path, **told: int) -> None:
-    me = admission_state("n2")
-    hello = msgspec.structs.replace(admission_state("n1").hello(target="n2", release="0.9"), **told)
-    refusal(admit(hello, me.identity, None, me.initial_members))
+def newer_hello(_: Path, **fields: int) -> None:
+    state = admission_state("n2")
+    newer_hello = msgspec.structs.replace(admission_state("n1").hello(target="n2", release="0.9"), **fields)
+    raise_if_refused(admit(newer_hello, state.identity, None, state.initial_members))
 
 
-def hello_to_level(_: Path) -> None:
-    me = admission_state("n2", formed=True)
-    hello = admission_state("n1", formed=True).hello(target="n2", release="0.9")
-    refusal(admit(hello, me.identity, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1), ()))
+def hello_below_level(_: Path) -> None:
+    state = admission_state("n2", formed=True)
+    newer_hello = admission_state("n1", formed=True).hello(target="n2", release="0.9")
+    raise_if_refused(
+        admit(newer_hello, state.identity, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1), ())
+    )
 
 
-def journal(files: dict[str, bytes]) -> None:
+def open_journal(files: dict[str, bytes]) -> None:
     recover(list(files), lambda name, size: files[name] if size < 0 else files[name][:size])
 
 
@@ -68,32 +70,32 @@ def golden_journal() -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in JOURNAL.glob("*.journal")}
 
 
-def segment(_: Path) -> None:
+def newer_segment(_: Path) -> None:
     files = golden_journal()
     name = max(files)
     data = bytearray(files[name])
     struct.pack_into("<I", data, 8, 2)
     struct.pack_into("<I", data, 60, zlib.crc32(data[:60]))
-    journal({**files, name: bytes(data)})
+    open_journal({**files, name: bytes(data)})
 
 
-def frame(_: Path) -> None:
+def newer_frame(_: Path) -> None:
     header = record.SegmentHeader(b"j" * 16, 1, 1, 0, True, 0)
     head = bytearray(record.encode_frame(header.seed, 1, 0, []))
     struct.pack_into("<H", head, 4, 3)
     body = zlib.crc32(head[:24], header.seed)
     struct.pack_into("<I", head, 24, body)
     struct.pack_into("<I", head, 28, zlib.crc32(head[24:28], body))
-    journal({record.segment_name(1): record.encode_header(header) + bytes(head)})
+    open_journal({record.segment_name(1): record.encode_header(header) + bytes(head)})
 
 
-def manifest(_: Path) -> None:
+def newer_manifest(_: Path) -> None:
     text = next((HERE / "snapshot_1").glob("*.manifest")).read_bytes().partition(b"\n")[0]
     text = text.replace(b'"format":1', b'"format":9')
     decode_manifest(text + b"\n" + hashlib.sha256(text).hexdigest().encode() + b"\n")
 
 
-def own_snapshot(tmp_path: Path) -> None:
+def newer_local_snapshot(tmp_path: Path) -> None:
     """It must not be reported as damaged, because following that advice would lose the node's data."""
     shutil.copytree(HERE / "snapshot_1", tmp_path / "snapshots")
     (path,) = (tmp_path / "snapshots").glob("*.manifest")
@@ -105,35 +107,35 @@ def own_snapshot(tmp_path: Path) -> None:
     raise caught.value
 
 
-def store(tmp_path: Path) -> None:
+def newer_store(tmp_path: Path) -> None:
     bucket = DirectoryBucket(tmp_path / "store")
     bucket.prepare()
     bucket.swap("store", encode(StoreRecord("ab" * 16, (), format=9)), None)
     BackupStore(bucket).clusters()
 
 
-def encrypted_object(_: Path) -> None:
+def newer_encrypted_object(_: Path) -> None:
     memory = MemoryBucket()
     memory.objects["name"] = (HERE / "encrypted_1.bin").read_bytes().replace(b"rkv-enc\x01", b"rkv-enc\x09")
     EncryptedBucket(memory, [bytes(32)]).read("name")
 
 
-def log_range(_: Path) -> None:
+def newer_log_range(_: Path) -> None:
     head = ranges.Head(cluster="c" * 32, first=7, last=0, base_term=2, previous="", raw_bytes=0)
     data = ranges.encode_range(head, [(3, b"\x01")])[1][:-32].replace(b'"format":2', b'"format":9')
     ranges.decode_range(data + hashlib.sha256(data).digest())
 
 
-def log_entry(_: Path) -> None:
+def newer_log_entry(_: Path) -> None:
     decode_entry(b"\x02" + bytes(8))
 
 
-def command(_: Path) -> None:
+def newer_command(_: Path) -> None:
     unknown = msgspec.msgpack.encode(["zap", b"key"])
     decode_entry(b"\x01" + bytes(8) + struct.pack("<I", len(unknown)) + unknown)
 
 
-def membership(tmp_path: Path) -> None:
+def newer_membership(tmp_path: Path) -> None:
     disk = MemoryDisk(random.Random(0))
     wal = Wal.open(disk)
     startup.found(wal, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1))
@@ -142,7 +144,7 @@ def membership(tmp_path: Path) -> None:
     startup.open_state(disk, lambda: DirectoryStore.open(tmp_path / "snapshots"))
 
 
-def identity_file(tmp_path: Path) -> None:
+def newer_identity_file(tmp_path: Path) -> None:
     identity.load_or_create(tmp_path, "n1")
     document = json.loads((tmp_path / identity.FILE).read_bytes()) | {"format": 2}
     (tmp_path / identity.FILE).write_text(json.dumps(document))
@@ -150,48 +152,48 @@ def identity_file(tmp_path: Path) -> None:
 
 
 NEWER: dict[str, tuple[Callable[[Path], None], str, str, str]] = {
-    "the raft port's greeting": (greeting, "version 2", "this node 1", "upgrade this node"),
+    "the raft port's greeting": (newer_greeting, "version 2", "this node 1", "upgrade this node"),
     "a member that speaks too much": (
-        lambda path: hello(path, protocol=9, protocol_min=8),
+        lambda path: newer_hello(path, protocol=9, protocol_min=8),
         "8 to 9",
         f"{PROTOCOL_MIN} to {PROTOCOL}",
         "upgrade n2",
     ),
     "a member that speaks too little": (
-        lambda path: hello(path, protocol=0, protocol_min=0),
+        lambda path: newer_hello(path, protocol=0, protocol_min=0),
         "0 to 0",
         f"{PROTOCOL_MIN} to {PROTOCOL}",
         "upgrade n1",
     ),
     "a member below the cluster's level": (
-        hello_to_level,
+        hello_below_level,
         f"level {PROTOCOL + 1}",
         f"{PROTOCOL} at most",
         "upgrade n1",
     ),
-    "a journal's segment": (segment, "version 2", "version 1", "start that release, or a later one"),
-    "a journal's frame": (frame, "version 3", "versions 1 and 2", "start that release, or a later one"),
-    "a snapshot's manifest": (manifest, "format 9", "formats 1 to 5", START),
-    "a node's own snapshot": (own_snapshot, "format 9", "formats 1 to 5", START),
-    "a published store": (store, "format 9", "format 3", START),
-    "a range of the archived log": (log_range, "format 9", "formats 1 to 2", START),
-    "an encrypted object": (encrypted_object, "format 9", "format 1", START),
-    "a log entry": (log_entry, "version 2", "version 1", START),
-    "a command": (command, "'zap'", "this release", "start that one, or a newer one"),
+    "a journal's segment": (newer_segment, "version 2", "version 1", "start that release, or a later one"),
+    "a journal's frame": (newer_frame, "version 3", "versions 1 and 2", "start that release, or a later one"),
+    "a snapshot's manifest": (newer_manifest, "format 9", "formats 1 to 5", REMEDY),
+    "a node's own snapshot": (newer_local_snapshot, "format 9", "formats 1 to 5", REMEDY),
+    "a published store": (newer_store, "format 9", "format 3", REMEDY),
+    "a range of the archived log": (newer_log_range, "format 9", "formats 1 to 2", REMEDY),
+    "an encrypted object": (newer_encrypted_object, "format 9", "format 1", REMEDY),
+    "a log entry": (newer_log_entry, "version 2", "version 1", REMEDY),
+    "a command": (newer_command, "'zap'", "this release", "start that one, or a newer one"),
     "a membership": (
-        membership,
+        newer_membership,
         f"level {PROTOCOL + 1}",
         f"{PROTOCOL} at most",
         "start the release that ran here before, or a newer",
     ),
-    "the identity": (identity_file, "format 2", "format 1", START),
+    "the identity": (newer_identity_file, "format 2", "format 1", REMEDY),
 }
 
 
 @pytest.mark.parametrize("name", NEWER)
 def test_a_newer_format_is_rejected_with_both_versions_and_a_remedy(name: str, tmp_path: Path) -> None:
-    read, theirs, ours, do = NEWER[name]
+    read, theirs, ours, remedy = NEWER[name]
     with pytest.raises((ValueError, HandshakeFailed, RaftkvError)) as caught:
         read(tmp_path)
-    for words in (theirs, ours, do):
-        assert words in str(caught.value), f"{words!r} is not in: {caught.value}"
+    for fragment in (theirs, ours, remedy):
+        assert fragment in str(caught.value), f"{fragment!r} is not in: {caught.value}"

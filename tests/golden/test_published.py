@@ -13,7 +13,7 @@ from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
-from tests.golden.test_state_formats import a_machine
+from tests.golden.test_state_formats import sample_machine
 from tests.unit.backup_samples import manifests, opened
 from tests.unit.snapshot_samples import CLUSTER, dump, publish
 
@@ -29,14 +29,18 @@ def test_a_store_of_format_1_is_read_and_extended(tmp_path: Path) -> None:
     assert store.clusters() == [CLUSTER]
     snapshots = PublishedSnapshots(store, CLUSTER)
     (manifest,) = manifests(snapshots)
-    assert dump(recover(store, Target(manifest.id)).machine) == dump(a_machine())
+    assert dump(recover(store, Target(manifest.id)).machine) == dump(sample_machine())
     assert {path.name for path in (tmp_path / "store").rglob("*")} == before
     # Once a leader of this release writes to the store, a leader of the previous release detects it.
     opened(bucket)
     assert manifests(snapshots) == [manifest]
     assert verify(snapshots, manifest.id) == manifest
-    known = snapshots.catalogue()
-    assert (known.term, known.publisher, known.snapshots[0].log_time_ms) == (3, "n1", manifest.log_time_ms)
+    catalogue = snapshots.catalogue()
+    assert (catalogue.term, catalogue.publisher, catalogue.snapshots[0].log_time_ms) == (
+        3,
+        "n1",
+        manifest.log_time_ms,
+    )
     assert json.loads((tmp_path / "store" / "index").read_bytes())["entries"] == {"format": "2"}
     assert len(snapshots.prune(Newest(1)).unfinished) == 1
     assert len([name for name in bucket.names("") if manifest.id in name]) == 2
@@ -44,14 +48,14 @@ def test_a_store_of_format_1_is_read_and_extended(tmp_path: Path) -> None:
     assert snapshots.list() == []
 
 
-def test_a_store_of_format_2_is_read_and_then_shares(tmp_path: Path) -> None:
+def test_a_format_2_store_is_readable_and_starts_sharing_chunks(tmp_path: Path) -> None:
     """That format split chunks differently, but this small state has only one."""
     shutil.copytree(WITHOUT_SHARING, tmp_path / "store")
     bucket = DirectoryBucket(tmp_path / "store")
     snapshots = PublishedSnapshots(BackupStore(bucket), CLUSTER)
     before = manifests(snapshots)
     assert [manifest.cutting for manifest in before] == [1, 1]
-    assert dump(load_machine(snapshots, before[0].id)) == dump(a_machine())
+    assert dump(load_machine(snapshots, before[0].id)) == dump(sample_machine())
     assert b'"format":2' in (tmp_path / "store" / "objects" / "store").read_bytes()
     local = DirectoryStore.open(tmp_path / "local")
     machine = load_machine(snapshots, before[0].id)
@@ -59,16 +63,16 @@ def test_a_store_of_format_2_is_read_and_then_shares(tmp_path: Path) -> None:
     for level in (3, 3, 4, 4):
         machine.advance(machine.applied_index + 10)
         published = publish(local, machine, level=level)
-        assert snapshots.is_worth_sending(published, log_index=0), "this only reads"
+        assert snapshots.is_worth_sending(published, log_index=0), "reading must not change the store"
         shared.append(bool(snapshots.publish(local, published.id, term=3, publisher="n1").shared))
         assert verify(snapshots, published.id) == published
         formats.append((tmp_path / "store" / "objects" / "store").read_bytes().partition(b"\n")[0][-2:-1])
-    assert formats == [b"2", b"2", b"3", b"3"], "until then the cluster can go back to the older release"
+    assert formats == [b"2", b"2", b"3", b"3"], "a rollback must stay possible until then"
     assert shared == [False, False, False, True]
 
 
 def test_a_new_store_can_be_read_by_the_older_release_until_the_level_rises(tmp_path: Path) -> None:
     snapshots = opened(DirectoryBucket(tmp_path / "store"))
-    manifest = publish(DirectoryStore.open(tmp_path / "local"), a_machine(), level=3)
+    manifest = publish(DirectoryStore.open(tmp_path / "local"), sample_machine(), level=3)
     snapshots.publish(DirectoryStore.open(tmp_path / "local"), manifest.id, term=3, publisher="n1")
     assert b'"format":2' in (tmp_path / "store" / "objects" / "store").read_bytes()

@@ -51,10 +51,10 @@ ENTRY = HERE / "log_entry_1.bin"
 SNAPSHOT = HERE / "snapshot_1"
 ENTRY_WITH_TOKENS = HERE / "log_entry_1_tokens.bin"
 SNAPSHOT_WITH_TOKENS = HERE / "snapshot_2"
-ENTRY_OF_LEVEL_2 = HERE / "log_entry_1_level_2.bin"
-SNAPSHOT_OF_LEVEL_2 = HERE / "snapshot_3"
-ENTRY_OF_LEVEL_4 = HERE / "log_entry_1_level_4.bin"
-SNAPSHOT_OF_LEVEL_4 = HERE / "snapshot_4"
+LEVEL_2_ENTRY = HERE / "log_entry_1_level_2.bin"
+LEVEL_2_SNAPSHOT = HERE / "snapshot_3"
+LEVEL_4_ENTRY = HERE / "log_entry_1_level_4.bin"
+LEVEL_4_SNAPSHOT = HERE / "snapshot_4"
 LOG_TIME_MS = 1_234_567_890_123
 COMMANDS: list[Command] = [
     Put(b"a", b"1"),
@@ -154,134 +154,141 @@ LEVEL_4_COMMANDS: list[Command] = [
 ]
 
 
-def a_machine(commands: list[Command] = COMMANDS) -> Machine:
+def sample_machine(commands: list[Command] = COMMANDS) -> Machine:
     machine = Machine()
     for index, command in enumerate(commands, 1):
         machine.apply(index, LOG_TIME_MS, command)
     return machine
 
 
-def a_machine_with_tokens() -> Machine:
-    return a_machine([*COMMANDS, *TOKEN_COMMANDS])
+def machine_with_tokens() -> Machine:
+    return sample_machine([*COMMANDS, *TOKEN_COMMANDS])
 
 
-def a_machine_of_level_2() -> Machine:
-    return a_machine([*COMMANDS, *TOKEN_COMMANDS, *LEVEL_2_COMMANDS])
+def level_2_machine() -> Machine:
+    return sample_machine([*COMMANDS, *TOKEN_COMMANDS, *LEVEL_2_COMMANDS])
 
 
-def a_machine_of_level_4() -> Machine:
-    return a_machine([*COMMANDS, *TOKEN_COMMANDS, *LEVEL_4_COMMANDS])
+def level_4_machine() -> Machine:
+    return sample_machine([*COMMANDS, *TOKEN_COMMANDS, *LEVEL_4_COMMANDS])
 
 
-def test_log_entries_of_level_4() -> None:
-    payload = ENTRY_OF_LEVEL_4.read_bytes()
+def test_level_4_log_entries_are_stable() -> None:
+    payload = LEVEL_4_ENTRY.read_bytes()
     assert decode_entry(payload) == (LOG_TIME_MS, LEVEL_4_COMMANDS)
     assert encode_entry(LOG_TIME_MS, map(encode, LEVEL_4_COMMANDS)) == payload
 
 
-def test_snapshots_of_format_4(tmp_path: Path) -> None:
-    shutil.copytree(SNAPSHOT_OF_LEVEL_4, tmp_path / "snapshot")
+def test_snapshot_format_4_is_stable(tmp_path: Path) -> None:
+    shutil.copytree(LEVEL_4_SNAPSHOT, tmp_path / "snapshot")
     store = DirectoryStore.open(tmp_path / "snapshot")
     (manifest,) = store.list()
     assert manifest.format == 4
-    loaded, applied = load_machine(store, manifest.id), a_machine_of_level_4()
+    loaded, applied = load_machine(store, manifest.id), level_4_machine()
     assert list(loaded.tokens) == list(applied.tokens)
     assert loaded.tokens.roles == applied.tokens.roles
     assert dump(loaded) == dump(applied)
     assert loaded.state() == applied.state()
 
 
-def test_log_entries_of_level_2() -> None:
-    payload = ENTRY_OF_LEVEL_2.read_bytes()
+def test_level_2_log_entries_are_stable() -> None:
+    payload = LEVEL_2_ENTRY.read_bytes()
     assert decode_entry(payload) == (LOG_TIME_MS, LEVEL_2_COMMANDS)
     assert encode_entry(LOG_TIME_MS, map(encode, LEVEL_2_COMMANDS)) == payload
 
 
-def test_snapshots_of_format_3(tmp_path: Path) -> None:
-    shutil.copytree(SNAPSHOT_OF_LEVEL_2, tmp_path / "snapshot")
+def test_snapshot_format_3_is_stable(tmp_path: Path) -> None:
+    shutil.copytree(LEVEL_2_SNAPSHOT, tmp_path / "snapshot")
     store = DirectoryStore.open(tmp_path / "snapshot")
     (manifest,) = store.list()
     assert manifest.format == 3
-    loaded, applied = load_machine(store, manifest.id), a_machine_of_level_2()
+    loaded, applied = load_machine(store, manifest.id), level_2_machine()
     assert list(loaded.leases) == list(applied.leases)
     assert (loaded.history.floor, loaded.history.count) == (applied.history.floor, applied.history.count)
     assert dump(loaded) == dump(applied)
     assert loaded.state() == applied.state()
 
 
-def test_log_entries_with_tokens() -> None:
+def test_log_entries_with_tokens_are_stable() -> None:
     payload = ENTRY_WITH_TOKENS.read_bytes()
     assert decode_entry(payload) == (LOG_TIME_MS, TOKEN_COMMANDS)
     assert encode_entry(LOG_TIME_MS, map(encode, TOKEN_COMMANDS)) == payload
 
 
-def test_snapshots_of_format_2(tmp_path: Path) -> None:
+def test_snapshot_format_2_is_stable(tmp_path: Path) -> None:
     shutil.copytree(SNAPSHOT_WITH_TOKENS, tmp_path / "snapshot")
     store = DirectoryStore.open(tmp_path / "snapshot")
     (manifest,) = store.list()
     assert manifest.format == 2
     loaded = load_machine(store, manifest.id)
-    assert list(loaded.tokens) == list(a_machine_with_tokens().tokens)
-    assert dump(loaded) == dump(a_machine_with_tokens())
-    assert loaded.state() == a_machine_with_tokens().state()
-    again = publish(store, loaded, level=1)
-    assert (again.sha256, again.raw_bytes, again.format) == (manifest.sha256, manifest.raw_bytes, 2)
+    assert list(loaded.tokens) == list(machine_with_tokens().tokens)
+    assert dump(loaded) == dump(machine_with_tokens())
+    assert loaded.state() == machine_with_tokens().state()
+    republished = publish(store, loaded, level=1)
+    assert (republished.sha256, republished.raw_bytes, republished.format) == (
+        manifest.sha256,
+        manifest.raw_bytes,
+        2,
+    )
 
 
-def test_a_snapshot_without_tokens_is_one_that_older_releases_read(tmp_path: Path) -> None:
-    assert publish(DirectoryStore.open(tmp_path), a_machine(), level=4).format == 1
+def test_older_releases_can_read_a_snapshot_without_tokens(tmp_path: Path) -> None:
+    assert publish(DirectoryStore.open(tmp_path), sample_machine(), level=4).format == 1
 
 
-def test_older_releases_refuse_every_snapshot_of_level_5(tmp_path: Path) -> None:
-    assert publish(DirectoryStore.open(tmp_path), a_machine(), level=5).format == 5
+def test_older_releases_reject_level_5_snapshots(tmp_path: Path) -> None:
+    assert publish(DirectoryStore.open(tmp_path), sample_machine(), level=5).format == 5
 
 
-def test_log_entries_of_version_1() -> None:
+def test_version_1_log_entries_are_stable() -> None:
     payload = ENTRY.read_bytes()
     assert decode_entry(payload) == (LOG_TIME_MS, COMMANDS)
     assert encode_entry(LOG_TIME_MS, map(encode, COMMANDS)) == payload
 
 
-def test_snapshots_of_format_1(tmp_path: Path) -> None:
+def test_snapshot_format_1_is_stable(tmp_path: Path) -> None:
     """Compares uncompressed bytes, because zstd's output may differ between releases."""
     shutil.copytree(SNAPSHOT, tmp_path / "snapshot")
     store = DirectoryStore.open(tmp_path / "snapshot")
     (manifest,) = store.list()
     loaded = load_machine(store, manifest.id)
-    assert dump(loaded) == dump(a_machine())
-    assert loaded.state() == replace(a_machine().state(), hash=b"")  # format 1 had no state hash
+    assert dump(loaded) == dump(sample_machine())
+    assert loaded.state() == replace(sample_machine().state(), hash=b"")  # format 1 had no state hash
     (chunk,) = manifest.chunks
-    assert decompress(chunk, store.read_chunk(manifest.id, 0)) == dump(a_machine())
-    again = publish(store, loaded)
-    assert (again.sha256, again.raw_bytes, again.keys) == (manifest.sha256, manifest.raw_bytes, manifest.keys)
+    assert decompress(chunk, store.read_chunk(manifest.id, 0)) == dump(sample_machine())
+    republished = publish(store, loaded)
+    assert (republished.sha256, republished.raw_bytes, republished.keys) == (
+        manifest.sha256,
+        manifest.raw_bytes,
+        manifest.keys,
+    )
 
 
 def test_outcomes_of_format_1_are_replayed(tmp_path: Path) -> None:
     shutil.copytree(SNAPSHOT, tmp_path / "snapshot")
     store = DirectoryStore.open(tmp_path / "snapshot")
-    loaded, applied = load_machine(store, store.list()[0].id), a_machine()
+    loaded, applied = load_machine(store, store.list()[0].id), sample_machine()
     for command in COMMANDS:
         if command.idempotency is not None:
-            again = loaded.apply(99, LOG_TIME_MS, command)
-            assert again == applied.apply(99, LOG_TIME_MS, command)
-            assert again.replayed
+            replayed = loaded.apply(99, LOG_TIME_MS, command)
+            assert replayed == applied.apply(99, LOG_TIME_MS, command)
+            assert replayed.replayed
 
 
-def write() -> None:
-    """Writes only the missing files."""
+def write_missing_files() -> None:
     for path, commands in (
         (ENTRY, COMMANDS),
         (ENTRY_WITH_TOKENS, TOKEN_COMMANDS),
-        (ENTRY_OF_LEVEL_2, LEVEL_2_COMMANDS),
-        (ENTRY_OF_LEVEL_4, LEVEL_4_COMMANDS),
+        (LEVEL_2_ENTRY, LEVEL_2_COMMANDS),
+        (LEVEL_4_ENTRY, LEVEL_4_COMMANDS),
     ):
         if not path.exists():
             path.write_bytes(encode_entry(LOG_TIME_MS, map(encode, commands)))
     for path, machine, level in (
-        (SNAPSHOT, a_machine(), 1),
-        (SNAPSHOT_WITH_TOKENS, a_machine_with_tokens(), 1),
-        (SNAPSHOT_OF_LEVEL_2, a_machine_of_level_2(), 2),
-        (SNAPSHOT_OF_LEVEL_4, a_machine_of_level_4(), 4),
+        (SNAPSHOT, sample_machine(), 1),
+        (SNAPSHOT_WITH_TOKENS, machine_with_tokens(), 1),
+        (LEVEL_2_SNAPSHOT, level_2_machine(), 2),
+        (LEVEL_4_SNAPSHOT, level_4_machine(), 4),
     ):
         if not path.exists():
             path.mkdir()
@@ -289,4 +296,4 @@ def write() -> None:
 
 
 if __name__ == "__main__":
-    write()
+    write_missing_files()

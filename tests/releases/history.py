@@ -24,7 +24,7 @@ class Release:
     version: str
     commit: str
     level: int  # the highest protocol level that it supports
-    kinds_of_data: tuple[str, ...] = ("plain", "encrypted")
+    data_kinds: tuple[str, ...] = ("plain", "encrypted")
 
     def __str__(self) -> str:
         return self.commit
@@ -50,9 +50,13 @@ class Build:
 
     def raftkv(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         command = self.python("-m", "raftkv", *arguments)
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-        assert not (check and done.returncode), f"raftkv {' '.join(arguments)}: {done.stdout}{done.stderr}"
-        return done
+        result = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+        )
+        assert not (check and result.returncode), (
+            f"raftkv {' '.join(arguments)}: {result.stdout}{result.stderr}"
+        )
+        return result
 
 
 TODAY = Build(ROOT, PROTOCOL)

@@ -19,11 +19,13 @@ from tests.releases.history import RELEASES, Build, MixedCluster, Release, check
 from tests.releases.stored_data import record_data
 
 
-def surface_of(
+def collect_surface(
     build: Build, directory: Path, expected_metrics: Iterable[str] = (), nodes: Sequence[Build] = ()
 ) -> dict[str, Any]:
-    """Starts three nodes with TLS, tokens and a backup store, and collects the build's surface. `nodes` are
-    the builds that the nodes run, by default the same one."""
+    """Starts three nodes with TLS, tokens and a backup store, and collects the build's surface.
+
+    `nodes` are the builds that the nodes run, by default the same one.
+    """
     store = f"file://{directory}/store"
     # A busy machine must not cause elections, which would change what the commands print.
     settings = [
@@ -53,13 +55,13 @@ def surface_of(
             "DATA": str(cluster.node_dir("n1")),
         }
         command = build.python("-m", "tests.releases.surface", str(build.root))
-        done = subprocess.run(command, cwd=directory, env=environment, stdout=subprocess.PIPE, check=True)
-    return json.loads(done.stdout)
+        result = subprocess.run(command, cwd=directory, env=environment, stdout=subprocess.PIPE, check=True)
+    return json.loads(result.stdout)
 
 
 def record_surface(release: Release, directory: Path) -> None:
     build = checkout(release)
-    surface = surface_of(build, directory)
+    surface = collect_surface(build, directory)
     _drop_repetitions(surface["openapi"])
     (release.golden / "surface.json").write_text(_formatted(surface, depth=2) + "\n")
     (release.golden / "values.yaml").write_text((build.root / "helm/raftkv/values.yaml").read_text())
@@ -90,7 +92,7 @@ def main(commit: str) -> None:
     release.golden.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
         record_surface(release, Path(directory))
-    for kind in release.kinds_of_data:
+    for kind in release.data_kinds:
         with tempfile.TemporaryDirectory() as directory:
             archive = release.golden / f"{kind}.tar.xz"
             record_data(checkout(release), Path(directory), archive, encrypted=kind == "encrypted")

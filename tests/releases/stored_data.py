@@ -72,11 +72,11 @@ class Session:
 
 
 def _stable(document: dict[str, Any]) -> dict[str, Any]:
-    def short(value: Any) -> Any:
+    def abbreviate(value: Any) -> Any:
         is_long = isinstance(value, str) and len(value) > 200
         return hashlib.sha256(value.encode()).hexdigest() if is_long else value
 
-    return {key: short(value) for key, value in document.items() if key not in VOLATILE}
+    return {key: abbreviate(value) for key, value in document.items() if key not in VOLATILE}
 
 
 def record_data(build: Build, directory: Path, archive: Path, *, encrypted: bool) -> None:
@@ -115,9 +115,9 @@ def record_data(build: Build, directory: Path, archive: Path, *, encrypted: bool
         build.raftkv("kv", "export", "--file", str(directory / "export.ndjson"), *node)
         wait_until(lambda: (now := cluster.status("n1"))["log_archive"]["index"] >= now["applied_index"])
     cluster.log_path("n1").unlink()
-    with tarfile.open(archive, "w:xz") as packed:
+    with tarfile.open(archive, "w:xz") as tar:
         for path in sorted(directory.iterdir()):
-            packed.add(path, path.name)
+            tar.add(path, path.name)
 
 
 def _use_every_feature(session: Session, prefix: str, level: int) -> None:
@@ -146,10 +146,10 @@ def _use_every_feature(session: Session, prefix: str, level: int) -> None:
     body = {"name": prefix, "grants": grants, "rate": 1000, "expires_in_seconds": 36_000 * DAY_S}
     owner = {"Authorization": f"Bearer {session.write('POST /v1/tokens', body)['token']}"}
     for name in ("child", "revoked"):
-        made = session.write("POST /v1/tokens", {"name": name, "grants": grants[:1]}, owner)
-        child = {"Authorization": f"Bearer {made['token']}"}
+        created = session.write("POST /v1/tokens", {"name": name, "grants": grants[:1]}, owner)
+        child = {"Authorization": f"Bearer {created['token']}"}
         session.check(f"GET {key}/text?format=json", None, child)
-    session.write(f"DELETE /v1/tokens/{made['id']}")
+    session.write(f"DELETE /v1/tokens/{created['id']}")
     session.check("GET /v1/kv/~last?format=json", None, owner)
     session.check("GET /v1/kv/zeros/0", None, owner)
     session.write_once(f"POST {key}/counter?op=incr", None, {**owner, "Idempotency-Key": f"own-{prefix}"})

@@ -97,26 +97,26 @@ journal verify $DATA -o json
 """
 STDIN = '{"success": [{"put": {"key": "t", "value": "v"}}, {"get": {"key": "t"}}]}'
 # The exit codes of these commands depend on timing or on the machine.
-VERDICTS = ("doctor", "cluster health", "backup status", "journal")
+UNSTABLE_EXIT_CODES = ("doctor", "cluster health", "backup status", "journal")
 SCRAPES_MAX = 30  # Some metrics appear only once the leader has finished a background job.
 
 
-def incompatibilities(recorded: Any, today: Any, path: str = "") -> Iterator[str]:
-    """Yields one sentence for each thing that `recorded` offers and `today` does not."""
-    if recorded is None or today is None:
+def incompatibilities(recorded: Any, current: Any, path: str = "") -> Iterator[str]:
+    """Yields one sentence for each thing that `recorded` offers and `current` does not."""
+    if recorded is None or current is None:
         return
-    if isinstance(recorded, dict) and isinstance(today, dict):
+    if isinstance(recorded, dict) and isinstance(current, dict):
         for key, value in recorded.items():
-            if key not in today:
+            if key not in current:
                 yield f"{path}{key} is gone"
             elif key == "requires":
-                yield from (f"{path}{item} is now required" for item in today[key] if item not in value)
+                yield from (f"{path}{item} is now required" for item in current[key] if item not in value)
             else:
-                yield from incompatibilities(value, today[key], f"{path}{key} > ")
-    elif isinstance(recorded, list) and isinstance(today, list):
-        yield from (f"{path}{item} is gone" for item in recorded if item not in today)
-    elif recorded != today:
-        yield f"{path}was {recorded!r}, is {today!r}"
+                yield from incompatibilities(value, current[key], f"{path}{key} > ")
+    elif isinstance(recorded, list) and isinstance(current, list):
+        yield from (f"{path}{item} is gone" for item in recorded if item not in current)
+    elif recorded != current:
+        yield f"{path}was {recorded!r}, is {current!r}"
 
 
 def collect(root: Path) -> dict[str, Any]:
@@ -178,7 +178,7 @@ def _run_scenario() -> Iterator[tuple[str, Any]]:
         documents = _documents(result.stdout)
         if line.startswith("token create"):
             variables["ID"] = documents[0]["id"]
-        code = None if line.startswith(VERDICTS) else result.exit_code
+        code = None if line.startswith(UNSTABLE_EXIT_CODES) else result.exit_code
         yield line, {"exit": code, "json": _merged(map(_shape, documents))}
 
 
@@ -239,8 +239,10 @@ def _get(endpoint: str, path: str) -> str:
 
 
 def _metrics(root: Path) -> dict[str, Any]:
-    """Returns the type and labels of each metric. Some metrics appear only after a failure or with a certain
-    setting, so the manual's list is included as well."""
+    """Returns the type and labels of each metric.
+
+    Some metrics appear only after a failure or with a certain setting, so the manual's list is included too.
+    """
     served: dict[str, set[str]] = {}
     for _ in range(SCRAPES_MAX):
         for endpoint in _endpoints():
@@ -282,45 +284,45 @@ def _operation(operation: dict[str, Any], document: dict[str, Any]) -> dict[str,
 
 
 def _response(response: dict[str, Any], document: dict[str, Any]) -> dict[str, Any]:
-    found: dict[str, Any] = {"headers": sorted(response["headers"]), "codes": response.get("x-codes", [])}
+    described: dict[str, Any] = {"headers": sorted(response["headers"]), "codes": response.get("x-codes", [])}
     for kind, content in response.get("content", {}).items():
         facts = set(_facts(content.get("schema", {}), document))
-        found[kind] = sorted(facts)
-    return found
+        described[kind] = sorted(facts)
+    return described
 
 
 def _accepted(schema: dict[str, Any], document: dict[str, Any] | None = None) -> dict[str, Any]:
     """Describes the input that a JSON schema accepts."""
     facts = set(_facts(schema, document or schema))
     required = {fact for fact in facts if fact.endswith(" always")}
-    found = {"accepts": sorted(facts - required)}
+    described = {"accepts": sorted(facts - required)}
     # Fields that are required inside a new, optional object break nobody. So only the top level counts.
-    return found | {"requires": sorted(fact for fact in required if fact.count(".") == 1)}
+    return described | {"requires": sorted(fact for fact in required if fact.count(".") == 1)}
 
 
 def _facts(
-    schema: Any, document: dict[str, Any], path: str = "", inside: tuple[str, ...] = ()
+    schema: Any, document: dict[str, Any], path: str = "", visited: tuple[str, ...] = ()
 ) -> Iterator[str]:
     """Flattens a JSON schema into facts such as ".items[].key: string" and ".items[].key always"."""
     if not isinstance(schema, dict):
         return
-    if (reference := schema.get("$ref")) and reference not in inside:
+    if (reference := schema.get("$ref")) and reference not in visited:
         target = document
         for step in reference.split("/")[1:]:
             target = target[step]
-        yield from _facts(target, document, path, (*inside, reference))
+        yield from _facts(target, document, path, (*visited, reference))
     kinds = schema.get("type", [])
     yield from (f"{path}: {kind}" for kind in ([kinds] if isinstance(kinds, str) else kinds))
     yield from (f"{path} = {value}" for value in schema.get("enum", ()))
     yield from (f"{path}.{name} always" for name in schema.get("required", ()))
     for name, field in schema.get("properties", {}).items():
         yield f"{path}.{name}"
-        yield from _facts(field, document, f"{path}.{name}", inside)
-    yield from _facts(schema.get("items"), document, f"{path}[]", inside)
+        yield from _facts(field, document, f"{path}.{name}", visited)
+    yield from _facts(schema.get("items"), document, f"{path}[]", visited)
     for part in schema.get("allOf", ()):
-        yield from _facts(part, document, path, inside)
+        yield from _facts(part, document, path, visited)
     choices = [
-        set(_facts(alternative, document, path, inside))
+        set(_facts(alternative, document, path, visited))
         for alternative in schema.get("oneOf", schema.get("anyOf", ()))
     ]
     for fact in set().union(*choices):
@@ -331,18 +333,20 @@ def _facts(
 # --- the client ------------------------------------------------------------------------------------------
 
 
-def _signature(thing: Any) -> dict[str, Any]:
-    if inspect.isclass(thing):
-        members = {name: getattr(thing, name) for name in dir(thing) if not name.startswith("_")}
-        inherited = dir(Exception) if issubclass(thing, Exception) else ()
-        found = {f".{name}": _signature(member) for name, member in members.items() if name not in inherited}
-        found |= {f".{name}": {} for name in getattr(thing, "__dataclass_fields__", ())}
-        bases = [base.__name__ for base in thing.__mro__[1:] if base.__name__ in raftkv.client.__all__]
-        return {**_signature(thing.__init__), **found, "bases": bases}
-    if not inspect.isfunction(thing):
+def _signature(obj: Any) -> dict[str, Any]:
+    if inspect.isclass(obj):
+        members = {name: getattr(obj, name) for name in dir(obj) if not name.startswith("_")}
+        inherited = dir(Exception) if issubclass(obj, Exception) else ()
+        described = {
+            f".{name}": _signature(member) for name, member in members.items() if name not in inherited
+        }
+        described |= {f".{name}": {} for name in getattr(obj, "__dataclass_fields__", ())}
+        bases = [base.__name__ for base in obj.__mro__[1:] if base.__name__ in raftkv.client.__all__]
+        return {**_signature(obj.__init__), **described, "bases": bases}
+    if not inspect.isfunction(obj):
         return {}
     accepts, requires = [], []
-    for position, parameter in enumerate(inspect.signature(thing).parameters.values()):
+    for position, parameter in enumerate(inspect.signature(obj).parameters.values()):
         if parameter.name == "self":
             continue
         accepts.append(parameter.name)
@@ -351,7 +355,7 @@ def _signature(thing: Any) -> dict[str, Any]:
         variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if parameter.default is parameter.empty and not variadic:
             requires.append(parameter.name)
-    return {"accepts": accepts, "requires": requires, "async": inspect.iscoroutinefunction(thing)}
+    return {"accepts": accepts, "requires": requires, "async": inspect.iscoroutinefunction(obj)}
 
 
 if __name__ == "__main__":

@@ -60,23 +60,23 @@ def test_deprecated_flags_work_but_are_not_in_the_help(tmp_path: Path) -> None:
     old = ["--rejoin", "--snapshots-kept=3", "--snapshots-age-seconds-max=60"]
     result = CliRunner().invoke(cli, [*node, *old], env={"RAFTKV_SECRET": SECRET})
     assert result.stderr.count("is deprecated") == 3
-    help = CliRunner().invoke(cli, ["serve", "--help"]).stdout
-    assert not [flag for flag in old if flag.partition("=")[0] in help]
+    help_text = CliRunner().invoke(cli, ["serve", "--help"]).stdout
+    assert not [flag for flag in old if flag.partition("=")[0] in help_text]
 
 
 @pytest.mark.parametrize(
     ("keep", "removed"),
     [(Newest(3), [1]), (Newest(3, 25), [1, 2]), (Newest(1, 25), [1, 2, 3]), (Newest(9, 1), [1, 2, 3])],
 )
-def test_snapshots_go_by_count_and_by_age_but_the_newest_stays(keep: Newest, removed: list[int]) -> None:
+def test_snapshots_are_pruned_by_count_and_age_except_the_newest(keep: Newest, removed: list[int]) -> None:
     def upload(index: int) -> Upload:
         name = snapshot_id(index=index, term=1, revision=index, time_ms=0, cluster="c")
         common = {"term": 1, "publisher": "n1", "chunks": 0, "manifest_sha256": "", "state": "whole"}
         return Upload(name=name, snapshot=name, time_ms=index * 10_000, **common)
 
     catalogue = Catalogue(cluster="c").with_uploads(*map(upload, (1, 2, 3, 4)))
-    gone, _ = prunable(catalogue, keep, now_log_ms=0, now_ms=50_000)
-    assert [record.upload.index for record in gone] == removed
+    pruned, _ = prunable(catalogue, keep, now_log_ms=0, now_ms=50_000)
+    assert [record.upload.index for record in pruned] == removed
 
 
 # --- unknown variables -----------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ def test_problem_takes_positional_arguments_in_the_order_of_either_release() -> 
     assert Problem(*common, True, request_id="id", fields={"a": 1}) == settled
 
 
-async def test_the_routing_calls_of_the_first_client() -> None:
+async def test_the_first_clients_routing_methods_still_work() -> None:
     first, second = "http://n1:8400", "http://n2:8400"
     async with Client([first, second]) as client:
         with pytest.deprecated_call():
@@ -127,7 +127,7 @@ async def test_the_routing_calls_of_the_first_client() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Client.* is deprecated")
-async def test_the_low_level_requests_of_the_first_client() -> None:
+async def test_the_first_clients_low_level_requests_still_work() -> None:
     node = await start_node(Limits())
     url = f"http://127.0.0.1:{node.api.port}"
     try:

@@ -74,13 +74,15 @@ class Upgrade:
         """Restores the revision of `last_key` with this build, which needs a snapshot and the log."""
         revision = self.written[last_key]
         with MixedCluster(directory, build, nodes=1) as restored:
-            place = ("--data-dir", str(directory), "--nodes", "1", "--base-port", str(restored.base_port))
-            build.raftkv("restore", "--from", self.store, "--to-revision", str(revision), *place)
+            location = ("--data-dir", str(directory), "--nodes", "1", "--base-port", str(restored.base_port))
+            build.raftkv("restore", "--from", self.store, "--to-revision", str(revision), *location)
             restored.start_all()
             restored.wait_ready()
             with SyncClient(restored.api_urls(), timeout_s=100) as client:
-                found = {item.key: (item.value, item.mod_revision) for item in client.list("marker/")}
-        assert found == {key: (VALUE, at) for key, at in self.written.items() if at <= revision}
+                actual = {item.key: (item.value, item.mod_revision) for item in client.list("marker/")}
+        assert actual == {
+            key: (VALUE, written_at) for key, written_at in self.written.items() if written_at <= revision
+        }
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
@@ -89,7 +91,7 @@ async def test_upgrade_and_rollback_fail_no_request_and_no_backup(release: Relea
 
 
 @pytest.mark.soak
-async def test_the_same_with_a_store_in_ceph(tmp_path: Path, ceph: Ceph) -> None:
+async def test_upgrade_and_rollback_work_with_a_ceph_store(tmp_path: Path, ceph: Ceph) -> None:
     await upgrade_and_roll_back(checkout(RELEASES[0]), tmp_path, ceph.url(ceph.new_location()))
 
 
@@ -126,7 +128,7 @@ async def upgrade_and_roll_back(old: Build, directory: Path, store: str) -> None
         cluster.stop("n3")
         cluster.builds["n3"] = old
         cluster.start("n3")
-        assert cluster.wait_stopped("n3") == 1, "there is no way back once the level has risen"
+        assert cluster.wait_stopped("n3") == 1, "a rollback is impossible once the level has risen"
         assert re.search(
             "release_too_old|written by a newer release", "\n".join(cluster.last_log_lines("n3"))
         )

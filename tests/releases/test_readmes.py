@@ -36,7 +36,7 @@ def with_documented_differences(readme: str, release: Release) -> str:
     [RELEASES[0], *(pytest.param(release, marks=pytest.mark.soak) for release in RELEASES[1:])],
     ids=str,
 )
-def test_every_example_prints_what_the_readme_says(release: Release, tmp_path: Path) -> None:
+def test_examples_match_their_documented_output(release: Release, tmp_path: Path) -> None:
     readme = with_documented_differences((checkout(release).root / "README.md").read_text(), release)
     readme = readme.replace("\nscripts/up\n", "\n.venv/bin/raftkv up\n")
     readme = re.sub(r"(?m)^STORE=.*", f"STORE=file://{tmp_path}/store", readme)

@@ -1,4 +1,4 @@
-"""What a release stored opens whole: its data directory, its backup store and its export."""
+"""A release's data directory, backup store and export open without loss."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cluster.cli import cli
 from tests.releases.history import RELEASES, TODAY, MixedCluster
 from tests.releases.stored_data import Session
 
-ARCHIVES = [release.golden / f"{kind}.tar.xz" for release in RELEASES for kind in release.kinds_of_data]
+ARCHIVES = [release.golden / f"{kind}.tar.xz" for release in RELEASES for kind in release.data_kinds]
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.name.partition('.')[0]}")
@@ -26,36 +26,36 @@ def recording(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytes
     return tmp_path
 
 
-def raftkv(*words: object) -> str:
-    result = CliRunner().invoke(cli, list(map(str, words)), catch_exceptions=False)
+def raftkv(*arguments: object) -> str:
+    result = CliRunner().invoke(cli, list(map(str, arguments)), catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
 
 
-def without_additions(found: Any, expected: Any) -> Any:
-    """Returns `found` without the fields that later releases have added."""
-    if isinstance(found, dict) and isinstance(expected, dict):
-        return {key: without_additions(found[key], expected[key]) for key in found if key in expected}
-    if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
-        return list(map(without_additions, found, expected))
-    return found
+def without_additions(actual: Any, expected: Any) -> Any:
+    """Returns `actual` without the fields that later releases have added."""
+    if isinstance(actual, dict) and isinstance(expected, dict):
+        return {key: without_additions(actual[key], expected[key]) for key in actual if key in expected}
+    if isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
+        return list(map(without_additions, actual, expected))
+    return actual
 
 
 def without_leases(response: dict[str, Any], revoked: set[str]) -> dict[str, Any]:
     """Returns the response to expect once a restore has revoked the leases that held locks."""
 
-    def stays(item: dict[str, Any]) -> bool:
+    def survives(item: dict[str, Any]) -> bool:
         return item.get("lease", item.get("id")) not in revoked
 
     first, *rest = response["body"]
     if rest:  # an export, whose last line counts and hashes the others
         *items, end = body = response["body"]
-        if "_end" in end and not all(map(stays, items)):
-            body = [*filter(stays, items), {"_end": True, "count": sum(map(stays, items))}]
-        return {**response, "body": list(filter(stays, body))}
+        if "_end" in end and not all(map(survives, items)):
+            body = [*filter(survives, items), {"_end": True, "count": sum(map(survives, items))}]
+        return {**response, "body": list(filter(survives, body))}
     if "leases" in first:
-        return {**response, "body": [{"leases": list(filter(stays, first["leases"]))}]}
-    if stays(first):
+        return {**response, "body": [{"leases": list(filter(survives, first["leases"]))}]}
+    if survives(first):
         return response
     if "waiting" in first:
         return {**response, "body": [{"token": None, "waiting": []}]}
@@ -83,9 +83,9 @@ def assert_responds_as_recorded(cluster: MixedCluster, recording: Path, *, resto
                 for change in history["changes"]
                 if change["type"] != "delete" or change["previous"].get("lease") not in lock_leases
             ]
-        found = without_additions(response, expected)
-        if found != expected:
-            differences.append(f"{check['request']}\n  was {expected}\n  is  {found}")
+        actual = without_additions(response, expected)
+        if actual != expected:
+            differences.append(f"{check['request']}\n  was {expected}\n  is  {actual}")
     assert not differences, "\n".join(differences)
 
 

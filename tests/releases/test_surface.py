@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.releases.history import RELEASES, TODAY, Release, checkout
-from tests.releases.record import surface_of
+from tests.releases.record import collect_surface
 from tests.releases.surface import incompatibilities
 
 # Differences that break no program, as patterns for each release. docs/upgrading.md explains them to users.
@@ -39,18 +39,20 @@ def recorded_surface(release: Release) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def today(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def current_surface(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     metrics = recorded_surface(RELEASES[-1])["metrics"]["served"]
-    return surface_of(TODAY, tmp_path_factory.mktemp("surface"), metrics)
+    return collect_surface(TODAY, tmp_path_factory.mktemp("surface"), metrics)
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_nothing_that_a_release_offered_is_gone(release: Release, today: dict[str, Any]) -> None:
-    found = list(incompatibilities(recorded_surface(release), today))
+def test_nothing_that_a_release_offered_was_removed(
+    release: Release, current_surface: dict[str, Any]
+) -> None:
+    actual = list(incompatibilities(recorded_surface(release), current_surface))
     allowed = DELIBERATE[release.commit]
 
-    assert [fact for fact in found if not any(re.search(pattern, fact) for pattern in allowed)] == []
-    assert [pattern for pattern in allowed if not any(re.search(pattern, fact) for fact in found)] == []
+    assert [fact for fact in actual if not any(re.search(pattern, fact) for pattern in allowed)] == []
+    assert [pattern for pattern in allowed if not any(re.search(pattern, fact) for fact in actual)] == []
 
 
 @pytest.mark.soak
@@ -60,17 +62,17 @@ def test_the_command_of_a_release_works_during_and_after_an_upgrade(
     release: Release, upgraded: int, tmp_path: Path
 ) -> None:
     old = checkout(release)
-    found = surface_of(old, tmp_path, nodes=[TODAY] * upgraded)["output"]
+    actual = collect_surface(old, tmp_path, nodes=[TODAY] * upgraded)["output"]
     # Commands that read files or the store themselves need the new release once the level has risen.
     recorded = recorded_surface(release)["output"]
     through_nodes = {
         line: child for line, child in recorded.items() if not re.search(r"\$(STORE|DATA)", line)
     }
-    assert list(incompatibilities(through_nodes, found)) == []
+    assert list(incompatibilities(through_nodes, actual)) == []
 
 
 @pytest.mark.parametrize(
-    ("recorded", "today", "expected"),
+    ("recorded", "current", "expected"),
     [
         ({"a": {"b": [1]}}, {"a": {"b": [1, 2], "c": 3}, "d": 4}, []),
         ({"a": {"b": 1}}, {"a": {}}, ["a > b is gone"]),
@@ -81,5 +83,5 @@ def test_the_command_of_a_release_works_during_and_after_an_upgrade(
         ({"a": None, "b": "string"}, {"a": "string", "b": None}, []),
     ],
 )
-def test_only_additions_are_compatible(recorded: Any, today: Any, expected: list[str]) -> None:
-    assert list(incompatibilities(recorded, today)) == expected
+def test_only_additions_are_compatible(recorded: Any, current: Any, expected: list[str]) -> None:
+    assert list(incompatibilities(recorded, current)) == expected

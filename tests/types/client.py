@@ -1,4 +1,4 @@
-"""What type checkers see of the client. Nothing here runs: `test_client_types.py` gives it to mypy."""
+"""Type assertions for the client. Nothing here runs: `test_client_types.py` passes this file to mypy."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def asynchronous(client: Client) -> None:
 
 
 def synchronous(client: SyncClient) -> None:
-    """The same, though each method is made by a wrapper."""
+    """The types must match the asynchronous client's, although a wrapper generates each method."""
     assert_type(client.get("k"), Value)
     assert_type(client.get("k", None), Value | None)
     with client.lock("jobs") as lock:
@@ -40,8 +40,8 @@ def synchronous(client: SyncClient) -> None:
     assert_type(client.list("k"), Iterator[Item])
     with client.queue("mail").take() as job:
         assert_type(job, Job)
-    done = client.txn([Compare("k", "exists", "==", True)], [Increment("k"), Get("k")])
-    assert_type(done, TransactionResult)
+    result = client.txn([Compare("k", "exists", "==", True)], [Increment("k"), Get("k")])
+    assert_type(result, TransactionResult)
     client.put("k", 1)  # type: ignore[arg-type]
     client.put("k", "v", if_revsion=1)  # type: ignore[call-arg]
     Compare("k", "revision", "==", 1)  # type: ignore[arg-type]

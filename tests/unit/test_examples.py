@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.documentation.examples import Example, Failed, Shell, agrees, examples
+from tests.documentation.examples import Example, Failed, Shell, examples, output_matches
 
 PAGE = """\
 # A page
@@ -63,7 +63,7 @@ def test_commands_and_programs_are_extracted_with_their_output() -> None:
     ],
 )
 def test_output_matching(printed: str, shown: str, so: bool) -> None:
-    assert agrees(printed, shown) is so
+    assert output_matches(printed, shown) is so
 
 
 def test_shell_keeps_its_variables_and_reports_failures(tmp_path: Path) -> None:
