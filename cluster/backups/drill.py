@@ -24,7 +24,8 @@ from cluster.backups.restore import local_members, restore_from
 from cluster.backups.values import Destination, has_values
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store
-from raftkv.backup.recovery import Recovered, Target, apply_entry
+from raftkv.backup.recovery import Recovered, Target
+from raftkv.backup.replay import apply_entry
 from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
 from raftkv.encryption import DiskKeys

@@ -14,8 +14,8 @@ requested point, or it fails and names the points that it can restore.** Absence
     snapshots.py     uploads snapshots and removes old ones
     stored_log.py    the committed log between snapshots; `ranges.py` has its format
     format_1.py      the first release's format, which clusters at level 1 still write; also `format_1_log.py`
-    backup.py        runs all of this on the leader
-    recovery.py      restores the state at a point in time
+    backup.py        runs all of this on the leader, through `snapshot_shipper.py` and `log_shipper.py`
+    recovery.py      restores the state at a point in time; `replay.py` applies the log
     restorable.py    decides which objects of values the backups still need
     mirror.py        copies the backups into a second store
     changes.py       finds the revisions that changed given keys

@@ -26,7 +26,7 @@ from raftkv.backup.stored_log import OTHER_HISTORY
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.store import Store
+from raftkv.snapshot.directory import DirectoryStore
 
 EVERYTHING: Final = 1 << 62
 # A new cluster is at level 1 until its leader has reached every member. It waits this long for a higher level
@@ -47,7 +47,7 @@ class Backup:
         self,
         store: BackupStore,
         cluster: str,
-        local: Store,
+        local: DirectoryStore,
         *,
         node: str,
         policy: ArchivePolicy,
@@ -61,16 +61,16 @@ class Backup:
         self._cluster = cluster
         self._run = run
         self._clock = clock
-        self._remembered: StoreIdentity | None = None
+        self._recorded: StoreIdentity | None = None
         self._level_1 = False
         self._has_values = False
         self._level_due_at = clock() + LEVEL_WAIT_S
         self._uses_format_1 = False
         self.identity: StoreIdentity | None = None
-        archived = CompatibleLog(store, cluster)
-        self._archiver = SnapshotShipper(
+        stored_log = CompatibleLog(store, cluster)
+        self._snapshot_shipper = SnapshotShipper(
             PublishedSnapshots(store, cluster),
-            archived,
+            stored_log,
             local,
             node=node,
             policy=policy,
@@ -78,10 +78,10 @@ class Backup:
             prepare=self._prepare,
             clock=clock,
         )
-        self._log: LogShipper | None = None
+        self._log_shipper: LogShipper | None = None
         if interval_s:
-            self._log = LogShipper(
-                archived,
+            self._log_shipper = LogShipper(
+                stored_log,
                 node=node,
                 interval_s=interval_s,
                 lease_s=lease_s,
@@ -92,60 +92,60 @@ class Backup:
 
     def archived(self) -> int:
         """Returns the index up to which the store has the log, so that the journal may drop it."""
-        return EVERYTHING if self._log is None else self._log.archived
+        return EVERYTHING if self._log_shipper is None else self._log_shipper.archived
 
     @property
     def restorable(self) -> Restorable:
         """The moments whose values must be kept. It advances only while `advance` gets a `retired_index`."""
-        return self._archiver.restorable
+        return self._snapshot_shipper.restorable
 
     def request(self, manifest: Manifest, done: Done) -> None:
         """See `SnapshotShipper.request`."""
-        self._archiver.request(manifest, done)
+        self._snapshot_shipper.request(manifest, done)
 
     def stop(self) -> None:
-        self._archiver.stop()
-        if self._log is not None:
-            self._log.stop()
+        self._snapshot_shipper.stop()
+        if self._log_shipper is not None:
+            self._log_shipper.stop()
 
     def advance(
         self,
         now: Position,
         newest: Manifest | None,
-        remembered: StoreIdentity | None,
+        recorded: StoreIdentity | None,
         *,
         level_1: bool = False,
         retired_index: int = 0,
         has_values: bool = False,
     ) -> bool:
-        """Call this on every tick. Returns True if a new local snapshot is needed. `remembered` and `level_1`
+        """Call this on every tick. Returns True if a new local snapshot is needed. `recorded` and `level_1`
         describe the committed membership: its store, and whether its protocol level is 1. See `ShipperInput`
         for `retired_index`. A cluster that `has_values` in its store does not move to one without them."""
         if self._uses_format_1 and not level_1:
             self._uses_format_1 = False
-            self._archiver.recheck_store()
-        self._remembered, self._level_1, self._has_values = remembered, level_1, has_values
+            self._snapshot_shipper.recheck_store()
+        self._recorded, self._level_1, self._has_values = recorded, level_1, has_values
         gap = 0
-        if self._log is not None:
-            if remembered is None:  # Followers only read, to learn what their journals may drop.
+        if self._log_shipper is not None:
+            if recorded is None:  # Followers only read, to learn what their journals may drop.
                 may_send = level_1 and (self._uses_format_1 or now.term is None)
             else:
-                may_send = remembered.url == self._store.url
-            self._log.advance(now, may_send=may_send)
-            gap = self._log.gap
+                may_send = recorded.url == self._store.url
+            self._log_shipper.advance(now, may_send=may_send)
+            gap = self._log_shipper.gap
         shipper_input = ShipperInput(now.term, newest, now.revision, now.log_time_ms, gap, retired_index)
-        return self._archiver.advance(shipper_input)
+        return self._snapshot_shipper.advance(shipper_input)
 
     def _prepare(self) -> bool:
         """Returns False until the cluster has recorded the store. Runs on an executor thread.
 
         Raises StoreUnavailable if the store's log has diverged: a restore would mix it with our snapshots.
         """
-        error = None if self._log is None else self._log.error
+        error = None if self._log_shipper is None else self._log_shipper.failures.error
         if isinstance(error, StoreUnavailable) and error.reason == OTHER_HISTORY:
             raise error
-        remembered = self._remembered
-        if self._level_1 and remembered is None:
+        recorded = self._recorded
+        if self._level_1 and recorded is None:
             if self._store.is_new():
                 if self._clock() < self._level_due_at:
                     return False
@@ -153,26 +153,29 @@ class Backup:
             self._uses_format_1 = self._store.has_format_1()
             if self._uses_format_1:
                 return True
-        if self._has_values and (remembered is None or remembered.url != self._store.url):
-            self._store.check_has_values(self._cluster, remembered)
-        self.identity = self._store.identify(self._cluster, remembered)
-        return self.identity == remembered
+        if self._has_values and (recorded is None or recorded.url != self._store.url):
+            self._store.check_has_values(self._cluster, recorded)
+        self.identity = self._store.identify(self._cluster, recorded)
+        return self.identity == recorded
 
     def _checked(self, job: Job) -> Job:
-        remembered = self._remembered
-        if remembered is None:
+        recorded = self._recorded
+        if recorded is None:
             return job
 
         def checked() -> Any:
-            self._store.check(self._cluster, remembered)
+            self._store.check(self._cluster, recorded)
             return job()
 
         return checked
 
     def status(self) -> ArchiveStatus:
-        return self._archiver.status()
+        return self._snapshot_shipper.status()
 
     def log_status(self) -> LogArchiveStatus | None:
-        if self._log is None:
+        if self._log_shipper is None:
             return None
-        return replace(self._log.status(), open_gap=self._archiver.open_gap and self._archiver.has_checked)
+        return replace(
+            self._log_shipper.status(),
+            open_gap=self._snapshot_shipper.open_gap and self._snapshot_shipper.has_checked,
+        )

@@ -65,14 +65,14 @@ OLD_MS: Final = 86_400_000  # send one daily, so that a lost log range costs at 
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
-    """`count` chunks starting at `first`, which another upload stores starting at its chunk `there`."""
+    """`count` chunks starting at `first`, which another upload stores starting at its chunk `source`."""
 
     first: int
     count: int
-    there: int
+    source: int
 
 
-ChunkLocation = tuple[str, int]  # a chunk's location: (the upload that sent it, its number in that upload)
+ChunkLocation = tuple[str, int]  # (the upload that sent it, its number in that upload)
 Shared = dict[str, tuple[Run, ...]]  # by the name of the upload that sent these chunks
 
 
@@ -125,14 +125,13 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     def runs(self) -> Iterator[Run]:
         return chain.from_iterable(self.shared.values())
 
-    def places(self) -> list[ChunkLocation]:
+    def locations(self) -> list[ChunkLocation]:
         """Returns the location of each chunk."""
         locations = [(self.name, number) for number in range(self.chunks)]
         for name, runs in self.shared.items():
             for run in runs:
-                locations[run.first : run.first + run.count] = [
-                    (name, run.there + n) for n in range(run.count)
-                ]
+                end = run.first + run.count
+                locations[run.first : end] = [(name, run.source + n) for n in range(run.count)]
         return locations
 
     def chunk_objects(self, number: int) -> list[str]:
@@ -140,7 +139,7 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         for other, runs in self.shared.items():
             for run in runs:
                 if run.first <= number < run.first + run.count:
-                    name, position = other, run.there + number - run.first
+                    name, position = other, run.source + number - run.first
         parts = self.parts.get(str(number), 1)
         return [f"{name}.{position:05d}.{part}" for part in range(parts)]
 
@@ -153,7 +152,7 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     def own_chunks(self) -> list[int]:
         """Returns the numbers of the chunks that this upload sent."""
-        return [number for number, (name, _) in enumerate(self.places()) if name == self.name]
+        return [number for number, (name, _) in enumerate(self.locations()) if name == self.name]
 
 
 class Section(msgspec.Struct, frozen=True, array_like=True):
@@ -201,6 +200,11 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         """The complete uploads, oldest first."""
         return tuple(upload for upload in self.uploads if upload.state == "whole")
 
+    @property
+    def intact(self) -> list[Upload]:
+        """The snapshots that are not known to be damaged, oldest first."""
+        return [snapshot for snapshot in self.snapshots if not snapshot.damage]
+
     def snapshot(self, name: str) -> Upload:
         """Raises SnapshotMissing."""
         for snapshot in self.snapshots:
@@ -220,8 +224,8 @@ def restorable_since_ms(catalogue: Catalogue) -> int:
     """Returns the Unix time since which every point can be restored, or 0. That is the time of the first
     undamaged snapshot from which the log continues without a gap.
     """
-    for snapshot in catalogue.snapshots if catalogue.log else ():
-        if snapshot.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor) and not snapshot.damage:
+    for snapshot in catalogue.intact if catalogue.log else ():
+        if snapshot.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor):
             return time_of(snapshot.snapshot)
     return 0
 
@@ -301,8 +305,8 @@ def claim(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
     StoreFenced.
     """
     check_leads(catalogue, upload.term, upload.publisher)
-    stored = {location for snapshot in catalogue.snapshots for location in snapshot.places()}
-    if any(location not in stored for location in upload.places() if location[0] != upload.name):
+    stored = {location for snapshot in catalogue.snapshots for location in snapshot.locations()}
+    if any(location not in stored for location in upload.locations() if location[0] != upload.name):
         upload = replace(upload, shared={})
     others = [
         _mark_gone(other, now_ms)
@@ -372,14 +376,14 @@ def _mark_gone(upload: Upload, now_ms: int) -> Upload:
 
 
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
-    needed = named_chunks(catalogue)
+    needed = referenced_chunks(catalogue)
     return [
         upload
         for upload in catalogue.uploads
         if upload.state == "gone"
         and (
             not upload.swept
-            or (not upload.finished and _is_over(upload, now_ms))
+            or (not upload.finished and _grace_expired(upload, now_ms))
             or len(needed.get(upload.name, ())) < upload.lent
         )
     ]
@@ -392,25 +396,25 @@ def swept(catalogue: Catalogue, gone: Mapping[str, int], now_ms: int) -> Catalog
         if upload.name not in gone:
             after.append(upload)
             continue
-        lent, finished = gone[upload.name], upload.finished or _is_over(upload, now_ms)
+        lent, finished = gone[upload.name], upload.finished or _grace_expired(upload, now_ms)
         if lent or not finished:
             after.append(replace(upload, swept=True, finished=finished, lent=lent))
     return replace(catalogue, uploads=tuple(after))
 
 
-def _is_over(upload: Upload, now_ms: int) -> bool:
+def _grace_expired(upload: Upload, now_ms: int) -> bool:
     return now_ms - upload.since_ms > GRACE_MS
 
 
 # --- sharing chunks ----------------------------------------------------------------------------------------
 
 
-def named_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
+def referenced_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
     """Returns the numbers of the chunks that are still referenced, by the upload that sent them."""
     by_upload: dict[str, set[int]] = {}
     for upload in catalogue.uploads:
         if upload.state != "gone":
-            for name, number in upload.places():
+            for name, number in upload.locations():
                 by_upload.setdefault(name, set()).add(number)
     return by_upload
 
@@ -418,22 +422,18 @@ def named_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
 def to_share_with(catalogue: Catalogue) -> Upload | None:
     """Returns the newest snapshot that shares no object with the latest one or with a damaged one."""
     avoided = [*catalogue.snapshots[-1:], *(snapshot for snapshot in catalogue.snapshots if snapshot.damage)]
-    locations = {location for snapshot in avoided for location in snapshot.places()}
-    return next(
-        (
-            snapshot
-            for snapshot in reversed(catalogue.snapshots[:-1])
-            if not snapshot.damage and locations.isdisjoint(snapshot.places())
-        ),
-        None,
-    )
+    locations = {location for snapshot in avoided for location in snapshot.locations()}
+    for snapshot in reversed(catalogue.snapshots[:-1]):
+        if not snapshot.damage and locations.isdisjoint(snapshot.locations()):
+            return snapshot
+    return None
 
 
 def shared_chunks(chunks: Sequence[Chunk], other: Upload, other_chunks: Sequence[Chunk]) -> Shared:
     """Returns the chunks that `other` also has, from at most `SHARED_UPLOADS_MAX` uploads."""
     locations = {
         (chunk.sha256, chunk.bytes): location
-        for chunk, location in zip(other_chunks, other.places(), strict=True)
+        for chunk, location in zip(other_chunks, other.locations(), strict=True)
     }
     runs_by_upload: dict[str, list[Run]] = {}
     for number, chunk in enumerate(chunks):
@@ -443,7 +443,7 @@ def shared_chunks(chunks: Sequence[Chunk], other: Upload, other_chunks: Sequence
         name, position = location
         runs = runs_by_upload.setdefault(name, [])
         last = runs[-1] if runs else Run(0, 0, 0)
-        if runs and (last.first + last.count, last.there + last.count) == (number, position):
+        if runs and (last.first + last.count, last.source + last.count) == (number, position):
             runs[-1] = replace(last, count=last.count + 1)
         else:
             runs.append(Run(number, 1, position))
@@ -486,18 +486,15 @@ def prunable(
     """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged
     snapshots don't count as backups, and are removed together with older ones.
     """
-    intact = [snapshot for snapshot in catalogue.snapshots if not snapshot.damage]
+    intact = catalogue.intact
     if not intact:
         return [], 0
     thinned: list[Superseded] = []
     match keep:
         case Newest():
-            recent = (
-                snapshot
-                for snapshot in intact[-keep.count :]
-                if now_ms - snapshot.time_ms <= keep.age_s * 1000
-            )
-            base = next(recent, intact[-1]) if keep.age_s else intact[-keep.count :][0]
+            newest = intact[-keep.count :]
+            recent = (snapshot for snapshot in newest if now_ms - snapshot.time_ms <= keep.age_s * 1000)
+            base = next(recent, intact[-1]) if keep.age_s else newest[0]
         case Window():
             horizon_ms = now_log_ms - int(keep.seconds * 1000)
             before = sum(snapshot.log_time_ms <= horizon_ms for snapshot in intact)
@@ -521,14 +518,14 @@ def _thinned(catalogue: Catalogue, intact: Sequence[Upload], now_log_ms: int) ->
     for snapshot, after in pairwise(intact[1:]):
         spacing_ms = (now_log_ms - snapshot.log_time_ms) * SPACING_SHARE
         close = after.log_time_ms - before.log_time_ms <= spacing_ms
-        if close and not snapshot.pinned and _log_leads(catalogue, before.index, snapshot.index):
+        if close and not snapshot.pinned and _log_covers(catalogue, before.index, snapshot.index):
             superseded.append(Superseded(snapshot, before))
         else:
             before = snapshot
     return superseded
 
 
-def _log_leads(catalogue: Catalogue, index: int, to: int) -> bool:
+def _log_covers(catalogue: Catalogue, index: int, to: int) -> bool:
     """Whether the log has every entry after `index` up to `to`. Also true if no log is kept, because
     snapshots are then independent and may be thinned out too.
     """

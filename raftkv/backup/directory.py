@@ -114,8 +114,8 @@ class DirectoryBucket:
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
         with self._translate_errors(), self._locked():
-            now = self.load(name)
-            if (None if now is None else now.version) != version:
+            current = self.load(name)
+            if (None if current is None else current.version) != version:
                 return None
             _replace(self._objects / name, data)
             _sync_directory(self._objects)
@@ -175,7 +175,7 @@ class DirectoryBucket:
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise SnapshotDamaged(f"{path}: not an index of snapshots: {error}") from error
 
-    # --- inside ------------------------------------------------------------------------------------
+    # --- errors ------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -186,11 +186,9 @@ class DirectoryBucket:
             raise
         except OSError as error:
             full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            advice = "free some space, or shorten the retention" if full else "is it mounted and writable?"
             raise StoreUnavailable(
-                f"snapshot store {self.url}: {error.strerror or error}"
-                + (
-                    ": free some space, or shorten the retention" if full else ": is it mounted and writable?"
-                ),
+                f"snapshot store {self.url}: {error.strerror or error}: {advice}",
                 reason="full" if full else "refused" if error.errno in (errno.EACCES, errno.EPERM) else "io",
             ) from error
 
@@ -217,9 +215,9 @@ def _replace(path: Path, data: bytes) -> None:
 def _chown_to_parent(path: Path) -> None:
     """When running as root, gives the path to the owner of its parent directory."""
     if os.geteuid() == 0:
-        above = path.parent.stat()
+        parent = path.parent.stat()
         with contextlib.suppress(PermissionError):  # NFS may squash root
-            os.chown(path, above.st_uid, above.st_gid, follow_symlinks=False)
+            os.chown(path, parent.st_uid, parent.st_gid, follow_symlinks=False)
 
 
 def _sync_directory(directory: Path) -> None:

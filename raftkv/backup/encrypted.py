@@ -169,7 +169,7 @@ class EncryptedBucket(UnencryptedBucket):
                 return True
         raise StoreUnavailable(f"{name} in {self.url} keeps changing", reason="contended")
 
-    # --- inside ------------------------------------------------------------------------------------
+    # --- encryption --------------------------------------------------------------------------------
 
     def _encrypted(self, name: str, data: bytes) -> bytes:
         return encrypt_file(self._keys[self._first], name, data)

@@ -25,7 +25,7 @@ TIME_STEP_MS: Final = 10  # Times are rounded up to this step, which bounds the 
 
 
 class CompatibleLog(StoredLog):
-    """An `StoredLog` that the first release can read and continue, until the store is converted."""
+    """A `StoredLog` that the first release can read and continue, until the store is converted."""
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         super().__init__(store, cluster)

@@ -23,13 +23,14 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Literal, Protocol
 
+from raftkv.backup.failures import Failures
 from raftkv.backup.ranges import Clock, Entry
-from raftkv.backup.recovery import FOUNDED_INDEX
+from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
 from raftkv.backup.stored_log import Addition, Newest, StoredLog, clocks_from, other_history
-from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
+from raftkv.errors import RaftkvError, StoreFenced
 
 log = logging.getLogger("raftkv.backup")
 
@@ -40,9 +41,9 @@ STATEMENT_S: Final = 10.0  # how often an idle leader confirms that the stored l
 FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
 CLOCK_STEP_MS: Final = 20  # a larger step of the wall clock relative to log time is recorded
 UNKNOWN_MS: Final = -(1 << 52)  # the lower bound of an unknown clock
-NOTED_MAX: Final = 10_000
+REVISIONS_MAX: Final = 10_000
 LEADERS_MAX: Final = 8
-LAGGING_INTERVALS: Final = 5  # an archive is called lagging once it is this many intervals behind
+LAGGING_INTERVALS: Final = 5  # the archive counts as lagging once it is this many intervals behind
 STALL_TIMEOUT_S: Final = 30.0  # longer than any store's own timeout
 
 Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
@@ -89,7 +90,7 @@ class LogShipper:
         self._run = run
         self._clock = clock
         self._wall_clock = wall_clock
-        self._revisions: deque[tuple[int, int]] = deque(maxlen=NOTED_MAX)  # (index, revision after it)
+        self._revisions: deque[tuple[int, int]] = deque(maxlen=REVISIONS_MAX)  # (index, revision after it)
         self._clocks: list[Clock] = []  # for this node's current term as leader
         self._leaders: dict[int, tuple[int, int]] = {}  # by term: the bounds of `Head.leaders`
         self._term: int | None = None
@@ -106,9 +107,7 @@ class LogShipper:
         self.gaps = 0
         self.ranges = 0
         self.bytes = 0
-        self.failures = 0
-        self.failures_in_row = 0
-        self.error: RaftkvError | None = None
+        self.failures = Failures(archived.url, RETRY_S, self._log_failure)
 
     def stop(self) -> None:
         self._stopped = True
@@ -135,7 +134,7 @@ class LogShipper:
             self._revisions.append((now.applied, now.revision))
         if now.term is None:
             if self._term is not None:
-                self.failures_in_row, self.error = 0, None  # the next leader sends now
+                self.failures.clear()  # the next leader sends now
             self._checked_term = self._newest = None
         else:
             if self._term is None:
@@ -174,7 +173,7 @@ class LogShipper:
         self._due_at = polled_at + FOLLOWER_POLL_S
 
         def on_fetched(newest: Newest | None) -> None:
-            self.failures_in_row, self.error = 0, None
+            self.failures.clear()
             if newest is not None and newest.last > self.archived:
                 self.archived, self._behind_since = newest.last, polled_at
 
@@ -194,7 +193,7 @@ class LogShipper:
         term, (_, index, index_term) = now.term or 0, now.journal[0]
         archived = self.archived if newest is None else newest.last
 
-        def on_begun(first_range: Newest) -> None:
+        def on_started(first_range: Newest) -> None:
             if archived:
                 self.gaps += 1
                 log.error(
@@ -207,10 +206,10 @@ class LogShipper:
                     index,
                 )
             log.info("log_archive_begins node=%s after_index=%d", self._node, index)
-            self.failures_in_row, self.error = 0, None
+            self.failures.clear()
             self._on_fetched(term, (first_range, index + 1))
 
-        self._start(lambda: self._log.begin(newest, index, index_term), on_begun)
+        self._start(lambda: self._log.begin(newest, index, index_term), on_started)
 
     def _send(self, newest: Newest, now: Position) -> None:
         journal = now.journal
@@ -219,7 +218,7 @@ class LogShipper:
             detail = f"has entries up to {newest.last}, and this cluster's log ends at {journal[-1][1]}"
             self._failed(other_history(self._log.url, detail))
             return
-        if not _is_own(newest, journal[at], payload_too=at > 0):
+        if not _ends_with(newest, journal[at], compare_payload=at > 0):
             detail = f"has a different entry {newest.last} than this cluster's log"
             self._failed(other_history(self._log.url, detail))
             return
@@ -288,7 +287,7 @@ class LogShipper:
         return Clock(index, min(bounds), max(bounds))
 
     def _sent(self, sent: Newest, cut_at: float) -> None:
-        self.failures_in_row, self.error = 0, None
+        self.failures.clear()
         self.ranges += 1
         self.bytes += sent.range.bytes
         self.archived = max(self.archived, sent.last)
@@ -320,16 +319,10 @@ class LogShipper:
         if isinstance(error, StoreFenced):  # another leader has written, so we may be deposed
             self._due_at = self._clock() + self._interval_s
             return
-        if not isinstance(error, RaftkvError):
-            error = StoreUnavailable(f"{self._log.url}: {type(error).__name__}: {error}", reason="error")
-        self.failures += 1
-        self.failures_in_row += 1
-        first, longest = RETRY_S
-        pause_s = min(first * 2 ** min(self.failures_in_row - 1, 10), longest)
-        self._due_at = self._clock() + pause_s
-        if self.error is None or (type(self.error), _reason(self.error)) != (type(error), _reason(error)):
-            log.error("log_archive_failed node=%s retry_s=%g error=%s", self._node, pause_s, error)
-        self.error = error
+        self._due_at = self._clock() + self.failures.add(error)
+
+    def _log_failure(self, delay_s: float, error: RaftkvError) -> None:
+        log.error("log_archive_failed node=%s retry_s=%g error=%s", self._node, delay_s, error)
 
     # --- status ------------------------------------------------------------------------------------
 
@@ -338,27 +331,25 @@ class LogShipper:
         now = self._clock()
         behind_s = 0.0 if self._behind_since is None else now - self._behind_since
         stalled_s = 0.0 if self._job_started_at is None else now - self._job_started_at
-        error = "" if self.error is None else str(self.error)
-        if stalled_s > STALL_TIMEOUT_S:
-            error = f"{self._log.url} has not responded for {stalled_s:.0f} s"
-        lagging = behind_s > LAGGING_INTERVALS * max(self._interval_s, 1.0)
+        is_stalled = stalled_s > STALL_TIMEOUT_S
+        state: Literal["standby", "current", "lagging", "failing"]
+        if is_stalled or (leads and self.failures.in_row):
+            state = "failing"
+        elif not leads:
+            state = "standby"
+        else:
+            state = "lagging" if behind_s > LAGGING_INTERVALS * max(self._interval_s, 1.0) else "current"
         return LogArchiveStatus(
-            state="failing"
-            if stalled_s > STALL_TIMEOUT_S or (leads and self.failures_in_row)
-            else "standby"
-            if not leads
-            else "lagging"
-            if lagging
-            else "current",
+            state=state,
             index=self.archived,
             lag_entries=max(0, self._applied - self.archived) if leads else 0,
             lag_s=round(behind_s, 3) if leads else 0.0,
             ranges=self.ranges,
             bytes=self.bytes,
             gaps=self.gaps,
-            failures=self.failures,
-            failures_in_row=self.failures_in_row,
-            error=error,
+            failures=self.failures.total,
+            failures_in_row=self.failures.in_row,
+            error=self.failures.describe(stalled_s if is_stalled else 0),
         )
 
 
@@ -370,13 +361,9 @@ def _bounds(leaders: Sequence[tuple[int, int]]) -> dict[int, tuple[int, int]]:
     return bounds
 
 
-def _is_own(newest: Newest, entry: tuple[bytes, int, int], *, payload_too: bool) -> bool:
-    """Whether the store's last entry is in this log, whose first entry may be only a placeholder."""
+def _ends_with(newest: Newest, entry: tuple[bytes, int, int], *, compare_payload: bool) -> bool:
+    """Whether the stored log ends with this entry. A journal's first entry may lack its payload."""
     payload, _, term = entry
     entries = newest.range.entries
-    same = not entries or not payload_too or entries[-1][1] == payload
+    same = not entries or not compare_payload or entries[-1][1] == payload
     return term == newest.range.last_term and same
-
-
-def _reason(error: RaftkvError) -> str:
-    return error.reason if isinstance(error, StoreUnavailable) else ""

@@ -42,7 +42,7 @@ class Point:
     mirrored_newest: Newest | None
 
 
-class _Remembered(msgspec.Struct, frozen=True):
+class _MirrorRecord(msgspec.Struct, frozen=True):
     """The register `<cluster>.mirror` in the store. It reveals a mirror whose file system is not mounted."""
 
     mirror: StoreIdentity
@@ -61,8 +61,9 @@ class BackupMirror:
         self._store = store
         self._mirror = mirror
         self._cluster = cluster
-        self._step = step
+        self._before_transfer = step
         self._log = StoredLog(store, cluster)
+        self._mirror_log = StoredLog(mirror, cluster)
         self._present: set[str] = set()
         self._listed = False
 
@@ -72,7 +73,7 @@ class BackupMirror:
         self._identify_mirror(identity)
         if not self._listed:
             self._present, self._listed = set(self._mirror.bucket.names(f"{self._cluster}.")), True
-        mirrored_newest = StoredLog(self._mirror, self._cluster).newest()
+        mirrored_newest = self._mirror_log.newest()
         mirrored = self._mirror.change(self._cluster, lambda catalogue: catalogue)
         newest = self._log.newest()  # before the catalogue, as in a restore
         return Point(self._store.catalogue(self._cluster), newest, mirrored, mirrored_newest)
@@ -82,7 +83,7 @@ class BackupMirror:
         register = self._store.bucket.load(name)
         if register is not None:
             with contextlib.suppress(SnapshotDamaged):
-                remembered = checked(register.data, _Remembered).mirror
+                remembered = checked(register.data, _MirrorRecord).mirror
         identity = self._mirror.identify(self._cluster, remembered)
         if identity.id == store.id:
             raise StoreUnavailable(
@@ -92,7 +93,7 @@ class BackupMirror:
             )
         if identity != remembered:
             self._store.bucket.swap(
-                name, encode(_Remembered(identity)), None if register is None else register.version
+                name, encode(_MirrorRecord(identity)), None if register is None else register.version
             )
         self._mirror.allows_sharing(SHARING_LEVEL)
 
@@ -100,7 +101,7 @@ class BackupMirror:
         """Returns the catalogue to publish. Raises SnapshotDamaged if the newest snapshot can't be copied,
         because the mirror's older ones must not be given up for it."""
         self._copy_log(point)
-        intact = [snapshot for snapshot in point.catalogue.snapshots if not snapshot.damage]
+        intact = point.catalogue.intact
         damaged = []
         for upload in reversed(intact):
             try:
@@ -136,9 +137,9 @@ class BackupMirror:
             for head in self._log.heads(Stretch(max(stretch.first, start), last=stretch.last), point.newest):
                 if head.first >= end:
                     break
-                self._step()
+                self._before_transfer()
                 name = ranges.object_name(self._cluster, head.first)
-                if name in self._present and self._head(self._mirror, head.first) == head:
+                if name in self._present and self._mirror_log.head(head.first) == head:
                     continue
                 with contextlib.suppress(SnapshotDamaged, SnapshotMissing):
                     data = self._store.bucket.read(name)
@@ -150,17 +151,11 @@ class BackupMirror:
         if point.newest is None or point.mirrored_newest is None:
             return 0
         mirrored, newest = point.mirrored_newest.range.head, point.newest.range.head
-        head = newest if newest.first == mirrored.first else self._head(self._store, mirrored.first)
+        head = newest if newest.first == mirrored.first else self._log.head(mirrored.first)
         return mirrored.first if head is not None and head.previous == mirrored.previous != "" else 0
 
-    def _head(self, store: BackupStore, first: int) -> ranges.Head | None:
-        try:
-            return ranges.read_head(store.bucket, self._cluster, first)
-        except (SnapshotDamaged, SnapshotMissing):
-            return None
-
     def _write(self, name: str, data: bytes) -> None:
-        self._step()
+        self._before_transfer()
         self._mirror.bucket.write([(name, data)])
         self._present.add(name)
 
@@ -185,10 +180,8 @@ class BackupMirror:
             return
         kept = {name for snapshot in catalogue.snapshots for name in snapshot.objects()}
         kept -= {snapshot.pin_object for snapshot in catalogue.snapshots if not snapshot.pinned}
-        newest_index, log_start = (
-            catalogue.snapshots[-1].index,
-            catalogue.log[0].first if catalogue.log else 0,
-        )
+        newest_index = catalogue.snapshots[-1].index
+        log_start = catalogue.log[0].first if catalogue.log else 0
 
         def is_obsolete(name: str) -> bool:
             if name.endswith(".range"):

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
 import os
 import secrets
 import threading
@@ -35,8 +34,6 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from raftkv.backup.bucket import Register, version_of
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
-
-log = logging.getLogger("raftkv.snapshot")
 
 PACKAGE: Final = "python3-rados"
 VERSION: Final = "version"
@@ -94,7 +91,7 @@ class Location:
             raise ConfigError(f"{url}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
         if unknown := query.keys() - {"conf", "keyring", "user"}:
             raise ConfigError(f"{url}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
-        options = {name: query[name][0] for name in ("conf", "keyring", "user") if name in query}
+        options = {name: values[0] for name, values in query.items()}
         for name in ("conf", "keyring", "user"):
             value = options.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")
             if value:
@@ -127,7 +124,7 @@ class RadosBucket:
         self._rados = load_binding()
         self._location = location
         self._lock = threading.Lock()
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._handle: _Handle | None = None
         self._connecting: threading.Thread | None = None
 
@@ -186,7 +183,7 @@ class RadosBucket:
         pending: deque[tuple[str, int, Any]] = deque()
         in_flight = 0
 
-        def settle() -> None:
+        def finish_oldest() -> None:
             nonlocal in_flight
             name, size, completion = pending.popleft()
             completion.wait_for_complete()
@@ -198,11 +195,11 @@ class RadosBucket:
         try:
             for name, size, submit, arguments in jobs:
                 while pending and (len(pending) >= IN_FLIGHT_MAX or in_flight + size > IN_FLIGHT_BYTES_MAX):
-                    settle()
+                    finish_oldest()
                 pending.append((name, size, submit(*arguments)))
                 in_flight += size
             while pending:
-                settle()
+                finish_oldest()
         finally:
             # Wait even after a failure: shutting a handle down drops its operations in flight.
             for _, _, completion in pending:
@@ -304,14 +301,14 @@ class RadosBucket:
     @contextlib.contextmanager
     def _io(self) -> Iterator[Any]:
         """Yields the ioctx, and converts the binding's errors to StoreUnavailable."""
-        assert self._process == os.getpid(), "a rados handle hangs in a child of fork"
+        assert self._pid == os.getpid(), "a rados handle hangs in a child of fork"
         handle = self._acquire()
         try:
             yield handle.io
         except (self._rados.Error, _Failed) as error:
             if getattr(error, "errno", None) not in _HARMLESS_ERRNOS:
                 self._drop(handle)
-            self._refuse(error, "")
+            self._raise_unavailable(error, "")
         finally:
             self._release(handle)
 
@@ -334,8 +331,8 @@ class RadosBucket:
         """Releases the handle. The last user of a dropped handle closes it in a thread, as that may block."""
         with self._lock:
             handle.users -= 1
-            over = handle.users == 0 and handle is not self._handle
-        if over:
+            is_last = handle.users == 0 and handle is not self._handle
+        if is_last:
             threading.Thread(target=handle.close, name="raftkv-rados-close", daemon=True).start()
 
     def _connect(self) -> _Handle:
@@ -351,7 +348,7 @@ class RadosBucket:
         def work() -> None:
             try:
                 handle = _Handle(self._rados, self._location)
-            except BaseException as error:  # noqa: BLE001 raised on the thread that waits
+            except BaseException as error:  # noqa: BLE001 (the waiting thread raises it)
                 result.append(error)
                 return
             result.append(handle)
@@ -368,7 +365,7 @@ class RadosBucket:
                 reason="timed_out",
             )
         if isinstance(result[0], self._rados.Error):
-            self._refuse(result[0], "connecting: ")
+            self._raise_unavailable(result[0], "connecting: ")
         if isinstance(result[0], BaseException):
             raise result[0]
         return result[0]
@@ -378,7 +375,7 @@ class RadosBucket:
             if self._handle is handle:
                 self._handle = None
 
-    def _refuse(self, error: Exception, action: str) -> NoReturn:
+    def _raise_unavailable(self, error: Exception, action: str) -> NoReturn:
         reason, advice = explain(error, self._location)
         raise StoreUnavailable(f"{self.url}: {action}{advice} [{error}]", reason=reason) from error
 

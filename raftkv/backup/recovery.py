@@ -23,7 +23,7 @@ from raftkv.backup import ranges
 from raftkv.backup.catalogue import Stretch, Upload
 from raftkv.backup.changes import Changes
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, index_at, spans, text_of
-from raftkv.backup.ranges import Range
+from raftkv.backup.replay import FOUNDED_INDEX, Replay
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
@@ -36,7 +36,6 @@ from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.loader import load_machine, read_section
 
 LATEST: Final = "latest"
-FOUNDED_INDEX: Final = 1  # where a log begins: the membership entry
 READS_MAX: Final = 3  # attempts, in case retention removes data while it is being read
 
 
@@ -172,13 +171,12 @@ class History:
 
     def is_current(self) -> bool:
         """Whether the store still lists everything that it had when this object was created."""
-        now = self.snapshots.catalogue()
-        begins = [stretch.first for stretch in self.catalogue.log]
-        return {snapshot.name for snapshot in self.catalogue.snapshots} <= {
-            snapshot.name for snapshot in now.snapshots
-        } and (begins == [stretch.first for stretch in now.log][: len(begins)])
+        before, now = self.catalogue, self.snapshots.catalogue()
+        names = {snapshot.name for snapshot in now.snapshots}
+        same_log = [old.first for old in before.log] == [new.first for new in now.log[: len(before.log)]]
+        return same_log and all(snapshot.name in names for snapshot in before.snapshots)
 
-    # --- which state -------------------------------------------------------------------------------
+    # --- the target --------------------------------------------------------------------------------
 
     def recover(self, target: Target) -> Recovered:
         """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
@@ -235,7 +233,7 @@ class History:
         later = max(later, self.newest.range.head.revision if self.newest is not None else 0)
         if later > machine.revision:
             self._report(f"the store has {later - machine.revision} revisions after this snapshot")
-        return self._recovered(_Replay(machine, manifest.term), manifest)
+        return self._recovered(Replay(machine, manifest.term), manifest)
 
     @property
     def _last_index(self) -> int:
@@ -266,11 +264,7 @@ class History:
 
     def index_at(self, time_ms: int) -> int:
         """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""
-        snapshot_times = {
-            snapshot.index: time_of(snapshot.snapshot)
-            for snapshot in self.catalogue.snapshots
-            if not snapshot.damage
-        }
+        snapshot_times = {moment.index: moment.time_ms for moment in self._snapshot_moments()}
         blocks, newest = list(self.blocks()), self.newest
         has_end = newest is not None and blocks and blocks[-1].last >= newest.last
         try:
@@ -298,12 +292,15 @@ class History:
                 )
 
     def _snapshots_around(self, time_ms: int) -> list[Moment]:
-        intact = [snapshot for snapshot in self.catalogue.snapshots if not snapshot.damage]
-        before = [snapshot for snapshot in intact if time_of(snapshot.snapshot) <= time_ms]
-        after = [snapshot for snapshot in intact if time_of(snapshot.snapshot) > time_ms]
+        moments = self._snapshot_moments()
+        before = [moment for moment in moments if moment.time_ms <= time_ms]
+        after = [moment for moment in moments if moment.time_ms > time_ms]
+        return before[-1:] + after[:1]
+
+    def _snapshot_moments(self) -> list[Moment]:
         return [
             Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot))
-            for snapshot in (*before[-1:], *after[:1])
+            for snapshot in self.catalogue.intact
         ]
 
     def blocks(self) -> Iterator[Block]:
@@ -327,13 +324,7 @@ class History:
 
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
         """Returns the restorable spans, considering only damage that the catalogue has recorded."""
-        intact = [snapshot for snapshot in self.catalogue.snapshots if not snapshot.damage]
-        return spans(
-            blocks,
-            [Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot)) for snapshot in intact],
-            FOUNDED_INDEX,
-            self.catalogue.values_floor,
-        )
+        return spans(blocks, self._snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
 
     def _times(self, block: Block) -> Iterator[tuple[int, tuple[int, int]]]:
         stretch = self._stretch(block.first)
@@ -347,14 +338,10 @@ class History:
 
     def _stretch(self, index: int) -> Stretch | None:
         """Returns the stretch that has this entry, or will have it next."""
-        return next(
-            (
-                stretch
-                for stretch in reversed(self.catalogue.log)
-                if stretch.first <= index and (not stretch.last or index <= stretch.last)
-            ),
-            None,
-        )
+        for stretch in reversed(self.catalogue.log):
+            if stretch.first <= index and (not stretch.last or index <= stretch.last):
+                return stretch
+        return None
 
     # --- changes -----------------------------------------------------------------------------------
 
@@ -370,7 +357,7 @@ class History:
         while recovered.snapshot is not None:
             index = recovered.snapshot.index
             bases = [snapshot for snapshot in self.catalogue.snapshots if snapshot.index < index]
-            recovered = self._replayed(bases, _Replay(to_index=index), f"log entry {index}")
+            recovered = self._replay_from(bases, Replay(to_index=index), f"log entry {index}")
             yield recovered
 
     # --- tokens ------------------------------------------------------------------------------------
@@ -434,7 +421,7 @@ class History:
 
     def _at_index(self, index: int) -> Recovered:
         bases = [snapshot for snapshot in self.catalogue.snapshots if snapshot.index <= index]
-        return self._replayed(bases, _Replay(to_index=index), f"log entry {index}")
+        return self._replay_from(bases, Replay(to_index=index), f"log entry {index}")
 
     def _at_revision(self, revision: int) -> Recovered:
         """Returns the state right after the command that created the revision. It starts from an earlier
@@ -443,46 +430,41 @@ class History:
         snapshots = self.catalogue.snapshots
         bases = [snapshot for snapshot in snapshots if snapshot.revision < revision]
         try:
-            return self._replayed(bases, _Replay(to_revision=revision), f"revision {revision}")
+            return self._replay_from(bases, Replay(to_revision=revision), f"revision {revision}")
         except NotRestorable:
             exact = [snapshot for snapshot in snapshots if snapshot.revision == revision]
             if not exact:
                 raise
-            return self._replayed(exact, _Replay(to_index=exact[0].index), f"revision {revision}")
+            return self._replay_from(exact, Replay(to_index=exact[0].index), f"revision {revision}")
 
-    def _replayed(self, bases: list[Upload], replay: _Replay, description: str) -> Recovered:
+    def _replay_from(self, bases: list[Upload], replay: Replay, description: str) -> Recovered:
         """Starts from the newest readable snapshot of `bases`, which are in order. If none is readable,
         replays the log from its first entry."""
         earlier, self._earlier = self._earlier, None
-        if earlier is not None and _leads_to(earlier, bases, replay):
+        if earlier is not None and _can_continue(earlier, bases, replay):
             replay.start(earlier.machine, earlier.term)
             return self._replay(replay, earlier.snapshot, description)
         damage = ""
-        for upload in [*reversed(bases), None]:
-            if upload is None and (
-                not self.catalogue.log or self.catalogue.log[0].first != FOUNDED_INDEX + 1
-            ):
-                break
-            manifest = None
-            if upload is None:
-                self._report("replaying the log from its first entry")
-                replay.start(Machine(), 0)
-                replay.machine.advance(FOUNDED_INDEX)
-            else:
-                try:
-                    machine, manifest = self._load(upload)
-                except SnapshotDamaged as error:
-                    damage = f" ({error})"
-                    self._report(f"DAMAGED: {error}")
-                    continue
-                replay.start(machine, manifest.term)
+        for upload in reversed(bases):
+            try:
+                machine, manifest = self._load(upload)
+            except SnapshotDamaged as error:
+                damage = f" ({error})"
+                self._report(f"DAMAGED: {error}")
+                continue
+            replay.start(machine, manifest.term)
             return self._replay(replay, manifest, description + damage)
+        if self.catalogue.log and self.catalogue.log[0].first == FOUNDED_INDEX + 1:
+            self._report("replaying the log from its first entry")
+            replay.start(Machine(), 0)
+            replay.machine.advance(FOUNDED_INDEX)
+            return self._replay(replay, None, description + damage)
         raise NotRestorable(
             f"{description} can't be restored: no snapshot at or before it can be read{damage}",
-            self._after(replay),
+            self._snapshot_after(replay),
         )
 
-    def _replay(self, replay: _Replay, manifest: Manifest | None, description: str) -> Recovered:
+    def _replay(self, replay: Replay, manifest: Manifest | None, description: str) -> Recovered:
         machine = replay.machine
         if self._changes is not None:
             self._changes.begin(machine)
@@ -503,25 +485,16 @@ class History:
             raise NotRestorable(
                 f"{description} can't be restored: what is in the store leads to entry "
                 f"{machine.applied_index}; {reason}",
-                (position, *self._after(replay)),
+                (position, *self._snapshot_after(replay)),
             )
         return self._recovered(replay, manifest)
 
-    def _after(self, replay: _Replay) -> list[Moment]:
+    def _snapshot_after(self, replay: Replay) -> list[Moment]:
         """Returns the first snapshot after the requested state, if there is one."""
-        later = [
-            snapshot
-            for snapshot in self.catalogue.snapshots
-            if not snapshot.damage
-            and (
-                snapshot.revision > replay.to_revision
-                if replay.to_revision
-                else snapshot.index > replay.to_index
-            )
-        ]
-        return [
-            Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot)) for snapshot in later[:1]
-        ]
+        moments = self._snapshot_moments()
+        if replay.to_revision:
+            return [moment for moment in moments if moment.revision > replay.to_revision][:1]
+        return [moment for moment in moments if moment.index > replay.to_index][:1]
 
     def _load(self, upload: Upload) -> tuple[Machine, Manifest]:
         manifest = self.snapshots.manifest(upload.snapshot)
@@ -529,21 +502,21 @@ class History:
         progress = partial(self._progress, "reading the snapshot")
         return load_machine(self.snapshots, manifest.id, progress), manifest
 
-    def _recovered(self, replay: _Replay, manifest: Manifest | None) -> Recovered:
-        latest = Target(cluster=self.cluster)
+    def _recovered(self, replay: Replay, manifest: Manifest | None) -> Recovered:
+        machine = replay.machine
         if replay.partly:
-            latest = replace(latest, to_revision=replay.machine.revision)
+            target = Target(cluster=self.cluster, to_revision=machine.revision)
         else:
-            latest = replace(latest, to_index=replay.machine.applied_index)
+            target = Target(cluster=self.cluster, to_index=machine.applied_index)
         return Recovered(
-            replay.machine,
+            machine,
             replay.term,
             self.cluster,
             manifest,
             replay.entries,
             replay.ranges,
             replay.time_ms,
-            latest,
+            target,
         )
 
 
@@ -559,7 +532,7 @@ def _moment(recovered: Recovered) -> Moment:
     return Moment(recovered.machine.applied_index, recovered.machine.revision, created_ms)
 
 
-def _leads_to(earlier: Recovered, bases: list[Upload], replay: _Replay) -> bool:
+def _can_continue(earlier: Recovered, bases: list[Upload], replay: Replay) -> bool:
     """Whether the replay can continue from `earlier`, and no snapshot is closer to its end."""
     machine = earlier.machine
     if earlier.target.to_revision:  # a part of its last entry is missing
@@ -569,89 +542,3 @@ def _leads_to(earlier: Recovered, bases: list[Upload], replay: _Replay) -> bool:
     if replay.to_revision:
         return machine.revision < replay.to_revision
     return machine.applied_index <= replay.to_index
-
-
-class _Replay:
-    """Applies archived entries up to an index, or until a revision is reached. 0 means no such limit."""
-
-    def __init__(
-        self, machine: Machine | None = None, term: int = 0, *, to_index: int = 0, to_revision: int = 0
-    ):
-        self.to_index = to_index
-        self.to_revision = to_revision
-        self.start(machine or Machine(), term)
-
-    def start(self, machine: Machine, term: int) -> None:
-        self.machine = machine
-        self._from = self._position
-        self.term = term
-        self.entries = 0
-        self.ranges = 0
-        self.time_ms = 0
-        self.partly = False  # only some commands of the last entry were applied
-
-    @property
-    def _position(self) -> int:
-        return self.machine.revision if self.to_revision else self.machine.applied_index
-
-    @property
-    def _end(self) -> int:
-        return self.to_revision or self.to_index
-
-    @property
-    def progress(self) -> tuple[int, int]:
-        """The amount done and the total, in revisions or entries."""
-        return self._position - self._from, self._end - self._from
-
-    def reached_target(self) -> bool:
-        return self._position >= self._end
-
-    def run(self, log_range: Range, changes: Changes | None = None) -> bool:
-        """Applies the range, and returns True if the target is reached. Raises SnapshotDamaged."""
-        machine = self.machine
-        if log_range.head.first <= machine.applied_index + 1 and machine.applied_index > FOUNDED_INDEX:
-            self._check_same_history(log_range)
-        self.ranges += 1
-        for (index, (term, payload)), (_, latest_ms) in zip(
-            enumerate(log_range.entries, log_range.head.first), log_range.times(), strict=True
-        ):
-            if index <= machine.applied_index:
-                continue
-            try:
-                self.partly = not apply_entry(machine, index, payload, self._reached_revision)
-            except ValueError as error:
-                raise SnapshotDamaged(f"the archived log entry {index} can't be read: {error}") from error
-            self.term, self.time_ms = term, latest_ms
-            self.entries += 1
-            if changes is not None:
-                changes.add(machine, latest_ms)
-            if self.reached_target():
-                return True
-        return False
-
-    def _check_same_history(self, log_range: Range) -> None:
-        index = self.machine.applied_index
-        if log_range.term_at(index) != self.term:
-            raise SnapshotDamaged(
-                f"the log has term {log_range.term_at(index)} at entry {index}, and the snapshot "
-                f"{self.term}: they belong to different histories"
-            )
-
-    def _reached_revision(self) -> bool:
-        return self.to_revision > 0 and self.machine.revision >= self.to_revision
-
-
-def apply_entry(
-    machine: Machine, index: int, payload: bytes, enough: Callable[[], bool] = lambda: False
-) -> bool:
-    """Applies one command at a time until `enough()` is true. Returns False if some commands were left out.
-    Raises ValueError for an entry of unknown form."""
-    machine.advance(index)
-    if payload[:1] != ranges.COMMANDS:
-        return True
-    log_time_ms, commands = decode_entry(payload[1:])
-    for command in commands:
-        if enough():
-            return False
-        machine.apply(index, log_time_ms, command)
-    return True

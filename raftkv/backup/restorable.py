@@ -23,7 +23,7 @@ from raftkv.backup.catalogue import Catalogue
 
 @dataclass(frozen=True, slots=True)
 class Restorable:
-    """The log indexes that a restore may ask for: all from `floor` on, and those of `snapshots`.
+    """The log indexes that can be restored: all from `floor` on, and those of `snapshots`.
 
     This set only shrinks, so a stale instance is safe. The default keeps every object.
     """

@@ -47,7 +47,7 @@ from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 T = TypeVar("T")
 
-AT_ONCE: Final = 4  # concurrent requests per `write`, which thus holds about 5 objects of 8 MiB
+CONCURRENCY: Final = 4  # concurrent requests per `write`, which thus holds about 5 objects of 8 MiB
 
 # These add up to less than 30 s, after which the status reports the store as hung.
 CONNECT_S: Final = 3.0
@@ -67,9 +67,8 @@ _CONFIG: Final = Config(
 )
 
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
-_PRECONDITION_CODES: Final = frozenset(
-    {"PreconditionFailed", "NoSuchKey"}
-)  # the second: If-Match without an object
+# NoSuchKey is the response to If-Match on a missing object.
+_PRECONDITION_CODES: Final = frozenset({"PreconditionFailed", "NoSuchKey"})
 _WRONG_KEY: Final = frozenset(
     {"ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "SignatureDoesNotMatch", "TokenRefreshRequired"}
 )
@@ -131,9 +130,9 @@ class S3Bucket:
         try:
             if put(b"", other) is not None:
                 raise self._unsafe_conditions()
-            self._run_concurrently(partial(create, b"%d" % number) for number in range(AT_ONCE))
+            self._run_concurrently(partial(create, b"%d" % number) for number in range(CONCURRENCY))
             current = self.load(name)
-            if current is None or created.count(None) != AT_ONCE - 1 or put(b"", other) is not None:
+            if current is None or created.count(None) != CONCURRENCY - 1 or put(b"", other) is not None:
                 raise self._unsafe_conditions()
             return put(b"", current.version) is not None
         finally:
@@ -185,9 +184,9 @@ class S3Bucket:
     def _run_concurrently(self, jobs: Iterable[Callable[[], object]]) -> None:
         """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
         in_flight: deque[Future[object]] = deque()
-        with ThreadPoolExecutor(AT_ONCE, "raftkv-s3") as pool:
+        with ThreadPoolExecutor(CONCURRENCY, "raftkv-s3") as pool:
             for job in jobs:
-                if len(in_flight) == AT_ONCE:
+                if len(in_flight) == CONCURRENCY:
                     in_flight.popleft().result()
                 in_flight.append(pool.submit(job))
             for future in in_flight:

@@ -17,16 +17,17 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from raftkv.backup.catalogue import Newest, Upload, Window, restorable_since_ms
+from raftkv.backup.failures import Failures
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus
 from raftkv.backup.stored_log import StoredLog
-from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced, StoreUnavailable
+from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.store import Store
+from raftkv.snapshot.directory import DirectoryStore
 
 log = logging.getLogger("raftkv.backup")
 
@@ -84,7 +85,7 @@ class SnapshotShipper:
         self,
         snapshots: PublishedSnapshots,
         archived: StoredLog,
-        local: Store,
+        local: DirectoryStore,
         *,
         node: str,
         policy: ArchivePolicy,
@@ -119,9 +120,7 @@ class SnapshotShipper:
         self.uploads = 0
         self.uploaded_bytes = 0
         self.upload_seconds_last: float | None = None
-        self.failures = 0
-        self.failures_in_row = 0
-        self.error: RaftkvError | None = None
+        self.failures = Failures(snapshots.url, RETRY_S, self._log_failure)
 
     @property
     def url(self) -> str:
@@ -174,19 +173,18 @@ class SnapshotShipper:
         if now.term is None:
             self._checked_term = None
             if self._waiting:
-                self._fail_waiters(
-                    StoreFenced("this node is no longer the leader; send the request to the leader")
-                )
+                error = StoreFenced("this node is no longer the leader; send the request to the leader")
+                self._fail_waiters(error)
             return False
         if self._clock() >= self._not_before and self._is_due(now):
             self._start(now.term, now.newest)
             return False
         return self._wants_snapshot(now)
 
-    # --- what is due: decisions ------------------------------------------------------------------------
+    # --- deciding what is due ----------------------------------------------------------------------
 
     def _is_due(self, now: ShipperInput) -> bool:
-        if self._waiting or self._check_due or self._checked_term != now.term or self.failures_in_row:
+        if self._waiting or self._check_due or self._checked_term != now.term or self.failures.in_row:
             return True
         if self._clock() - self._checked_at >= self._housekeeping_s:
             return True
@@ -205,7 +203,7 @@ class SnapshotShipper:
         return HOUSEKEEPING_S
 
     def _wants_snapshot(self, now: ShipperInput) -> bool:
-        if self._checked_term != now.term or self.failures_in_row:
+        if self._checked_term != now.term or self.failures.in_row:
             return False
         if self.open_gap:
             return now.newest is None or now.newest.index < self._gap
@@ -232,7 +230,7 @@ class SnapshotShipper:
         if not self._prepare():
             return None
         started_at = self._clock()
-        stored = self._newest()
+        stored = next(reversed(self._snapshots.catalogue().intact), None)
         uploaded = result = None
         newer = target is not None and (stored is None or stored.index < target.index)
         if target is not None and newer and (requested or self._is_worth_sending(target)):
@@ -263,13 +261,6 @@ class SnapshotShipper:
         log = self._log.newest()
         return self._snapshots.is_worth_sending(target, log.last if log is not None and log.stated else 0)
 
-    def _newest(self) -> Upload | None:
-        """Returns the newest stored snapshot that is not known to be damaged."""
-        return next(
-            (snapshot for snapshot in reversed(self._snapshots.catalogue().snapshots) if not snapshot.damage),
-            None,
-        )
-
     def _should_continue(self, term: int) -> bool:
         self._progress_at = self._clock()
         return self._term == term and not self._stopped
@@ -291,7 +282,9 @@ class SnapshotShipper:
             log.info("snapshot_publish_broken_off node=%s reason=%s", self._node, result)
             self._fail_waiters(result)
             return
-        self._failed(result)
+        self._not_before = self._clock() + self.failures.add(result)
+        assert self.failures.error is not None
+        self._fail_waiters(self.failures.error)
 
     def _succeeded(self, term: int, outcome: _Outcome) -> None:
         if self._checked_term != term:
@@ -324,9 +317,9 @@ class SnapshotShipper:
                 len(outcome.pruned.unfinished),
             )
         if outcome.prune_error is not None:
-            self._note(outcome.prune_error)
+            self._not_before = self._clock() + self.failures.add(outcome.prune_error)
         else:
-            self.failures_in_row, self.error = 0, None
+            self.failures.clear()
         waiting, self._waiting = self._waiting, []
         for manifest, done in waiting:
             if outcome.result is not None and outcome.result.index >= manifest.index:
@@ -334,22 +327,8 @@ class SnapshotShipper:
             else:  # requested while the job was running
                 self._waiting.append((manifest, done))
 
-    def _failed(self, error: BaseException) -> None:
-        if not isinstance(error, RaftkvError):
-            error = StoreUnavailable(f"{self.url}: {type(error).__name__}: {error}", reason="error")
-        self._note(error)
-        self._fail_waiters(error)
-
-    def _note(self, error: RaftkvError) -> None:
-        """Counts the failure, and logs it if it is new."""
-        self.failures += 1
-        self.failures_in_row += 1
-        first, longest = RETRY_S
-        pause_s = min(first * 2 ** min(self.failures_in_row - 1, 10), longest)
-        self._not_before = self._clock() + pause_s
-        if self.error is None or (type(self.error), _reason(self.error)) != (type(error), _reason(error)):
-            log.error("snapshot_publish_failed node=%s retry_s=%g error=%s", self._node, pause_s, error)
-        self.error = error
+    def _log_failure(self, delay_s: float, error: RaftkvError) -> None:
+        log.error("snapshot_publish_failed node=%s retry_s=%g error=%s", self._node, delay_s, error)
 
     def _fail_waiters(self, error: RaftkvError) -> None:
         waiting, self._waiting = self._waiting, []
@@ -362,18 +341,17 @@ class SnapshotShipper:
         leads = self._term is not None
         published = self.published if leads else None
         stalled_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
-        error = "" if self.error is None else str(self.error)
-        if stalled_s > STALL_TIMEOUT_S:
-            error = f"{self.url} has not responded for {stalled_s:.0f} s"
+        is_stalled = stalled_s > STALL_TIMEOUT_S
+        state: Literal["standby", "idle", "publishing", "failing"]
+        if is_stalled or (leads and self.failures.in_row):
+            state = "failing"
+        elif not leads:
+            state = "standby"
+        else:
+            state = "publishing" if self.running else "idle"
         return ArchiveStatus(
             store=self.url,
-            state="failing"
-            if stalled_s > STALL_TIMEOUT_S or (leads and self.failures_in_row > 0)
-            else "standby"
-            if not leads
-            else "publishing"
-            if self.running
-            else "idle",
+            state=state,
             id=None if published is None else published.snapshot,
             index=0 if published is None else published.index,
             age_s=self.age_s if leads else None,
@@ -381,15 +359,11 @@ class SnapshotShipper:
             uploads=self.uploads,
             bytes=self.uploaded_bytes,
             seconds_last=self.upload_seconds_last,
-            failures=self.failures,
-            failures_in_row=self.failures_in_row,
-            error=error,
+            failures=self.failures.total,
+            failures_in_row=self.failures.in_row,
+            error=self.failures.describe(stalled_s if is_stalled else 0),
         )
 
 
 def _sort_key(manifest: Manifest) -> tuple[int, int, int]:
     return manifest.index, manifest.term, manifest.time_ms
-
-
-def _reason(error: RaftkvError) -> str:
-    return error.reason if isinstance(error, StoreUnavailable) else ""

@@ -100,13 +100,9 @@ class PublishedSnapshots:
         error the snapshot is not listed, unless the commit timed out.
         """
         manifest = source.manifest(snapshot)
-        existing = [
-            upload
-            for upload in self.catalogue().snapshots
-            if upload.snapshot == snapshot and not upload.damage
-        ]
-        if existing:
-            return existing[0]
+        for existing in self.catalogue().intact:
+            if existing.snapshot == snapshot:
+                return existing
         upload = self._upload(manifest, term, publisher)
         try:
             upload = self._claim(manifest, upload)
@@ -172,7 +168,7 @@ class PublishedSnapshots:
         try:
             self._bucket.create(name, data)
         except FileExistsError as error:
-            # Only this upload uses the name, so an earlier attempt of this very write has succeeded.
+            # Only this upload uses the name, so an earlier attempt of this write has succeeded.
             if self._bucket.read(name) != data:
                 raise SnapshotDamaged(f"{self.location(name)} is not what was written") from error
 
@@ -241,7 +237,7 @@ class PublishedSnapshots:
             catalogue = self.catalogue()
             for snapshot in catalogue.snapshots:
                 if snapshot.snapshot in damage:
-                    catalogue = _with_verdict(catalogue, snapshot.snapshot, damage[snapshot.snapshot])
+                    catalogue = _with_damage(catalogue, snapshot.snapshot, damage[snapshot.snapshot])
             now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
             prunable, log_index = decisions.prunable(catalogue, keep, now_log_ms, self._store.now_ms())
             successor = next(
@@ -260,7 +256,7 @@ class PublishedSnapshots:
         except SnapshotDamaged as error:
             damage = str(error)
         with _unless_full():
-            self._change(lambda known: _with_verdict(known, snapshot, damage))
+            self._change(lambda known: _with_damage(known, snapshot, damage))
         return damage
 
     def _remove(self, gone: Sequence[Upload]) -> None:
@@ -292,7 +288,7 @@ class PublishedSnapshots:
 
     def _remove_objects(self, catalogue: Catalogue, gone: Sequence[Upload]) -> dict[str, int]:
         """Returns how many chunks of each upload stay, because others in `catalogue` share them."""
-        needed = decisions.named_chunks(catalogue)
+        needed = decisions.referenced_chunks(catalogue)
         lent = {}
         for upload in gone:
             kept = needed.get(upload.name, set())
@@ -318,7 +314,7 @@ class PublishedSnapshots:
             try:
                 listed.append(Listed(self._manifest(upload), upload.damage))
             except SnapshotDamaged as error:
-                listed.append(Listed(_outline(upload, self.cluster), str(error)))
+                listed.append(Listed(_partial_manifest(upload, self.cluster), str(error)))
         return listed
 
     def manifest(self, snapshot: str) -> Manifest:
@@ -362,7 +358,7 @@ class PublishedSnapshots:
     def _change(self, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
         after = self._store.change(self.cluster, decide)
         listed = {snapshot.name for snapshot in after.snapshots}
-        self._known = {name: manifest for name, manifest in self._known.items() if manifest.name in listed}
+        self._known = {snapshot: upload for snapshot, upload in self._known.items() if upload.name in listed}
         return after
 
 
@@ -380,11 +376,11 @@ def _unless_full() -> Iterator[None]:
             raise
 
 
-def _with_verdict(catalogue: Catalogue, snapshot: str, damage: str) -> Catalogue:
+def _with_damage(catalogue: Catalogue, snapshot: str, damage: str) -> Catalogue:
     return catalogue.with_uploads(replace(catalogue.snapshot(snapshot), verified=not damage, damage=damage))
 
 
-def _outline(upload: Upload, cluster: str) -> Manifest:
+def _partial_manifest(upload: Upload, cluster: str) -> Manifest:
     """Builds a partial manifest from the catalogue, for a snapshot whose manifest is unreadable."""
     return Manifest(
         id=upload.snapshot,

@@ -1,6 +1,6 @@
 """A store as a whole: its identity, and one catalogue for each cluster.
 
-    store            register: {"id": <32 hex digits>, "clusters": [<cluster id>, …], "format": 3}
+    store                  register: {"id": <32 hex digits>, "clusters": [<cluster id>, …], "format": 3}
     <cluster>.catalogue    see `catalogue.py`
     <cluster>.mirror       see `mirror.py`
     <cluster>.scrub        see `values/scrub.py`
@@ -86,46 +86,44 @@ class BackupStore:
 
     # --- identity ----------------------------------------------------------------------------------
 
-    def identify(self, cluster: str, remembered: StoreIdentity | None) -> StoreIdentity:
-        """Returns the store's identity, and creates the store if there is none and none is `remembered` at
-        this URL. Raises StoreUnavailable with the reason "other_store" if it isn't the remembered one.
+    def identify(self, cluster: str, recorded: StoreIdentity | None) -> StoreIdentity:
+        """Returns the store's identity, and creates the store if there is none and none is `recorded` at
+        this URL. Raises StoreUnavailable with the reason "other_store" if it isn't the recorded one.
         """
-        if remembered is not None and remembered.url == self.url:
-            self.check(cluster, remembered)
-            return remembered
+        if recorded is not None and recorded.url == self.url:
+            self.check(cluster, recorded)
+            return recorded
         record, _ = self._record()
         return StoreIdentity(self.url, (record or self.create(secrets.token_hex(16))).id)
 
-    def check(self, cluster: str, remembered: StoreIdentity) -> None:
-        """Raises StoreUnavailable with the reason "other_store" unless this is the remembered store."""
+    def check(self, cluster: str, recorded: StoreIdentity) -> None:
+        """Raises StoreUnavailable with the reason "other_store" unless this is the recorded store."""
         record, _ = self._record()
         if record is None and self.bucket.load(f"{cluster}.catalogue") is not None:
-            record = self.create(remembered.id)  # only the record was lost
-        if record is None or record.id != remembered.id:
+            record = self.create(recorded.id)  # only the record was lost
+        if record is None or record.id != recorded.id:
             actual = "no store" if record is None else f"another store, {record.id}"
             key = " --backup-key-file FILE" if isinstance(self.bucket, EncryptedBucket) else ""
             raise StoreUnavailable(
-                f"{self.url}: there is {actual} where this cluster's store {remembered.id} was: is the right "
+                f"{self.url}: there is {actual} where this cluster's store {recorded.id} was: is the right "
                 "file system mounted? Nothing is sent there. If that store is lost for good, create an "
                 f"empty one in its place: raftkv backup create --from {self.url} --store-id "
-                f"{remembered.id}{key}",
+                f"{recorded.id}{key}",
                 reason="other_store",
             )
 
-    def check_has_values(self, cluster: str, remembered: StoreIdentity | None) -> None:
+    def check_has_values(self, cluster: str, recorded: StoreIdentity | None) -> None:
         """Raises StoreUnavailable unless a cluster whose values are in a store may start to use this one. It
         must be the old store at a new URL, its mirror, or the target of the cluster's restore."""
         record, _ = self._record()
-        if record is not None and remembered is not None and record.id == remembered.id:
+        if record is not None and recorded is not None and record.id == recorded.id:
             return
         if record is not None and cluster in record.clusters:
             catalogue = self.catalogue(cluster)
             if catalogue.snapshots or catalogue.log:
                 return
         if not self.has_copied_values(cluster):
-            location = (
-                "the store that `raftkv restore` copied them to" if remembered is None else remembered.url
-            )
+            location = "the store that `raftkv restore` copied them to" if recorded is None else recorded.url
             raise StoreUnavailable(
                 f"{self.url} does not have this cluster's values, so nothing is sent there. They are in "
                 f"{location}: set --snapshots to that store or to its mirror",
@@ -229,7 +227,7 @@ class BackupStore:
                     return after
                 continue
             if version is None:
-                self._enter(cluster)
+                self._register_cluster(cluster)
             elif after == before:
                 return after
             if self.bucket.swap(f"{cluster}.catalogue", encode(after), version) is not None:
@@ -239,9 +237,11 @@ class BackupStore:
             reason="contended",
         )
 
-    def _enter(self, cluster: str) -> None:
+    def _register_cluster(self, cluster: str) -> None:
         """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
-        if not self._list(lambda clusters: clusters if cluster in clusters else (*clusters, cluster)):
+        if not self._change_clusters(
+            lambda clusters: clusters if cluster in clusters else (*clusters, cluster)
+        ):
             raise StoreUnavailable(f"there is no store at {self.url}", reason="other_store")
 
     def forget(self, cluster: str, names: Iterable[str]) -> None:
@@ -250,9 +250,11 @@ class BackupStore:
         catalogue = f"{cluster}.catalogue"
         self.bucket.remove(name for name in names if name != catalogue)
         self.bucket.remove([f"{cluster}.copied", catalogue])
-        self._list(lambda clusters: tuple(cluster_id for cluster_id in clusters if cluster_id != cluster))
+        self._change_clusters(
+            lambda clusters: tuple(cluster_id for cluster_id in clusters if cluster_id != cluster)
+        )
 
-    def _list(self, decide: Callable[[tuple[str, ...]], tuple[str, ...]]) -> bool:
+    def _change_clusters(self, decide: Callable[[tuple[str, ...]], tuple[str, ...]]) -> bool:
         """Changes the record's list of clusters. Returns False if there is no record."""
         for _ in range(CHANGES_MAX):
             record, version = self._record()
@@ -270,7 +272,7 @@ class BackupStore:
     def rebuilt(self, cluster: str) -> Catalogue:
         """Rebuilds the catalogue from the objects."""
         names = self.bucket.names("")
-        uploads = [upload for upload in self._uploads(cluster, names) if upload is not None]
+        uploads = list(self._uploads(cluster, names))
         return Catalogue(
             cluster=cluster,
             term=max((upload.term for upload in uploads), default=0),
@@ -278,7 +280,7 @@ class BackupStore:
             rebuilt=True,
         ).with_uploads(*uploads)
 
-    def _uploads(self, cluster: str, names: list[str]) -> Iterator[Upload | None]:
+    def _uploads(self, cluster: str, names: list[str]) -> Iterator[Upload]:
         by_upload: dict[str, list[re.Match[str]]] = {}
         for name in names:
             match = _UPLOAD_OBJECT.fullmatch(name)
@@ -286,11 +288,13 @@ class BackupStore:
                 by_upload.setdefault(match["upload"], []).append(match)
         for name, objects in by_upload.items():
             upload = self._upload(cluster, name, objects)
-            if upload is not None and upload.pin_object in names:
-                upload = replace(upload, pinned=self._reason_of_pin(upload))
+            if upload is None:
+                continue
+            if upload.pin_object in names:
+                upload = replace(upload, pinned=self._pin_reason(upload))
             yield upload
 
-    def _reason_of_pin(self, upload: Upload) -> str:
+    def _pin_reason(self, upload: Upload) -> str:
         try:
             return self.bucket.read(upload.pin_object).decode(errors="replace")
         except SnapshotDamaged as error:

@@ -16,6 +16,7 @@ entries, which does no harm. Its `swap` of the register fails.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -152,10 +153,8 @@ class StoredLog:
         """
         register = self._bucket.load(self._register)
         if register is not None:
-            try:
+            with suppress(SnapshotDamaged):
                 return Newest(decode_range(register.data), register.version)
-            except SnapshotDamaged:
-                pass
         last = self._last_sealed(self._store.catalogue(self.cluster))
         if last is None:
             return None
@@ -195,24 +194,23 @@ class StoredLog:
         return catalogue
 
     def _next_section(self, catalogue: Catalogue) -> Section | None:
-        for stretch in catalogue.log[-1:]:
-            heads: list[Head] = []
-            first = stretch.unsectioned
-            while len(heads) < SECTION_RANGES:
-                try:
-                    heads.append(ranges.read_head(self._bucket, self.cluster, first))
-                except (SnapshotMissing, SnapshotDamaged):
-                    return None
-                first = heads[-1].last + 1
-            return Section(
-                heads[0].first,
-                heads[-1].last,
-                heads[-1].revision,
-                min(head.bounds_ms[0] for head in heads),
-                max(head.bounds_ms[1] for head in heads),
-                sum(head.raw_bytes for head in heads),
-            )
-        return None
+        if not catalogue.log:
+            return None
+        heads: list[Head] = []
+        first = catalogue.log[-1].unsectioned
+        while len(heads) < SECTION_RANGES:
+            if (head := self.head(first)) is None:
+                return None
+            heads.append(head)
+            first = head.last + 1
+        return Section(
+            heads[0].first,
+            heads[-1].last,
+            heads[-1].revision,
+            min(head.bounds_ms[0] for head in heads),
+            max(head.bounds_ms[1] for head in heads),
+            sum(head.raw_bytes for head in heads),
+        )
 
     def prune(self, index: int) -> int:
         """Removes complete sections and stretches at or before `index`. Returns the number of objects."""
@@ -234,10 +232,9 @@ class StoredLog:
         names = []
         while first <= last:
             names.append(object_name(self.cluster, first))
-            try:
-                first = ranges.read_head(self._bucket, self.cluster, first).last + 1
-            except (SnapshotMissing, SnapshotDamaged):
+            if (head := self.head(first)) is None:
                 break  # only a listing can find the ranges after a damaged one, so they stay
+            first = head.last + 1
         for name in reversed(names):
             self._bucket.remove([name])
         return len(names)
@@ -283,10 +280,7 @@ class StoredLog:
         first = stretch.unsectioned
         while not stretch.last or first <= stretch.last:
             growing = newest.range.head if newest is not None and newest.range.head.first == first else None
-            try:
-                head = ranges.read_head(self._bucket, self.cluster, first)
-            except (SnapshotMissing, SnapshotDamaged):
-                head = None
+            head = self.head(first)
             if growing is not None and (head is None or head.last < growing.last):
                 head = growing if growing.last >= growing.first else None
             if head is not None:
@@ -304,10 +298,15 @@ class StoredLog:
         """Returns `Head.leaders` of the range that begins at `first`, or () if it is unreadable."""
         if newest is not None and newest.range.head.first == first:
             return newest.range.head.leaders
+        head = self.head(first)
+        return () if head is None else head.leaders
+
+    def head(self, first: int) -> Head | None:
+        """Returns the head of the sealed range that begins at `first`, or None if it is unreadable."""
         try:
-            return ranges.read_head(self._bucket, self.cluster, first).leaders
+            return ranges.read_head(self._bucket, self.cluster, first)
         except (SnapshotMissing, SnapshotDamaged):
-            return ()
+            return None
 
     def _next_first(self, first: int) -> int | None:
         """Returns the first index of the next sealed range, according to a listing."""
@@ -361,10 +360,7 @@ def _joined(known: tuple[Clock, ...], added: tuple[Clock, ...]) -> tuple[Clock, 
     """Concatenates the clocks, dropping any that repeats its predecessor."""
     joined = list(known)
     for clock in added:
-        if not joined or (joined[-1].earliest_ms, joined[-1].latest_ms) != (
-            clock.earliest_ms,
-            clock.latest_ms,
-        ):
+        if not joined or replace(joined[-1], index=clock.index) != clock:
             joined.append(clock)
     return tuple(joined)
 

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from raftkv.backup.recovery import apply_entry
+from raftkv.backup.replay import apply_entry
 from raftkv.errors import JournalDamaged
 from raftkv.journal.record import LogEntry
 from raftkv.journal.writer import journal_failure
@@ -23,8 +23,9 @@ from raftkv.raft.compaction import SNAPSHOTS_KEPT
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
 from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
-from raftkv.snapshot.store import SnapshotWriter, Store
+from raftkv.snapshot.store import write_snapshot
 
 log = logging.getLogger("raftkv.snapshot")
 
@@ -32,15 +33,17 @@ log = logging.getLogger("raftkv.snapshot")
 class Checkpoint:
     """The journal's `Overflow`. The store is opened on first use, which is after the journal is locked."""
 
-    def __init__(self, open_store: Callable[[], Store], bytes_kept: int, journal_directory: str) -> None:
+    def __init__(
+        self, open_store: Callable[[], DirectoryStore], bytes_kept: int, journal_directory: str
+    ) -> None:
         self.bytes_kept = bytes_kept
         self._open_store = open_store
         self._journal_directory = journal_directory
-        self._applied: tuple[int, int] | None = None  # (index, term) of the last entry after the snapshot
+        self._term: int | None = None  # of the last entry that was applied after the snapshot
         self._membership: Membership | None = None  # the latest one among those entries
 
     @cached_property
-    def store(self) -> Store:
+    def store(self) -> DirectoryStore:
         return self._open_store()
 
     @cached_property
@@ -75,32 +78,17 @@ class Checkpoint:
                     f"entry {index} of the journal in {self._journal_directory} can't be read: {error}. If a "
                     "newer release wrote it, run that release"
                 ) from error
-            self._applied = (index, term)
+            self._term = term
 
     def commit(self) -> None:
-        if self._applied is None:
+        if self._term is None:
             return
+        membership = self._membership or (None if self.snapshot is None else self.snapshot.membership)
+        assert membership is not None, "every log begins with a membership"
         try:
             self.store.retain(SNAPSHOTS_KEPT - 1)
-            self.snapshot = self._write_snapshot(*self._applied)
+            self.snapshot = write_snapshot(self.store, self.machine, self._term, membership)
         except OSError as error:
             action = "replacing the older entries with a snapshot"
             raise journal_failure(error, self._journal_directory, action, self.machine.bytes) from error
         log.info("snapshot_at_startup snapshot=%s", self.snapshot.id)
-
-    def _write_snapshot(self, index: int, term: int) -> Manifest:
-        membership = self._membership or (None if self.snapshot is None else self.snapshot.membership)
-        assert membership is not None, "every log begins with a membership"
-        image = self.machine.image()
-        writer = SnapshotWriter(
-            self.store, cluster=membership.cluster, index=index, term=term, membership=membership, image=image
-        )
-        try:
-            while page := image.next_page():
-                writer.write(page)
-            return writer.commit()
-        except BaseException:
-            writer.abort()
-            raise
-        finally:
-            image.close()

@@ -19,7 +19,6 @@ from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.store import Store
 
 log = logging.getLogger("raftkv.node")
 
@@ -29,7 +28,6 @@ class DataDirectory:
     path: Path
     stored: Stored
     opened: startup.Opened
-    snapshots: Store
     journal: OsDisk
 
     @classmethod
@@ -37,7 +35,7 @@ class DataDirectory:
         cls,
         path: Path,
         name: str,
-        open_store: Callable[[Path], Store],
+        open_store: Callable[[Path], DirectoryStore],
         keys: DiskKeys,
         kernel_sync: KernelSync | None,
         log_bytes_kept: int = sys.maxsize,
@@ -59,7 +57,7 @@ class DataDirectory:
                 log.warning("journal_tail_cut node=%s torn=%s", name, opened.wal.recovery.torn)
             if renewed := opened.store.renew_encryption():
                 log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
-            return cls(path, reconcile(path, stored, opened.membership), opened, opened.store, disk)
+            return cls(path, reconcile(path, stored, opened.membership), opened, disk)
         except BaseException:
             opened.wal.close()  # releases the lock, since the process of an embedded node lives on
             raise
@@ -74,10 +72,10 @@ class DataDirectory:
             raise data_removed(f"{self.journal.directory}/{lost[0]}")
         if not (self.path / IDENTITY_FILE).exists():
             raise data_removed(str(self.path / IDENTITY_FILE))
-        if snapshot is None or not isinstance(self.snapshots, DirectoryStore):
+        if snapshot is None:
             return True
         try:
-            return self.snapshots.is_complete(snapshot)
+            return self.opened.store.is_complete(snapshot)
         except FileNotFoundError as error:
             raise data_removed(str(error.filename)) from error
 

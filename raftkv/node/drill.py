@@ -23,20 +23,19 @@ from typing import Final
 import msgspec
 
 from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.recovery import Recovered, Target, recover
+from raftkv.backup.recovery import Target, recover
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.store import SnapshotWriter
+from raftkv.snapshot.store import write_snapshot
 from raftkv.values.copying import describe_lost, verify_values
 from raftkv.values.objects import Objects
 
 NICENESS: Final = 19
-KILLED_FIRST: Final = "1000"  # /proc/self/oom_score_adj
+OOM_SCORE_ADJUSTMENT: Final = "1000"  # the highest, so that the OOM killer picks this process first
 ARCHIVE_TIMEOUT_S: Final = 60.0  # how long the newest entries may take to reach the store
 POLL_INTERVAL_S: Final = 0.5
-PAGE_RECORDS: Final = 1_000
 # A restored state takes up to 2.5 times the size of the data (`loadtest/bench/pauses.py`). The base covers
 # the interpreter.
 MEMORY_FACTOR: Final = 3
@@ -70,7 +69,7 @@ class _NullStore:
 
 def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], None] = time.sleep) -> str:
     """Returns what a restore gets wrong, or "". Raises RaftkvError if there is nothing to restore."""
-    _wait_for(store, expected, sleep)
+    _wait_for_log(store, expected, sleep)
     damage: list[str] = []
 
     def report(message: str) -> None:
@@ -79,7 +78,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
     recovered = recover(store, target, report)
-    restored = _manifest_of(recovered, expected)
+    restored = write_snapshot(_NullStore(), recovered.machine, recovered.term, expected.membership)
     same_cutting = restored.cutting == expected.cutting  # false if an older release made the node's snapshot
     for attribute in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):
         expected_value, actual_value = getattr(expected, attribute), getattr(restored, attribute)
@@ -94,7 +93,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
 
 
-def _wait_for(store: BackupStore, expected: Manifest, sleep: Callable[[float], None]) -> None:
+def _wait_for_log(store: BackupStore, expected: Manifest, sleep: Callable[[float], None]) -> None:
     """Waits until the store has the log up to the snapshot. After a timeout, the restore reports the gap."""
     log = StoredLog(store, expected.cluster)
     for _ in range(int(ARCHIVE_TIMEOUT_S / POLL_INTERVAL_S)):
@@ -104,22 +103,7 @@ def _wait_for(store: BackupStore, expected: Manifest, sleep: Callable[[float], N
         sleep(POLL_INTERVAL_S)
 
 
-def _manifest_of(recovered: Recovered, expected: Manifest) -> Manifest:
-    image = recovered.machine.image()
-    writer = SnapshotWriter(
-        _NullStore(),  # type: ignore[arg-type]  # it has only the methods that the writer calls
-        cluster=expected.cluster,
-        index=recovered.machine.applied_index,
-        term=recovered.term,
-        membership=expected.membership,
-        image=image,
-    )
-    while page := image.next_page(PAGE_RECORDS):
-        writer.write(page)
-    return writer.commit()
-
-
-def _end_with_stdin() -> None:
+def _exit_when_stdin_closes() -> None:
     sys.stdin.buffer.read()
     os._exit(1)
 
@@ -127,14 +111,14 @@ def _end_with_stdin() -> None:
 def main() -> None:
     os.nice(NICENESS)
     with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(KILLED_FIRST)
+        Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUSTMENT)
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=Request)
     needed = MEMORY_BYTES_BASE + MEMORY_FACTOR * request.expected.raw_bytes
     if needed > request.memory_bytes:
         print(f"a restore needs {needed >> 20} MiB of memory, and may have {request.memory_bytes >> 20} MiB")
         return
     resource.setrlimit(resource.RLIMIT_DATA, (request.memory_bytes, request.memory_bytes))
-    threading.Thread(target=_end_with_stdin, daemon=True).start()
+    threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
     try:
         store = BackupStore(open_bucket(request.url, os.environ, request.keys))
         problem = problem_of(store, request.expected)

@@ -47,7 +47,7 @@ from raftkv.raft.membership import Change, Remove
 from raftkv.raft.messages import Message
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
-from raftkv.snapshot.store import Store
+from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
 from raftkv.system.futures import callback_for
 from raftkv.values.maintenance import Maintenance, MaintenanceSettings
@@ -93,7 +93,7 @@ class RaftNode:
         self,
         settings: NodeSettings,
         *,
-        open_store: Callable[[Path], Store],
+        open_store: Callable[[Path], DirectoryStore],
         on_fatal: Callable[[Fatal], None],
         remote: BackupStore | None = None,
         credentials: Credentials | None = None,
@@ -172,7 +172,7 @@ class RaftNode:
                 self._log_bytes_kept,
             ),
         )
-        self.snapshots.local = disk.snapshots
+        self.snapshots.local = disk.opened.store
         disk.opened.wal.on_sync = self._measures.synced
         disk.opened.wal.allow_spaced_frames(False)  # until a tick knows the protocol level
         self._links = Links(
@@ -207,7 +207,7 @@ class RaftNode:
             wal=opened.wal,
             machine=opened.machine,
             snapshot=opened.snapshot,
-            store=disk.snapshots,
+            store=disk.opened.store,
             ports=self,
             clock=now_s,
             rng=random.Random(),

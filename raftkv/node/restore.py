@@ -1,7 +1,7 @@
 """Writes a recovered state to the data directories of a new cluster. Blocks.
 
     Recovered (`backup/recovery.py`, `salvage.py`)      disk, one directory per member
-      the state, and its place in the old log   ──►        snapshots/  that state, with the new membership
+      the state, and its old log position       ──►        snapshots/  that state, with the new membership
                                                            journal/    reset to the snapshot's (index, term)
                                                            identity.json
 
@@ -37,11 +37,10 @@ from raftkv.model import Member, Membership
 from raftkv.node import startup
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
 from raftkv.raft import protocol
-from raftkv.raft.compaction import PAGE_RECORDS
 from raftkv.raft.entries import NO_OP
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.store import SnapshotWriter
+from raftkv.snapshot.store import write_snapshot
 
 NEW_DISK = "lost+found"  # the only entry in an empty ext4 file system
 
@@ -85,7 +84,8 @@ def restore(
             store = DirectoryStore.open(directory / "snapshots", disk_keys)
             if first is None or manifest is None:
                 on_progress = partial(progress, f"writing {name}")
-                first, manifest = store, _write_snapshot(store, recovered, membership, on_progress)
+                first = store
+                manifest = write_snapshot(store, recovered.machine, recovered.term, membership, on_progress)
             else:
                 _copy_snapshot(first, store, manifest)
             _write_journal(directory / "journal", manifest, disk_keys)
@@ -97,7 +97,7 @@ def restore(
             end_restore(directory)
     except OSError as error:
         raise Fatal(f"the restore can't write its data directories: {error}") from error
-    return Restored(membership, manifest, tuple(directories.values()))
+    return Restored(membership, manifest, all_directories)
 
 
 def membership_of(cluster: str, members: Sequence[Member], level: int = 1) -> Membership:
@@ -127,33 +127,6 @@ def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:
             "with the existing data, start it without a restore. Otherwise give another directory, or move "
             "this away"
         )
-
-
-def _write_snapshot(
-    store: DirectoryStore,
-    recovered: Recovered,
-    membership: Membership,
-    progress: Callable[[int, int], None],
-) -> Manifest:
-    machine = recovered.machine
-    image = machine.image()
-    writer = SnapshotWriter(
-        store,
-        cluster=membership.cluster,
-        index=machine.applied_index,
-        term=recovered.term,
-        membership=membership,
-        image=image,
-    )
-    records = 0
-    try:
-        while page := image.next_page(PAGE_RECORDS):
-            writer.write(page)
-            records += len(page)
-            progress(records, image.records_total)
-        return writer.commit()
-    finally:
-        image.close()
 
 
 def _copy_snapshot(source: DirectoryStore, store: DirectoryStore, manifest: Manifest) -> None:

@@ -13,7 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.backup.recovery import FOUNDED_INDEX, Recovered, Target, apply_entry
+from raftkv.backup.recovery import Recovered, Target
+from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk

@@ -14,8 +14,8 @@ from raftkv.errors import BadRequest, NotReady
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
 from raftkv.snapshot.codec import Chunk, Manifest
+from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, stored_chunk
-from raftkv.snapshot.store import Store
 from raftkv.system.futures import callback_for
 
 
@@ -32,7 +32,7 @@ class Snapshots:
         running: Callable[[], Engine],
         cluster: Callable[[], str],
     ) -> None:
-        self.local: Store | None = None
+        self.local: DirectoryStore | None = None
         self.backup: Backup | None = None
         self._workers = workers
         self._shared = shared
@@ -111,7 +111,7 @@ class Snapshots:
             )
         await self._workers.call("snapshot", lambda: local.delete(name))
 
-    def _opened(self) -> Store:
+    def _opened(self) -> DirectoryStore:
         if self.local is None:
             raise NotReady("the node is still starting")
         return self.local

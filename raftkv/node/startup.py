@@ -32,7 +32,7 @@ from raftkv.raft import protocol
 from raftkv.raft.entries import MEMBERSHIP, NO_OP
 from raftkv.raft.membership import decode_membership, encode_membership
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.store import Store
+from raftkv.snapshot.directory import DirectoryStore
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Opened:
     """
 
     wal: Wal
-    store: Store
+    store: DirectoryStore
     machine: Machine
     snapshot: Manifest | None
     configurations: tuple[tuple[int, Membership], ...]
@@ -59,7 +59,7 @@ def open_wal(disk: Disk, keys: DiskKeys, overflow: Overflow | None) -> Wal:
 
 def open_state(
     disk: Disk,
-    open_store: Callable[[], Store],
+    open_store: Callable[[], DirectoryStore],
     open_wal: Callable[[Disk, DiskKeys, Overflow | None], Wal] = open_wal,
     *,
     keys: DiskKeys = NOT_ENCRYPTED,

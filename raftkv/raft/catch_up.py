@@ -33,8 +33,8 @@ from raftkv.raft.core import Core
 from raftkv.raft.messages import Heartbeat, SnapshotFetch, SnapshotInstalled, SnapshotOffer, SnapshotPart
 from raftkv.raft.ports import Ports
 from raftkv.snapshot.codec import Manifest, check_chunk, decode_manifest
+from raftkv.snapshot.directory import DirectoryReceiver, DirectoryStore
 from raftkv.snapshot.loader import load_machine
-from raftkv.snapshot.store import Receiver, Store
 
 log = logging.getLogger("raftkv.snapshot")
 
@@ -87,7 +87,7 @@ class CatchUp:
         owner: Owner,
         core: Core,
         compaction: Compaction,
-        store: Store,
+        store: DirectoryStore,
         ports: Ports,
         clock: Callable[[], float],
         backup_store: ChunkSource | None = None,
@@ -216,7 +216,7 @@ class _Fetch:
         self._ports = catch_up._ports
         self.peer = peer
         self.manifest = manifest
-        self._receiver: Receiver | None = None
+        self._receiver: DirectoryReceiver | None = None
         self._missing: list[int] = []
         self._parts: list[bytes] = []
         self._offset = 0
@@ -263,7 +263,7 @@ class _Fetch:
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    def _receiver_opened(self, receiver: Receiver) -> None:
+    def _receiver_opened(self, receiver: DirectoryReceiver) -> None:
         self._receiver = receiver
         self._missing = list(receiver.missing())
         self._next_chunk()

@@ -24,7 +24,8 @@ from raftkv.kv.machine import Machine
 from raftkv.raft.core import Core
 from raftkv.raft.ports import Ports
 from raftkv.snapshot.codec import Manifest, encode_manifest
-from raftkv.snapshot.store import SnapshotWriter, Store
+from raftkv.snapshot.directory import DirectoryStore
+from raftkv.snapshot.store import SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
 
@@ -82,7 +83,7 @@ class Compaction:
         core: Core,
         wal: Wal,
         machine: Callable[[], Machine],
-        store: Store,
+        store: DirectoryStore,
         ports: Ports,
         snapshot: Manifest | None,
         limits: CompactionLimits,

@@ -62,7 +62,7 @@ from raftkv.raft.protocol import WITH_FORWARDING, WITH_HISTORY, WITH_LOGGED_LEAS
 from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.transfer import Transfer
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.store import Store
+from raftkv.snapshot.directory import DirectoryStore
 
 log = logging.getLogger("raftkv.raft")
 
@@ -92,7 +92,7 @@ class Engine:
         wal: Wal,
         machine: Machine,
         snapshot: Manifest | None,
-        store: Store,
+        store: DirectoryStore,
         ports: Ports,
         clock: Callable[[], float],
         rng: random.Random,

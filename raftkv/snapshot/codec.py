@@ -15,7 +15,7 @@ A snapshot is a manifest and numbered chunks:
 
 Where a chunk ends depends only on the records near its end (`chunk_ends`). So two snapshots have equal chunks
 wherever they have equal records, even if records before them were added or deleted. `backup/` sends such a
-chunk only once. A reader accepts any cutting.
+chunk only once. A reader accepts any chunk boundaries.
 
 Sections are in the order of their numbers. Each snapshot uses the lowest format that can hold it, so that as
 many releases as possible can read it: format 1 has the sections up to QUEUE, 2 adds TOKENS, 3 has all of
@@ -58,13 +58,13 @@ FORMAT_WITH_HISTORY: Final = 3
 FORMAT_WITH_ROLES: Final = 4  # written from the level of the protocol with the same number on
 FORMAT_WITH_RENEWALS: Final = 5  # likewise
 FORMATS: Final = range(FORMAT, FORMAT_WITH_RENEWALS + 1)
-CHUNK_RAW_BYTES: Final = 1 << 20  # of a chunk, on average
+CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
 CUTTING: Final = 2
-CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed when it has reached so many times the average
-PAGE_RECORDS: Final = 250  # in a page of a chunk, at most; encoding one takes about 0.1 ms
+CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average
+PAGE_RECORDS: Final = 250  # the most records in a page; encoding that many takes about 0.1 ms
 PAGE_BYTES: Final = 1 << 20  # a page is closed when its keys and records have reached this
 CHUNK_RAW_BYTES_MAX: Final = 1 << 30  # what a reader accepts: one page may hold one value of any legal size
-_COMPRESSION_LEVEL: Final = 1  # the worker shares the machine with the loop
+_COMPRESSION_LEVEL: Final = 1  # compression competes with the event loop for the CPU
 
 _SPREAD: Final = 0x9E3779B1  # 2**32 divided by the golden ratio; odd
 
@@ -93,7 +93,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     term: int
     revision: int
-    time_ms: int  # Unix time of the maker's clock; for people only
+    time_ms: int  # Unix time on the writer's clock, for display only
     log_time_ms: int
     sequence: int  # of the idempotency table
     membership: Membership
@@ -105,8 +105,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     sha256: str
     chunks: tuple[Chunk, ...]
     format: int = FORMAT
-    state_hash: str = ""  # in hex; see `kv.state_hash`. Empty: the maker did not know it
-    cutting: int = 1  # how the maker cut the data into chunks and pages; 2: as `chunk_ends` says
+    state_hash: str = ""  # in hex; see `kv.state_hash`. Empty if the writer did not know it
+    cutting: int = 1  # the version of the rule for chunk and page boundaries; 2 is `chunk_ends`
 
     @property
     def state(self) -> MachineState:
@@ -130,13 +130,13 @@ def snapshot_id(*, index: int, term: int, revision: int, time_ms: int, cluster: 
 
 
 def is_snapshot_id(text: str) -> bool:
-    """Whether `snapshot_id` could have made this text. Check ids from outside first, because they become file
+    """Whether `snapshot_id` could have made this text. Check untrusted ids first, because they become file
     names."""
     return SNAPSHOT_ID.fullmatch(text) is not None
 
 
 def term_of(snapshot: str) -> int:
-    """The term in a snapshot's id."""
+    """Returns the term in a snapshot's id."""
     return int(snapshot.split("-")[1])
 
 
@@ -146,13 +146,13 @@ def cluster_of(snapshot: str) -> str:
 
 
 def time_of(snapshot: str) -> int:
-    """The Unix time in ms in a snapshot's id."""
+    """Returns the Unix time in ms in a snapshot's id."""
     text = snapshot.split("-")[3]
     return round(datetime.strptime(text, "%Y%m%dT%H%M%S.%fZ").replace(tzinfo=UTC).timestamp() * 1000)
 
 
 def index_and_revision(snapshot: str) -> tuple[int, int]:
-    """The index and revision in an id. Check `is_snapshot_id` first."""
+    """Returns the index and revision in an id. Check `is_snapshot_id` first."""
     index, _, revision, *_ = snapshot.split("-")
     return int(index), int(revision.removeprefix("r"))
 
@@ -166,13 +166,13 @@ def chunk_name(snapshot: str, number: int) -> str:
 
 
 def snapshot_of_file(name: str) -> str | None:
-    """The id of the snapshot that this file belongs to, finished or not; None for any other file."""
+    """Returns the id of the snapshot that this file belongs to, finished or not; None for any other file."""
     match = _FILE.fullmatch(name)
     return match[1] if match else None
 
 
 def number_of_chunk(name: str) -> int | None:
-    """The chunk's number in a name that `snapshot_of_file` knows; None for a manifest's."""
+    """Returns the chunk's number in a name that `snapshot_of_file` knows; None for a manifest's."""
     return int(name.split(".")[-2]) if name.endswith(".chunk") else None
 
 
@@ -185,8 +185,8 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """Raises SnapshotDamaged unless `data` is a whole and consistent manifest, and SnapshotTooNew for that of
-    a newer release."""
+    """Raises SnapshotDamaged unless `data` is a complete and consistent manifest, and SnapshotTooNew for that
+    of a newer release."""
     text, _, digest = data.partition(b"\n")
     if digest != hashlib.sha256(text).hexdigest().encode() + b"\n":
         raise SnapshotDamaged("the manifest doesn't match the checksum at its end")
@@ -219,7 +219,7 @@ def _check(manifest: Manifest) -> None:
 
 
 def format_of(sections: Collection[Section], level: int) -> int:
-    """The lowest format that can hold them. `level`: the cluster's, of the protocol."""
+    """Returns the lowest format that can hold these sections at the cluster's protocol `level`."""
     if level >= FORMAT_WITH_RENEWALS:
         return FORMAT_WITH_RENEWALS
     if Section.TOKENS in sections and level >= FORMAT_WITH_ROLES:
@@ -238,7 +238,7 @@ def compress(raw: bytes) -> bytes:
 
 
 def decompress(chunk: Chunk, data: bytes) -> bytes:
-    """The chunk's raw bytes. Raises SnapshotDamaged if `data` doesn't match the manifest."""
+    """Returns the chunk's raw bytes. Raises SnapshotDamaged if `data` doesn't match the manifest."""
     check_chunk(chunk, data)
     try:
         if zstandard.frame_content_size(data) != chunk.raw_bytes:
@@ -258,9 +258,9 @@ def check_chunk(chunk: Chunk, data: bytes) -> None:
 
 
 def chunk_ends(page: Page, average_bytes: int) -> list[int]:
-    """After how many of the page's records a chunk ends. The chance is a record's share of an average chunk,
-    so chunks have that size whatever the records' sizes. The multiplication spreads keys that differ in a few
-    digits only."""
+    """Returns the positions in the page at which a chunk ends. The probability for a record is its share of
+    an average chunk, so chunks have that size on average, whatever the records' sizes. The multiplication
+    spreads keys that differ in only a few digits."""
     share = (1 << 32) // average_bytes
     return [
         number
@@ -285,7 +285,7 @@ def encode_page(page: Page) -> bytes:
 
 
 def decode_pages(raw: bytes) -> Iterator[Page]:
-    """The pages of a chunk. Raises ValueError at the first invalid one."""
+    """Returns the pages of a chunk. Raises ValueError at the first invalid one."""
     at = 0
     while at < len(raw):
         if len(raw) - at < _PAGE_HEAD.size:

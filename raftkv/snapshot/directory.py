@@ -1,4 +1,4 @@
-"""Snapshots as files of one directory. Each node keeps its own in this way.
+"""A node's own snapshots, as files in one directory.
 
     <id>.00000.chunk  <id>.00001.chunk  …     written and synced one by one
     <id>.manifest.tmp -> <id>.manifest        the rename completes the snapshot
@@ -7,8 +7,7 @@ A manifest must never exist without all of its chunks. So to publish, the store 
 under its temporary name, and the directory. Then it renames the manifest and syncs the directory again. To
 delete, it removes the manifest first, syncs the directory, and then removes the chunks.
 
-The directory belongs to one node. Opening it removes unfinished snapshots, and touches no files of others.
-`encrypted.py` has the files, which may be encrypted.
+The directory belongs to one node. Opening it removes unfinished snapshots, and leaves other files alone.
 """
 
 from __future__ import annotations
@@ -28,12 +27,15 @@ from raftkv.snapshot.store import damaged
 
 
 class DirectoryStore:
-    """A `Store`. `clock` gives Unix time in seconds, for names."""
+    """A `Reader` and a `Destination`. `clock` returns Unix time in seconds, for snapshot ids.
+
+    Its methods block. Several threads may read at once, but only one at a time may write or delete.
+    """
 
     advice = (
-        "Put back an intact copy of the file, or move the "
-        "snapshot's files away: the node then starts from an older snapshot if its journal reaches back to "
-        "it, and otherwise has to be re-admitted with an empty data directory."
+        "Put back an intact copy of the file, or move the snapshot's files away: the node then starts from "
+        "an older snapshot if its journal reaches back to it, and otherwise has to be re-admitted with an "
+        "empty data directory."
     )
 
     def __init__(
@@ -66,12 +68,13 @@ class DirectoryStore:
         return DirectoryPublication(self._disk, snapshot)
 
     def receive(self, manifest: Manifest) -> DirectoryReceiver:
-        """Continues with the chunks that this process has synced. Other files of the snapshot are written
-        anew: they may be cut short, or may read well without being on the disk (after a failed sync)."""
+        """Starts receiving a snapshot that this store lacks or can't load, and keeps the chunks that this
+        process has synced. Other files of the snapshot are written again: they may be truncated, or exist
+        only in the page cache after a failed sync."""
         names = self._disk.names()
-        for before in self._received.keys() - {manifest.id}:  # one at a time: a new offer ends the one before
-            if manifest_name(before) not in names:
-                DirectoryPublication(self._disk, before).abort()
+        for previous in self._received.keys() - {manifest.id}:  # a new offer aborts the previous one
+            if manifest_name(previous) not in names:
+                DirectoryPublication(self._disk, previous).abort()
         durable = self._received.get(manifest.id, set())
         self._received = {manifest.id: durable}
         name = manifest_name(manifest.id)
@@ -84,18 +87,24 @@ class DirectoryStore:
         return DirectoryReceiver(self._disk, manifest, durable)
 
     def delete(self, snapshot: str) -> None:
-        self._require(snapshot)
+        """Raises SnapshotMissing."""
+        if not codec.is_snapshot_id(snapshot) or manifest_name(snapshot) not in self._disk.names():
+            raise SnapshotMissing(f"there is no snapshot {snapshot!r} in {self._disk.directory}")
         self._disk.unlink(manifest_name(snapshot))
         self._disk.sync_directory()
         _remove_chunks(self._disk, snapshot)
 
     def retain(self, count: int, served: Collection[str] = ()) -> None:
+        """Deletes all but the newest `count` snapshots, including damaged ones. Keeps those that are held,
+        and those that are being `served` to followers."""
         snapshots = self._ids()
         for snapshot in snapshots[: max(len(snapshots) - count, 0)]:
             if snapshot not in self._held and snapshot not in served:
                 self.delete(snapshot)
 
     def renew_encryption(self) -> int:
+        """Rewrites the files that are not encrypted as the settings require, and returns their number. Call
+        this before anything else uses the store."""
         names = [name for name in self._disk.names() if codec.snapshot_of_file(name) is not None]
         renewed = sum(self._disk.renew(name) for name in names)
         if renewed:
@@ -104,6 +113,7 @@ class DirectoryStore:
 
     @contextlib.contextmanager
     def hold(self, snapshot: str) -> Iterator[None]:
+        """Protects the snapshot from `retain` while it is being copied. Any thread may call this."""
         self._held = (*self._held, snapshot)
         try:
             yield
@@ -125,6 +135,7 @@ class DirectoryStore:
     # --- reading -----------------------------------------------------------------------------------
 
     def list(self) -> list[Manifest]:
+        """Returns the manifests, oldest first. Raises SnapshotDamaged rather than omitting one."""
         return [self.manifest(snapshot) for snapshot in self._ids()]
 
     def is_complete(self, manifest: Manifest) -> bool:
@@ -143,7 +154,7 @@ class DirectoryStore:
         name = manifest_name(snapshot)
         try:
             manifest = codec.decode_manifest(self._read(snapshot, name))
-        except SnapshotTooNew as error:  # and not damaged: the advice would cost the node its data
+        except SnapshotTooNew as error:  # it is intact, and the advice for damage would lose data
             raise ReleaseTooOld(f"snapshot file {self.location(name)}: {error}") from error
         except SnapshotDamaged as error:
             raise damaged(self, name, error) from error
@@ -161,13 +172,9 @@ class DirectoryStore:
                 return self._disk.read(name, size)
         raise SnapshotMissing(f"there is no {name!r} in {self._disk.directory}")
 
-    def _require(self, snapshot: str) -> None:
-        if not codec.is_snapshot_id(snapshot) or manifest_name(snapshot) not in self._disk.names():
-            raise SnapshotMissing(f"there is no snapshot {snapshot!r} in {self._disk.directory}")
-
 
 class DirectoryPublication:
-    """Writes any snapshot: one made here, or one received."""
+    """A `Publication`, for a snapshot that this node takes or receives."""
 
     def __init__(self, disk: Disk, snapshot: str) -> None:
         self._disk = disk
@@ -207,11 +214,10 @@ class DirectoryPublication:
 
 
 class DirectoryReceiver:
-    """A `Receiver`. `durable` has the numbers of the chunks that this process synced; the set outlives this
-    object."""
+    """Receives the chunks of a known manifest, in any order. `durable` has the numbers of the chunks that
+    this process has synced. Unless `abort` is called, the next receiver continues with them."""
 
     def __init__(self, disk: Disk, manifest: Manifest, durable: set[int]) -> None:
-        self._disk = disk
         self._manifest = manifest
         self._durable = durable
         self._committed = False
@@ -221,6 +227,7 @@ class DirectoryReceiver:
         return [number for number in range(len(self._manifest.chunks)) if number not in self._durable]
 
     def write_chunk(self, number: int, data: bytes) -> None:
+        """Raises SnapshotDamaged, and changes nothing, if `data` is not that chunk."""
         if not 0 <= number < len(self._manifest.chunks):
             raise SnapshotDamaged(f"snapshot {self._manifest.id} has no chunk {number}")
         if number in self._durable:
@@ -230,8 +237,9 @@ class DirectoryReceiver:
         self._durable.add(number)
 
     def commit(self) -> None:
+        """Makes the snapshot visible, atomically and durably. Raises SnapshotDamaged if it is incomplete."""
         if missing := self.missing():
-            raise SnapshotDamaged(f"snapshot {self._manifest.id} still misses its chunks {missing}")
+            raise SnapshotDamaged(f"snapshot {self._manifest.id} is missing its chunks {missing}")
         if not self._committed:
             self._publication.commit(self._manifest)
             self._committed = True

@@ -1,8 +1,7 @@
-"""The files of a snapshot directory, encrypted where the node has a key for its disk.
+"""Encrypts the files of a snapshot directory, if the node has a key for its disk.
 
-`raftkv/encryption.py` draws the format. Files that are there already are read as they are: encrypted with any
-of the keys, or not at all. So encryption can be turned on and off, and keys can change. `renew` then brings
-every file to the newest state.
+`raftkv/encryption.py` describes the format. An existing file may be encrypted with any of the keys, or not at
+all, so encryption can be turned on and off and keys can be rotated. `renew` brings a file up to date.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from raftkv.encryption import (
 from raftkv.errors import SnapshotDamaged
 from raftkv.journal.disk import Disk, File
 
-UNFINISHED = ".tmp"  # behind a file's name until it is complete
+UNFINISHED = ".tmp"  # the suffix of a file that is being written
 
 
 class EncryptedFile:
@@ -71,7 +70,7 @@ class EncryptedDisk:
         return self._disk.names()
 
     def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
-        """Raises SnapshotDamaged, ConfigError if a key is missing."""
+        """Raises SnapshotDamaged, or ConfigError if a key is missing."""
         to_end, end = size < 0, offset + size
         stored_bytes = -1 if to_end else FILE_HEADER.size + pieces_in(end) * STORED_PIECE_BYTES
         stored = self._disk.read(name, stored_bytes)
@@ -98,8 +97,8 @@ class EncryptedDisk:
         self._disk.close()
 
     def renew(self, name: str) -> bool:
-        """Writes the file again if it isn't as `create` would write it now. A crash leaves the old or the new
-        one; the new one stays once the directory is synced. False: nothing was to be done."""
+        """Rewrites the file unless it is encrypted as `create` would do now, and returns whether it did. A
+        crash leaves the old or the new file. The new one is durable once the directory is synced."""
         header = self._disk.read(name, FILE_HEADER.size)
         present = key_id_of_file(header) if header.startswith(MAGIC) else None
         key = self._keys.newest
@@ -115,7 +114,7 @@ class EncryptedDisk:
         return True
 
     def _decrypted(self, name: str, stored: bytes, pieces: int | None) -> bytes:
-        """The first `pieces`, or all."""
+        """Decrypts the first `pieces` pieces, or all if that is None."""
         header = stored[: FILE_HEADER.size]
         if len(header) < FILE_HEADER.size:
             raise SnapshotDamaged("it ends within its header")

@@ -1,6 +1,6 @@
-"""Loads a snapshot into a state machine. Blocks, so it runs on a worker thread or at a start.
+"""Verifies snapshots, and loads them into a state machine. Every function blocks.
 
-Every hash is checked first: a chunk's before it is unpacked, the snapshot's at the end.
+A chunk's hash is checked before it is decompressed, and the snapshot's hash at the end.
 """
 
 from __future__ import annotations
@@ -20,17 +20,13 @@ Progress = Callable[[int, int], None]  # how many chunks were read, and how many
 
 
 def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done, total: None) -> Machine:
-    """The machine as it was at the snapshot's index. Raises SnapshotMissing, SnapshotDamaged."""
+    """Returns the machine as it was at the snapshot's index. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
     try:
         machine = Machine.load(manifest.state, read_pages(store, manifest, progress))
     except ValueError as error:
         raise damaged(store, manifest_name(snapshot), error) from error
-    counted = (machine.keys, machine.idempotency_records)
-    if counted != (manifest.keys, manifest.idempotency_records):
-        raise damaged(
-            store, manifest_name(snapshot), f"its record counts differ from those of its chunks: {counted}"
-        )
+    _check_counts(store, manifest, (machine.keys, machine.idempotency_records))
     return machine
 
 
@@ -49,23 +45,25 @@ def verify(store: Reader, snapshot: str) -> Manifest:
                 store, manifest_name(snapshot), f"records of section {page.section.name} out of order"
             )
         last = (page.section, page.keys[-1])
-    counted = (counts[Section.ITEMS], counts[Section.PLAIN] + counts[Section.OUTCOMES])
-    if counted != (manifest.keys, manifest.idempotency_records):
-        raise damaged(
-            store, manifest_name(snapshot), f"its record counts differ from those of its chunks: {counted}"
-        )
+    _check_counts(store, manifest, (counts[Section.ITEMS], counts[Section.PLAIN] + counts[Section.OUTCOMES]))
     return manifest
 
 
+def _check_counts(store: Reader, manifest: Manifest, counted: tuple[int, int]) -> None:
+    if counted != (manifest.keys, manifest.idempotency_records):
+        reason = f"its record counts differ from those of its chunks: {counted}"
+        raise damaged(store, manifest_name(manifest.id), reason)
+
+
 def check(store: Reader, manifest: Manifest) -> None:
-    """Checks only the hashes. This hardly disturbs other threads, so a busy node can do it. Raises
+    """Checks only the hashes. That mostly releases the GIL, so a busy node can do it. Raises
     SnapshotDamaged, SnapshotMissing."""
     for _ in read_raw(store, manifest):
         pass
 
 
 def stored_chunk(store: Reader, snapshot: str, number: int) -> tuple[Chunk, bytes]:
-    """One chunk as it is stored, verified. Raises SnapshotMissing, SnapshotDamaged."""
+    """Returns one chunk as it is stored, verified. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
     if not 0 <= number < len(manifest.chunks):
         raise SnapshotMissing(f"snapshot {snapshot} has {len(manifest.chunks)} chunks: none is {number}")
@@ -74,7 +72,7 @@ def stored_chunk(store: Reader, snapshot: str, number: int) -> tuple[Chunk, byte
         data = store.read_chunk(snapshot, number)
         check_chunk(chunk, data)
     except SnapshotMissing as error:
-        store.manifest(snapshot)  # raises SnapshotMissing if it was deleted meanwhile: that is no damage
+        store.manifest(snapshot)  # raises SnapshotMissing if it was deleted meanwhile, which is not damage
         raise damaged(store, chunk.name, f"chunk {number} is gone") from error
     except SnapshotDamaged as error:
         raise damaged(store, chunk.name, error) from error
@@ -84,7 +82,7 @@ def stored_chunk(store: Reader, snapshot: str, number: int) -> tuple[Chunk, byte
 
 
 def read_section(store: Reader, manifest: Manifest, section: Section) -> list[Page]:
-    """The pages of one section. Reads the snapshot from its end, since the keys come first. Raises
+    """Returns the pages of one section. Reads the snapshot from its end, since the keys come first. Raises
     SnapshotDamaged."""
     decoded: list[Page] = []
     for number, chunk in reversed(list(enumerate(manifest.chunks))):
@@ -101,8 +99,8 @@ def read_section(store: Reader, manifest: Manifest, section: Section) -> list[Pa
 def read_pages(
     store: Reader, manifest: Manifest, progress: Progress = lambda done, total: None
 ) -> Iterator[Page]:
-    """The pages in order, each chunk verified. Raises SnapshotDamaged. The hash of the whole snapshot is
-    checked at the end, so don't use the pages before that."""
+    """Yields the pages in order, and verifies each chunk. Raises SnapshotDamaged. The hash of the whole
+    snapshot is checked at the end, so don't use the pages before that."""
     for number, (chunk, raw) in enumerate(read_raw(store, manifest), 1):
         try:
             yield from decode_pages(raw)

@@ -1,11 +1,6 @@
-"""What a place for snapshots has to do, and how snapshots get there.
+"""Writes snapshots, and defines the interfaces that local and published snapshots share.
 
-A `Store` keeps complete snapshots: each one in `list` has all of its chunks, durable, after any crash. Every
-method blocks and belongs on a worker thread. Several threads may read at once; only one at a time may write
-(`begin`, `receive`, `delete`, `retain`).
-
-    SnapshotWriter  pages of an image -> chunks -> Publication      on the node that takes a snapshot
-    Receiver        chunks of a known manifest                       on the node that receives one
+Every method blocks, so call it on an executor thread.
 """
 
 from __future__ import annotations
@@ -13,14 +8,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from bisect import bisect_left
-from collections.abc import Collection, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from operator import add
 from typing import Protocol
 
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.image import Image, Page, Section
+from raftkv.kv.machine import Machine
 from raftkv.model import Membership
 from raftkv.snapshot.codec import (
     CHUNK_AVERAGES_MAX,
@@ -38,14 +33,14 @@ from raftkv.snapshot.codec import (
     snapshot_id,
 )
 
-_SAME_STATE_MAX = 1_000  # snapshots of one index within a second; more mean a stopped clock, or a bug
+_ID_COLLISIONS_MAX = 1_000  # more snapshots of one index within a second mean a stopped clock, or a bug
 
 
 class Publication(Protocol):
     """A snapshot that is being written. It is invisible until `commit` returns."""
 
     def write_chunk(self, number: int, data: bytes) -> None:
-        """Durable when it returns. Each number once."""
+        """Returns once the chunk is durable. Each number may be written only once."""
 
     def commit(self, manifest: Manifest) -> None:
         """Makes the snapshot visible, atomically and durably. If it raises, call `abort`."""
@@ -54,26 +49,18 @@ class Publication(Protocol):
         """Removes what was written. Idempotent."""
 
 
-class Receiver(Protocol):
-    """A snapshot with a known manifest. Its chunks arrive one by one, in any order."""
+class Destination(Protocol):
+    """Where a `SnapshotWriter` writes."""
 
-    def missing(self) -> Sequence[int]:
-        """Numbers of the chunks that are missing or damaged, ascending."""
+    def time_ms(self) -> int:
+        """Returns the Unix time for a new snapshot's id."""
 
-    def write_chunk(self, number: int, data: bytes) -> None:
-        """Verifies, then writes. If `data` isn't that chunk, raises SnapshotDamaged and changes nothing."""
-
-    def commit(self) -> None:
-        """Makes the snapshot visible, atomically and durably. Raises SnapshotDamaged while chunks are
-        missing."""
-
-    def abort(self) -> None:
-        """Removes what has arrived. Without `abort`, the next `receive` of the same manifest continues from
-        here."""
+    def begin(self, snapshot: str) -> Publication:
+        """Begins a snapshot with this id. Raises FileExistsError if there is one."""
 
 
 class Reader(Protocol):
-    """Where complete snapshots can be read: a `Store`, or the published snapshots."""
+    """A source of complete snapshots: a node's directory, or the backup store."""
 
     @property
     def advice(self) -> str:
@@ -83,47 +70,43 @@ class Reader(Protocol):
         """Raises SnapshotMissing, SnapshotDamaged."""
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
-        """Stored bytes, not verified. Raises SnapshotMissing if there is no such snapshot or chunk."""
+        """Returns the stored bytes, unverified. Raises SnapshotMissing if there is no such snapshot or
+        chunk."""
 
     def location(self, name: str) -> str:
-        """Where the file `name` is, for messages."""
+        """Describes where the file is, for error messages."""
 
 
-class Store(Reader, Protocol):
-    def time_ms(self) -> int:
-        """Unix time for a new snapshot's name."""
-
-    def begin(self, snapshot: str) -> Publication:
-        """Begins a new snapshot with that id. Raises FileExistsError if there is one."""
-
-    def receive(self, manifest: Manifest) -> Receiver:
-        """Call it for a snapshot that this store lacks, or that can't be used: nothing is left of that."""
-
-    def list(self) -> list[Manifest]:
-        """Oldest first. If a manifest can't be read, raises SnapshotDamaged rather than returning a shorter
-        list."""
-
-    def delete(self, snapshot: str) -> None:
-        """Raises SnapshotMissing."""
-
-    def retain(self, count: int, served: Collection[str] = ()) -> None:
-        """Deletes all but the newest `count` snapshots, damaged ones too. Keeps those that are held, and
-        those that are `served` to others."""
-
-    def renew_encryption(self) -> int:
-        """Writes the files again that aren't encrypted as the settings say. Returns how many. Call it before
-        anything else uses the store."""
-
-    def hold(self, snapshot: str) -> AbstractContextManager[None]:
-        """Protects the snapshot from `retain` while it is being copied elsewhere. Any thread may call it."""
+def write_snapshot(
+    store: Destination,
+    machine: Machine,
+    term: int,
+    membership: Membership,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> Manifest:
+    """Writes a snapshot of a machine that no other thread is using. `progress` counts records."""
+    with contextlib.closing(machine.image()) as image:
+        index, records = machine.applied_index, 0
+        writer = SnapshotWriter(
+            store, cluster=membership.cluster, index=index, term=term, membership=membership, image=image
+        )
+        try:
+            while page := image.next_page():
+                writer.write(page)
+                records += len(page)
+                progress(records, image.records_total)
+            return writer.commit()
+        except BaseException:
+            writer.abort()
+            raise
 
 
 class SnapshotWriter:
-    """Makes one snapshot from an image's pages. Use it on a worker thread; only the constructor, which just
-    notes the image's numbers, runs elsewhere. After any exception, call `abort`."""
+    """Writes one snapshot from an image's pages. Only the constructor may run on the event loop. After any
+    exception, call `abort`."""
 
     def __init__(
-        self, store: Store, *, cluster: str, index: int, term: int, membership: Membership, image: Image
+        self, store: Destination, *, cluster: str, index: int, term: int, membership: Membership, image: Image
     ) -> None:
         assert image.state.index == index, f"the image is of index {image.state.index}, not {index}"
         self._store = store
@@ -135,7 +118,7 @@ class SnapshotWriter:
         self._id = ""
         self._publication: Publication | None = None
         self._section = Section.ITEMS
-        self._keys: list[bytes] = []  # of the page that is being filled, as the next two
+        self._keys: list[bytes] = []  # this and the next two describe the page that is being filled
         self._records: list[bytes] = []
         self._page_bytes = 0
         self._pages: list[bytes] = []  # of the chunk that is being filled
@@ -146,8 +129,8 @@ class SnapshotWriter:
         self._digest = hashlib.sha256()
 
     def write(self, page: Page) -> None:
-        """Pages in the image's order. Compresses and writes when a chunk is full. The snapshot's own pages
-        begin anew with each chunk, so that equal records make equal chunks."""
+        """Adds the image's next page, and writes any chunk that is full. Each chunk begins a new page, so
+        that equal records give equal chunks."""
         self._counts[page.section] += len(page)
         if page.section is not self._section:
             self._close_page()
@@ -221,7 +204,7 @@ class SnapshotWriter:
 
     def _begin(self) -> Publication:
         first_ms = self._store.time_ms()
-        for self._time_ms in range(first_ms, first_ms + _SAME_STATE_MAX):
+        for self._time_ms in range(first_ms, first_ms + _ID_COLLISIONS_MAX):
             self._id = snapshot_id(
                 index=self._state.index,
                 term=self._term,
@@ -231,9 +214,7 @@ class SnapshotWriter:
             )
             with contextlib.suppress(FileExistsError):
                 return self._store.begin(self._id)
-        raise FileExistsError(
-            f"there are {_SAME_STATE_MAX} snapshots of this very state and time: {self._id}"
-        )
+        raise FileExistsError(f"there are {_ID_COLLISIONS_MAX} snapshots of this state and time: {self._id}")
 
     def _manifest(self) -> Manifest:
         counts = self._counts
@@ -261,5 +242,5 @@ class SnapshotWriter:
 
 
 def damaged(store: Reader, name: str, reason: object) -> SnapshotDamaged:
-    """The error for every unusable snapshot: which file, why, and what to do."""
+    """Returns an error that names the file, the damage, and what to do about it."""
     return SnapshotDamaged(f"snapshot file {store.location(name)}: {reason}. {store.advice}")

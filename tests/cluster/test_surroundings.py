@@ -80,7 +80,7 @@ def test_the_loss_of_any_part_of_the_data_directory_is_noticed(part: str, tmp_pa
             disk.verify(None)
     finally:
         disk.opened.wal.close()
-        disk.snapshots.close()
+        disk.opened.store.close()
 
 
 def test_a_node_starts_serves_and_stops_while_nobody_reads_its_log(tmp_path: Path) -> None:

@@ -16,10 +16,9 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, chunk_name, manifest_name
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
-from raftkv.snapshot.store import Store
 from tests.unit.snapshot_samples import a_machine, dump, publish
 
-Reopen = Callable[[], Store]
+Reopen = Callable[[], DirectoryStore]
 
 
 @pytest.fixture(autouse=True)
@@ -34,15 +33,15 @@ def reopen(tmp_path: Path, request: pytest.FixtureRequest) -> Reopen:
 
 
 @pytest.fixture
-def store(reopen: Reopen) -> Store:
+def store(reopen: Reopen) -> DirectoryStore:
     return reopen()
 
 
-def chunks_of(store: Store, manifest: Manifest) -> list[bytes]:
+def chunks_of(store: DirectoryStore, manifest: Manifest) -> list[bytes]:
     return [store.read_chunk(manifest.id, number) for number in range(len(manifest.chunks))]
 
 
-def test_a_snapshot_restores_the_original_machine(store: Store, reopen: Reopen) -> None:
+def test_a_snapshot_restores_the_original_machine(store: DirectoryStore, reopen: Reopen) -> None:
     machine = a_machine(1)
     manifest = publish(store, machine)
     assert len(manifest.chunks) > 3
@@ -57,13 +56,13 @@ def test_a_snapshot_restores_the_original_machine(store: Store, reopen: Reopen) 
         assert verify(opened, manifest.id) == manifest
 
 
-def test_an_empty_machine_has_a_snapshot_too(store: Store) -> None:
+def test_an_empty_machine_has_a_snapshot_too(store: DirectoryStore) -> None:
     manifest = publish(store, Machine())
     assert manifest.chunks == ()
     assert dump(load_machine(store, manifest.id)) == b""
 
 
-def test_equal_machines_make_equal_chunks(store: Store) -> None:
+def test_equal_machines_make_equal_chunks(store: DirectoryStore) -> None:
     first = publish(store, a_machine(1))
     second = publish(store, load_machine(store, first.id))
     assert first.id != second.id
@@ -73,7 +72,7 @@ def test_equal_machines_make_equal_chunks(store: Store) -> None:
     )
 
 
-def test_a_change_affects_only_its_own_chunk(store: Store) -> None:
+def test_a_change_affects_only_its_own_chunk(store: DirectoryStore) -> None:
     """This holds regardless of how the image was read."""
     machine = Machine()
     for number in range(2_000):
@@ -91,7 +90,7 @@ def test_a_change_affects_only_its_own_chunk(store: Store) -> None:
         before = after
 
 
-def test_values_of_all_sizes_are_chunked_within_bounds(store: Store) -> None:
+def test_values_of_all_sizes_are_chunked_within_bounds(store: DirectoryStore) -> None:
     machine = Machine()
     for number, size in enumerate((0, 10_000, 3_000_000, 1, 999, 1_500_000) * 3):
         machine.apply(number + 1, 0, Put(b"key/%d" % number, bytes(size)))
@@ -100,7 +99,7 @@ def test_values_of_all_sizes_are_chunked_within_bounds(store: Store) -> None:
     assert max(chunk.raw_bytes for chunk in manifest.chunks) < 3_100_000
 
 
-def test_list_is_oldest_first_and_retain_keeps_the_newest(store: Store) -> None:
+def test_list_is_oldest_first_and_retain_keeps_the_newest(store: DirectoryStore) -> None:
     manifests = [publish(store, a_machine(1, keys)) for keys in (7, 30, 3, 12)]
     by_index = sorted(manifests, key=lambda manifest: manifest.index)
     assert store.list() == by_index
@@ -112,7 +111,7 @@ def test_list_is_oldest_first_and_retain_keeps_the_newest(store: Store) -> None:
     assert store.list() == []
 
 
-def test_delete_removes_the_entire_snapshot(store: Store, tmp_path: Path) -> None:
+def test_delete_removes_the_entire_snapshot(store: DirectoryStore, tmp_path: Path) -> None:
     kept, gone = publish(store, a_machine(1, 5)), publish(store, a_machine(1, 9))
     store.delete(gone.id)
     for method in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
@@ -123,7 +122,7 @@ def test_delete_removes_the_entire_snapshot(store: Store, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("name", ["", "..", "../secret", "x", "0000000000000001-00000001-r1"])
-def test_an_untrusted_id_never_becomes_a_path(store: Store, tmp_path: Path, name: str) -> None:
+def test_an_untrusted_id_never_becomes_a_path(store: DirectoryStore, tmp_path: Path, name: str) -> None:
     (tmp_path / "secret.manifest").write_bytes(b"mine")
     for method in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing):
@@ -131,7 +130,7 @@ def test_an_untrusted_id_never_becomes_a_path(store: Store, tmp_path: Path, name
     assert (tmp_path / "secret.manifest").read_bytes() == b"mine"
 
 
-def test_a_chunk_is_read_in_parts(store: Store) -> None:
+def test_a_chunk_is_read_in_parts(store: DirectoryStore) -> None:
     manifest = publish(store, a_machine(1))
     whole = store.read_chunk(manifest.id, 1)
     assert len(whole) == manifest.chunks[1].bytes
@@ -143,7 +142,7 @@ def test_a_chunk_is_read_in_parts(store: Store) -> None:
 
 
 def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
-    store: Store, reopen: Reopen, tmp_path: Path
+    store: DirectoryStore, reopen: Reopen, tmp_path: Path
 ) -> None:
     done = publish(store, a_machine(1, 5))
     unfinished = store.begin(done.id.replace("0006-", "0009-", 1))
@@ -161,7 +160,7 @@ def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
     assert all(path.read_bytes() == content for path, content in foreign.items())
 
 
-def test_an_aborted_publication_leaves_nothing(store: Store, tmp_path: Path) -> None:
+def test_an_aborted_publication_leaves_nothing(store: DirectoryStore, tmp_path: Path) -> None:
     publication = store.begin(publish(store, a_machine(1, 5)).id.replace("0006-", "0009-", 1))
     publication.write_chunk(0, b"half")
     publication.abort()
@@ -169,7 +168,7 @@ def test_an_aborted_publication_leaves_nothing(store: Store, tmp_path: Path) -> 
     assert len(list((tmp_path / "snapshots").iterdir())) == 1 + len(store.list()[0].chunks)
 
 
-def test_a_snapshot_is_never_overwritten(store: Store) -> None:
+def test_a_snapshot_is_never_overwritten(store: DirectoryStore) -> None:
     manifest = publish(store, a_machine(1, 5))
     with pytest.raises(FileExistsError):
         store.begin(manifest.id)
@@ -179,7 +178,7 @@ def test_a_snapshot_is_never_overwritten(store: Store) -> None:
 # --- damage --------------------------------------------------------------------------------------------
 
 
-def test_damage_anywhere_is_found_and_named(store: Store, tmp_path: Path) -> None:
+def test_damage_anywhere_is_found_and_named(store: DirectoryStore, tmp_path: Path) -> None:
     manifest = publish(store, a_machine(1))
     rng = random.Random(7)
     for path in sorted((tmp_path / "snapshots").iterdir()):
@@ -194,14 +193,14 @@ def test_damage_anywhere_is_found_and_named(store: Store, tmp_path: Path) -> Non
     verify(store, manifest.id)
 
 
-def test_a_missing_chunk_is_damage(store: Store, tmp_path: Path) -> None:
+def test_a_missing_chunk_is_damage(store: DirectoryStore, tmp_path: Path) -> None:
     manifest = publish(store, a_machine(1))
     (tmp_path / "snapshots" / chunk_name(manifest.id, 2)).unlink()
     with pytest.raises(SnapshotDamaged, match="chunk 2 is gone"):
         load_machine(store, manifest.id)
 
 
-def test_an_unreadable_manifest_is_never_a_shorter_list(store: Store, tmp_path: Path) -> None:
+def test_an_unreadable_manifest_is_never_a_shorter_list(store: DirectoryStore, tmp_path: Path) -> None:
     publish(store, a_machine(1, 5))
     newest = publish(store, a_machine(1, 9))
     (tmp_path / "snapshots" / manifest_name(newest.id)).write_bytes(b"{}")
@@ -209,7 +208,9 @@ def test_an_unreadable_manifest_is_never_a_shorter_list(store: Store, tmp_path: 
         store.list()
 
 
-def test_an_unreadable_snapshot_stops_neither_new_ones_nor_retention(store: Store, tmp_path: Path) -> None:
+def test_an_unreadable_snapshot_stops_neither_new_ones_nor_retention(
+    store: DirectoryStore, tmp_path: Path
+) -> None:
     old = publish(store, a_machine(1, 5))
     (tmp_path / "snapshots" / manifest_name(old.id)).write_bytes(b"{}")
     newer = [publish(store, a_machine(1, keys)) for keys in (7, 7, 9)]
@@ -217,7 +218,7 @@ def test_an_unreadable_snapshot_stops_neither_new_ones_nor_retention(store: Stor
     assert store.list() == newer[1:]
 
 
-def test_a_manifest_under_another_name_is_refused(store: Store, tmp_path: Path) -> None:
+def test_a_manifest_under_another_name_is_refused(store: DirectoryStore, tmp_path: Path) -> None:
     manifest = publish(store, a_machine(1, 5))
     other = manifest.id.replace("0006-", "0009-", 1)
     files = tmp_path / "snapshots"
@@ -236,12 +237,14 @@ def sent(tmp_path: Path) -> tuple[Manifest, list[bytes]]:
     return manifest, chunks_of(leader, manifest)
 
 
-def test_a_snapshot_is_received_chunk_by_chunk(store: Store, sent: tuple[Manifest, list[bytes]]) -> None:
+def test_a_snapshot_is_received_chunk_by_chunk(
+    store: DirectoryStore, sent: tuple[Manifest, list[bytes]]
+) -> None:
     manifest, chunks = sent
     receiver = store.receive(manifest)
     for number in reversed(range(len(chunks))):
         assert list(receiver.missing()) == list(range(number + 1))
-        with pytest.raises(SnapshotDamaged, match="misses"):
+        with pytest.raises(SnapshotDamaged, match="is missing"):
             receiver.commit()
         assert store.list() == []
         receiver.write_chunk(number, chunks[number])
@@ -251,7 +254,9 @@ def test_a_snapshot_is_received_chunk_by_chunk(store: Store, sent: tuple[Manifes
     assert dump(load_machine(store, manifest.id)) == dump(a_machine(5))
 
 
-def test_a_bad_chunk_is_rejected_and_can_be_resent(store: Store, sent: tuple[Manifest, list[bytes]]) -> None:
+def test_a_bad_chunk_is_rejected_and_can_be_resent(
+    store: DirectoryStore, sent: tuple[Manifest, list[bytes]]
+) -> None:
     manifest, chunks = sent
     receiver = store.receive(manifest)
     for number in range(len(chunks)):
@@ -269,7 +274,7 @@ def test_a_bad_chunk_is_rejected_and_can_be_resent(store: Store, sent: tuple[Man
 
 
 def test_an_interrupted_transfer_resumes(
-    store: Store, sent: tuple[Manifest, list[bytes]], tmp_path: Path
+    store: DirectoryStore, sent: tuple[Manifest, list[bytes]], tmp_path: Path
 ) -> None:
     manifest, chunks = sent
     first = store.receive(manifest)
@@ -286,7 +291,7 @@ def test_an_interrupted_transfer_resumes(
 
 
 def test_a_new_transfer_discards_a_partial_one(
-    store: Store, sent: tuple[Manifest, list[bytes]], tmp_path: Path
+    store: DirectoryStore, sent: tuple[Manifest, list[bytes]], tmp_path: Path
 ) -> None:
     """The leader may have deleted the first one half way. On a full disk there is no room for both."""
     manifest, chunks = sent
@@ -304,7 +309,7 @@ def test_a_new_transfer_discards_a_partial_one(
     verify(store, newer.id)
 
 
-def test_an_aborted_receiver_starts_over(store: Store, sent: tuple[Manifest, list[bytes]]) -> None:
+def test_an_aborted_receiver_starts_over(store: DirectoryStore, sent: tuple[Manifest, list[bytes]]) -> None:
     manifest, chunks = sent
     receiver = store.receive(manifest)
     receiver.write_chunk(0, chunks[0])
@@ -313,7 +318,7 @@ def test_an_aborted_receiver_starts_over(store: Store, sent: tuple[Manifest, lis
 
 
 def test_a_damaged_copy_is_received_again(
-    store: Store, sent: tuple[Manifest, list[bytes]], tmp_path: Path
+    store: DirectoryStore, sent: tuple[Manifest, list[bytes]], tmp_path: Path
 ) -> None:
     manifest, chunks = sent
     receiver = store.receive(manifest)

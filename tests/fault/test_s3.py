@@ -56,7 +56,7 @@ def test_a_server_that_ignores_conditions_is_rejected(bucket: S3Bucket, header: 
 
 def test_a_server_with_non_atomic_conditional_writes_is_rejected(bucket: S3Bucket) -> None:
     """SeaweedFS before 4.18 honours the condition only for sequential writes."""
-    together = threading.Barrier(s3_module.AT_ONCE, timeout=30)
+    together = threading.Barrier(s3_module.CONCURRENCY, timeout=30)
 
     def leave_out_together(params: dict[str, Any], **_: object) -> None:
         if params["headers"].pop("If-None-Match", None):
@@ -148,7 +148,7 @@ def test_transfers_are_concurrent_with_bounded_memory(bucket: S3Bucket) -> None:
 
     events(bucket).register("after-call.s3.PutObject", count)
     bucket.write(objects())
-    assert 1 < most <= s3_module.AT_ONCE + 1
+    assert 1 < most <= s3_module.CONCURRENCY + 1
     assert len(bucket.names("")) == 20
 
 

@@ -27,7 +27,8 @@ from raftkv.backup.catalogue import Window
 from raftkv.backup.log_shipper import Position
 from raftkv.backup.moments import NotRestorable, Span
 from raftkv.backup.ranges import Clock
-from raftkv.backup.recovery import FOUNDED_INDEX, History, Recovered, Target, apply_entry, recover
+from raftkv.backup.recovery import History, Recovered, Target, recover
+from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, StoredLog
@@ -221,11 +222,11 @@ class BackupProcess(NodeProcess):
             and not engine.compaction.running
         ):
             engine.compaction.request(lambda _: None)
-        log = self.backup._log
+        log = self.backup._log_shipper
         assert log is not None
         if leading and log._checked_term == engine.core.term:
-            self._world.had_gap |= self.backup._archiver.open_gap
-            if not self.backup._archiver.open_gap:
+            self._world.had_gap |= self.backup._snapshot_shipper.open_gap
+            if not self.backup._snapshot_shipper.open_gap:
                 self._world.claimed = max(self._world.claimed, log.archived)
         if leading and log._newest is not None and dict(log._newest.range.head.leaders).get(engine.core.term):
             self._world.told_terms.add(engine.core.term)

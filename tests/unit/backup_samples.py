@@ -9,7 +9,8 @@ from pathlib import Path
 
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.ranges import Clock, Entry
-from raftkv.backup.recovery import FOUNDED_INDEX, Recovered, Target, apply_entry, recover
+from raftkv.backup.recovery import Recovered, Target, recover
+from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, Newest, StoredLog

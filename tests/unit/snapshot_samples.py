@@ -12,7 +12,7 @@ from raftkv.kv.operations import Idempotency, Increment, Put
 from raftkv.model import Member, Membership
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.snapshot.codec import Manifest, encode_page
-from raftkv.snapshot.store import SnapshotWriter, Store
+from raftkv.snapshot.store import Destination, SnapshotWriter
 
 CLUSTER = "1f0c2a77" * 4
 MEMBERSHIP = Membership(
@@ -34,7 +34,7 @@ def a_machine(seed: int, keys: int = 40) -> Machine:
 
 
 def publish(
-    store: Store, machine: Machine, term: int = 3, page_records: int = 5, level: int = PROTOCOL
+    store: Destination, machine: Machine, term: int = 3, page_records: int = 5, level: int = PROTOCOL
 ) -> Manifest:
     """Publishes as a node does, in small pages. `level` is the cluster's protocol level."""
     image = machine.image()

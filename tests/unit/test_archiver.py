@@ -263,12 +263,12 @@ def test_failures_are_retried_with_backoff_until_caught_up(
     pauses = [after - before for before, after in pairwise(tried)]
     assert pauses[:6] == pytest.approx([1, 2, 4, 8, 16, 32], abs=0.2)
     assert max(pauses) == pytest.approx(60, abs=0.2)
-    assert node.archiver.failures == node.archiver.failures_in_row == len(tried)
-    assert str(node.archiver.error) == "no answer"
+    assert node.archiver.failures.total == node.archiver.failures.in_row == len(tried)
+    assert str(node.archiver.failures.error) == "no answer"
     assert node.step(61) == 1
     assert node.listed == [snapshot]
-    assert (node.archiver.failures_in_row, node.archiver.error) == (0, None)
-    assert node.archiver.failures == len(tried)
+    assert (node.archiver.failures.in_row, node.archiver.failures.error) == (0, None)
+    assert node.archiver.failures.total == len(tried)
 
 
 def test_no_snapshot_is_requested_while_the_store_fails(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -324,7 +324,7 @@ def test_deposed_leader_publishes_nothing_and_counts_no_failure(tmp_path: Path) 
     old.advance()
     old.work()
     assert old.listed == []
-    assert old.archiver.failures == 0
+    assert old.archiver.failures.total == 0
     new.term = 2
     snapshot = new.snapshot(6)
     new.step()
@@ -333,7 +333,7 @@ def test_deposed_leader_publishes_nothing_and_counts_no_failure(tmp_path: Path) 
     old.snapshot(20)
     old.step(100)
     assert new.listed == [snapshot]
-    assert isinstance(old.archiver.error, StoreFenced)
+    assert isinstance(old.archiver.failures.error, StoreFenced)
 
 
 def test_local_retention_waits_for_an_upload_in_progress(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -359,7 +359,7 @@ def test_snapshot_removed_by_retention_is_not_a_failure(node: Node) -> None:
     newer = node.snapshot(6)
     node.local.delete(old.id)
     node.work()
-    assert node.archiver.failures == 0
+    assert node.archiver.failures.total == 0
     node.step(1)
     assert node.listed == [newer]
 
@@ -372,7 +372,7 @@ def test_corruption_in_the_store_is_listed_and_does_not_block_new_snapshots(node
     newer = node.snapshot(6)
     assert node.step(100) == 1
     assert node.published == newer.id
-    assert node.archiver.failures == 0
+    assert node.archiver.failures.total == 0
     first, second = node.remote.list()
     assert (first.manifest.id, second.manifest) == (snapshot.id, newer)
     assert "it is gone" in first.damage
@@ -435,9 +435,9 @@ def test_failed_prune_is_retried_and_does_not_fail_the_request(
         node.archiver.request(snapshot, outcomes.append)
         node.step()
         assert outcomes == [snapshot]
-        assert node.archiver.failures_in_row == 1
+        assert node.archiver.failures.in_row == 1
     assert node.step(1.5) == 1
-    assert (node.archiver.failures_in_row, node.archiver.failures) == (0, 1)
+    assert (node.archiver.failures.in_row, node.archiver.failures.total) == (0, 1)
 
 
 def test_stop_aborts_the_job_and_completes_pending_requests(node: Node) -> None:

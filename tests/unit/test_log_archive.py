@@ -272,7 +272,7 @@ def test_a_full_store_is_reported_once_and_retried_with_backoff(
         node.advance()
         assert node.archive.status().state == "failing"
         node.now += 1
-    assert node.archive.failures < 20
+    assert node.archive.failures.total < 20
     assert len([line for line in caplog.messages if "log_archive_failed" in line]) == 1
     node.bucket.full = False
     node.pass_time(11)

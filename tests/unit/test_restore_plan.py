@@ -83,7 +83,7 @@ def test_two_disks_cannot_claim_the_same_member_concurrently(
     assert load_or_create(tmp_path / "quicker", "n1").identity.cluster == NEW
 
 
-@pytest.mark.parametrize("cut", ["_write_snapshot", "_write_journal", "adopt", "end_restore"])
+@pytest.mark.parametrize("cut", ["write_snapshot", "_write_journal", "adopt", "end_restore"])
 def test_an_interrupted_restore_resumes_on_the_same_disk(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cut: str
 ) -> None:

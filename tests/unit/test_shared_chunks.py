@@ -90,7 +90,7 @@ def test_a_chunk_is_uploaded_with_two_snapshots_and_then_shared(
     uploads = store.catalogue().snapshots
     assert [len(upload.own_chunks()) == upload.chunks for upload in uploads[:3]] == [True, True, False]
     for before, after in itertools.pairwise(uploads):
-        assert set(before.places()).isdisjoint(after.places())
+        assert set(before.locations()).isdisjoint(after.locations())
     for upload in uploads[2:]:
         assert upload.sent_bytes < upload.bytes / 2
         assert upload.sent_bytes == sum(
@@ -146,8 +146,8 @@ def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, publi
     store.prune(Newest(3), term=3)
     before = store.catalogue().snapshots
     del bucket.objects[f"{CLUSTER}.catalogue"]
-    assert [upload.places() for upload in store.catalogue().snapshots] == [
-        upload.places() for upload in before
+    assert [upload.locations() for upload in store.catalogue().snapshots] == [
+        upload.locations() for upload in before
     ]
     check_all(bucket)
 
@@ -323,7 +323,7 @@ BUGS = (
     mutants.Mutant(
         "forget-who-is-about-to-share",
         "only complete snapshots keep the chunks of others",
-        (mutants.Edit(catalogue, "named_chunks", 'upload.state != "gone"', 'upload.state == "whole"'),),
+        (mutants.Edit(catalogue, "referenced_chunks", 'upload.state != "gone"', 'upload.state == "whole"'),),
         seed=67,
     ),
     mutants.Mutant(

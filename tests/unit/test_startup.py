@@ -198,9 +198,9 @@ def test_a_second_process_does_not_touch_the_files_of_the_first(tmp_path: Path) 
 
     running = start()
     name = "0000000000000009-00000001-r9-20260102T030405.678Z-cccccccc"
-    running.snapshots.begin(name).write_chunk(0, b"half")
+    running.opened.store.begin(name).write_chunk(0, b"half")
     for _ in range(2):
         with pytest.raises(JournalLocked):
             start()
-        assert running.snapshots.read_chunk(name, 0) == b"half"
+        assert running.opened.store.read_chunk(name, 0) == b"half"
     running.opened.wal.close()

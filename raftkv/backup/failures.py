@@ -1,0 +1,44 @@
+"""Counts the failures of a recurring upload, and computes its backoff."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.errors import RaftkvError, StoreUnavailable
+
+
+class Failures:
+    """`backoff_s` is the initial and the maximum delay. `report` gets the delay and the error, but only when
+    the kind of error changes."""
+
+    def __init__(
+        self, url: str, backoff_s: tuple[float, float], report: Callable[[float, RaftkvError], None]
+    ) -> None:
+        self.total = 0
+        self.in_row = 0
+        self.error: RaftkvError | None = None
+        self._report = report
+        self._url = url
+        self._backoff_s = backoff_s
+
+    def add(self, error: BaseException) -> float:
+        """Records a failure, and returns the seconds to wait before the next attempt."""
+        if not isinstance(error, RaftkvError):
+            error = StoreUnavailable(f"{self._url}: {type(error).__name__}: {error}", reason="error")
+        first_s, longest_s = self._backoff_s
+        delay_s: float = min(first_s * 2 ** min(self.in_row, 10), longest_s)
+        if self.error is None or _kind(self.error) != _kind(error):
+            self._report(delay_s, error)
+        self.total, self.in_row, self.error = self.total + 1, self.in_row + 1, error
+        return delay_s
+
+    def clear(self) -> None:
+        self.in_row, self.error = 0, None
+
+    def describe(self, stalled_s: float) -> str:
+        """Returns the error for the status, or "". `stalled_s` is 0 unless the store is unresponsive."""
+        return f"{self._url} has not responded for {stalled_s:.0f} s" if stalled_s else str(self.error or "")
+
+
+def _kind(error: RaftkvError) -> tuple[type, str]:
+    return type(error), error.reason if isinstance(error, StoreUnavailable) else ""
