@@ -48,7 +48,7 @@ def main() -> int:
     _prepare(options.program)
     if options.list_mutants:
         for mutant in _mutants(options.program):
-            print(f"{mutant.name:28} {mutant.story}")
+            print(f"{mutant.name:28} {mutant.description}")
         return 0
     if options.mutant is not None:
         return _find_mutants(options)

@@ -16,7 +16,7 @@ from raftkv.config.limits import Limits
 from raftkv.net.tls.contexts import client_context
 from tests.model.history import Call, History, Message, Revision, Violation, Watch
 from tests.model.store import EVERYTHING, Get, Put, Range
-from tests.model.workload import Accountant, Auditor, KeyClient, Role, Session, Watcher, Workload, succeeded
+from tests.model.workload import Auditor, KeyClient, LeakChecker, Role, Session, Watcher, Workload, succeeded
 
 ROLES: dict[type[Role], int] = {KeyClient: 8, Watcher: 4, Session: 4}
 LIVE_SECONDS_MAX = 120.0  # After the faults. It only guards against a hang, since the machine may be busy.
@@ -77,7 +77,7 @@ class Traffic:
                     self.stopping = True
                     deadline.reschedule(asyncio.get_running_loop().time() + LIVE_SECONDS_MAX)
                     await self._make(Auditor).run()
-                await self._make(Accountant).run()
+                await self._make(LeakChecker).run()
         except TimeoutError:
             raise Violation(
                 "liveness", f"the clients are not done {LIVE_SECONDS_MAX} s after the faults"
@@ -104,17 +104,17 @@ class Recorder(Watcher):
     """Builds the log of changes from a watch on all keys. The checker verifies that log like any other."""
 
     async def begin(self) -> None:
-        start = (await self.insist(Get(EVERYTHING))).revision or 1
+        start = (await self.retry_until_response(Get(EVERYTHING))).revision or 1
         self.history.log.append(Revision(start, {}, self.history.now()))
         self.protocol, self.positions, self.slow, self.stay_s = self.rest, {EVERYTHING: start}, False, 1.0
 
     def open(self, keys: Range, position: int | None) -> Watch:
         return Watch(self.name, keys, position, self.history.now())
 
-    def see(self, node: str, watch: Watch, message: Message) -> None:
+    def record_message(self, node: str, watch: Watch, message: Message) -> None:
         if message.kind == "compacted":
             raise Violation("compaction", f"nobody compacted the history beyond {watch}")
-        super().see(node, watch, message)
+        super().record_message(node, watch, message)
         if message.kind == "events":
             changes = {event.key: event.item for event in message.events}
             self.history.log.append(Revision(message.revision, changes, message.received, message.expired))

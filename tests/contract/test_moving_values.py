@@ -127,8 +127,8 @@ async def test_a_full_quota_is_backpressure_while_values_can_move(node):
 @pytest.mark.parametrize("cause", ["small values", "the store is down"])
 async def test_the_quota_applies_when_nothing_can_move(node, monkeypatch, cause):
     monkeypatch.setattr(cold_writes, "DELAY_S", 0)
-    node.store.hears = cause == "small values"
-    value, error = bytes(1000 if node.store.hears else 2000), None
+    node.store.reachable = cause == "small values"
+    value, error = bytes(1000 if node.store.reachable else 2000), None
     for number in range(100_000):
         try:
             await node.write(Put(b"%d" % number, value))
@@ -157,7 +157,7 @@ async def test_appends_and_ordering_fetch_cold_values(node):
 
 async def test_an_append_to_a_cold_value_is_not_applied_while_the_store_is_down(node):
     await node.fill()
-    node.store.hears, revision = False, node.machine.revision
+    node.store.reachable, revision = False, node.machine.revision
 
     with pytest.raises(StoreUnavailable):
         await node.write(Append(b"k000", b"!", 1 << 20))

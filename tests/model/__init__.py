@@ -2,7 +2,7 @@
 
     store.py      the reference model: what each operation does to a dict. Start here.
     history.py    what a run records: requests, responses, watch streams and the log of changes
-    checker.py    holds a history against the model
+    checker.py    checks a history against the model
     client.py     sends operations to any node, retries them and records the outcome
     rest.py       the operations in raftkv's own API
     etcd.py       the operations in etcd's API, over gRPC and the JSON gateway

@@ -1,10 +1,10 @@
-"""Holds a history against the reference model.
+"""Checks a history against the reference model.
 
 Searching for a linearization is expensive. Here the store proposes one: its log of changes puts all writes
 in order. The checker doesn't trust that log, but verifies it, which takes about linear time:
 
 1. Every response is what the model returns at some revision, and these revisions respect real time.
-2. Every revision is what the model makes of one request, or the expiry of a lease. So no write is lost,
+2. Every revision is the model's result for one request, or the expiry of a lease. So no write is lost,
    repeated or truncated, and none happens after it was reported as not applied.
 3. A lease never ends early, never comes back, and does end.
 4. Every watch delivers exactly the log: ordered, unique, complete, in whole revisions, and with progress that
@@ -120,7 +120,7 @@ class Checker:
     # --- 1. Responses --------------------------------------------------------------------------------------
 
     def check_responses(self) -> None:
-        """Goes through the responses in order of arrival. Each one raises the bar for later requests."""
+        """Checks the responses in order of arrival. Each one sets a lower bound for later requests."""
         calls = sorted((call.completed, call) for call in self._history.calls if call.response is not None)
         events = sorted(
             (message.received, message.revision)
@@ -143,20 +143,20 @@ class Checker:
         if isinstance(operation, Get) and operation.revision:
             self._check_past_read(call, operation, result)
             return 0
-        least = self._known_before(call.invoked)
+        lower_bound = self._known_before(call.invoked)
         if isinstance(operation, Get) and operation.stale:
-            least = 1
+            lower_bound = 1
             if reported == 0:  # A member that has just joined is as empty as the store was at revision 1.
                 reported = 1
         if reported is None:
-            candidates = range(bisect_left(self._numbers, least), len(self._log))
-        elif reported < least:
-            raise Violation("linearizability", f"revision {least} was known before {call}")
+            candidates = range(bisect_left(self._numbers, lower_bound), len(self._log))
+        elif reported < lower_bound:
+            raise Violation("linearizability", f"revision {lower_bound} was known before {call}")
         elif self._numbers[bisect_right(self._numbers, reported) - 1] != reported:
             raise Violation("revision", f"the log has no revision {reported}: {call}")
         else:
             at = bisect_left(self._numbers, reported)
-            if reported > least and self._wrote(call, at):
+            if reported > lower_bound and self._wrote(call, at):
                 if self._authors.setdefault(reported, call) is not call:
                     raise Violation("revision", f"{call} has the revision of {self._authors[reported]}")
                 return reported
@@ -218,7 +218,7 @@ class Checker:
     # --- 2. The log ----------------------------------------------------------------------------------------
 
     def check_log(self) -> None:
-        """Finds an author for each revision that no response has claimed."""
+        """Finds the request behind each revision that no response has claimed."""
         open_calls = [call for call in self._history.calls if self._effects(call)]
         assigned: dict[Call, int] = {}
 
@@ -296,10 +296,10 @@ class Checker:
         for at, revision in enumerate(self._log):
             if revision.expired:
                 expiries[self._ended_lease(at)].append(revision)
-        for lease, its_calls in calls.items():
-            first = its_calls[0].operation
+        for lease, lease_calls in calls.items():
+            first = lease_calls[0].operation
             if isinstance(first, Grant | Lock) and first.ttl_s:
-                self._check_lease(lease, first.ttl_s, its_calls, expiries[lease])
+                self._check_lease(lease, first.ttl_s, lease_calls, expiries[lease])
 
     def _check_lease(self, lease: int, ttl_s: int, calls: list[Call], expiries: list[Revision]) -> None:
         history = self._history
@@ -308,7 +308,9 @@ class Checker:
         renewals = [call for call in succeeded if _renews(call)]
         if isinstance(calls[0].operation, Lock):
             # The request grants the lease again if it expires during the wait.
-            expiries = [each for each in expiries if each.number > self._known_before(calls[0].completed)]
+            expiries = [
+                expiry for expiry in expiries if expiry.number > self._known_before(calls[0].completed)
+            ]
 
         ends = [(revision.seen, f"revision {revision.number}") for revision in expiries]
         ends += [(call.completed, str(call)) for call in calls if _found_no_lease(call)]
@@ -326,7 +328,8 @@ class Checker:
 
         for call in calls:
             in_time = any(
-                each.invoked < call.invoked < each.invoked + promised_s - DELIVERY_S for each in renewals
+                renewal.invoked < call.invoked < renewal.invoked + promised_s - DELIVERY_S
+                for renewal in renewals
             )
             lost = (
                 isinstance(call.operation, KeepAlive) and _found_no_lease(call) and call.completed < released

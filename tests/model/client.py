@@ -1,7 +1,7 @@
-"""A client that records what it does.
+"""A client that records its operations in the history.
 
-It behaves like clients in the field: it picks any node, sometimes hangs up early, and retries elsewhere. It
-retries a write that may have happened only under an idempotency key.
+It behaves like a production client: it picks any node, sometimes hangs up early, and retries elsewhere. It
+retries a write with an unknown outcome only if the write has an idempotency key.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ class Client:
         self.rest, self.grpc, self.gateway = Rest(cluster, rng), Grpc(cluster, rng), Gateway(cluster, rng)
         everything: list[Protocol] = [self.rest, self.grpc, self.gateway]
         self.protocols = rng.choice(([self.rest], [self.grpc], [self.grpc], [self.gateway], everything))
-        self.impatience = rng.choice((0.0, 0.0, 0.3))  # The share of requests that it abandons early.
+        self.abandon_probability = rng.choice(
+            (0.0, 0.0, 0.3)
+        )  # The share of requests that it abandons early.
         self.revision = 1  # The highest that it has seen.
 
     def close(self) -> None:
@@ -44,7 +46,9 @@ class Client:
     def protocol_for(self, operation: Operation) -> Protocol:
         """Prefers the client's own protocols."""
         own = [protocol for protocol in self.protocols if protocol.supports(operation)]
-        return self.rng.choice(own or [each for each in (self.rest, self.grpc) if each.supports(operation)])
+        return self.rng.choice(
+            own or [protocol for protocol in (self.rest, self.grpc) if protocol.supports(operation)]
+        )
 
     async def call(
         self,
@@ -55,7 +59,7 @@ class Client:
         node: str = "",
         timeout_s: float = 0.0,
     ) -> Call:
-        """Tries until there is a response. With an idempotency key, it sometimes asks again after that."""
+        """Retries until there is a response. With an idempotency key, it sometimes resends after that."""
         call = self.history.begin(self.name, operation)
         repeatable = idempotency_key is not None or isinstance(operation, Get | ListChanges | KeepAlive)
         for number in range(attempts):
@@ -94,7 +98,7 @@ class Client:
         await self._send(calls, partial(self.rest.batch, writes), attempt, "batch", has_deadline=True)
         revisions = [call.response.revision or 0 for call in calls if call.response is not None]
         if revisions != sorted(revisions):
-            raise Violation("batch", f"the lines happened in another order: {revisions}")
+            raise Violation("batch", f"the lines were applied out of order: {revisions}")
 
     async def _send(
         self,
@@ -106,8 +110,8 @@ class Client:
         has_deadline: bool,
     ) -> None:
         cluster, sent = self.cluster, self.history.now()
-        if self.rng.random() < self.impatience:
-            attempt.patience_s, has_deadline = self.rng.uniform(0.0, 0.1), False
+        if self.rng.random() < self.abandon_probability:
+            attempt.abandon_after_s, has_deadline = self.rng.uniform(0.0, 0.1), False
         cluster.log(self.name, "sends", label, calls[0].operation, attempt)
         for call in calls:
             call.attempts.append(label)

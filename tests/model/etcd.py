@@ -38,7 +38,7 @@ METHODS = {
     "Unlock": ("/v3lockpb.Lock/Unlock", "/v3/lock/unlock"),
     "Watch": ("/etcdserverpb.Watch/Watch", "/v3/watch"),
 }
-# etcd has no errors for values in the store. Words of a message -> (code, whether the outcome is unknown).
+# etcd has no errors for values in the store. Maps part of a message to (code, is the outcome unknown).
 STORE_ERRORS = {
     "the write was committed": ("result_unavailable", True),
     "mirror of the store": ("value_lost", False),
@@ -144,8 +144,8 @@ class Etcd(Protocol):
 class Gateway(Etcd):
     async def _call(self, name: str, request: Any, attempt: Attempt) -> Any:
         headers = {"Raftkv-Route": "forward"}  # etcd's clients follow no redirects.
-        answer = await self.http(attempt, "POST", METHODS[name][1], headers, encode(MessageToDict(request)))
-        return _from_json(answer.body, getattr(pb, f"{name}Response")())
+        response = await self.http(attempt, "POST", METHODS[name][1], headers, encode(MessageToDict(request)))
+        return _from_json(response.body, getattr(pb, f"{name}Response")())
 
     async def _watch(
         self, node: str, requests: list[pb.WatchRequest]
@@ -176,7 +176,7 @@ class Grpc(Etcd):
         if name == "Range" and not (request.sort_order or request.sort_target) and self._rng.random() < 0.3:
             name = "RangeStream"
         try:
-            async with asyncio.timeout(attempt.patience_s):
+            async with asyncio.timeout(attempt.abandon_after_s):
                 channel = await self._channel(attempt.node)
                 if name == "LeaseKeepAlive":
                     return await self._keep_alive(channel, request)
@@ -185,9 +185,7 @@ class Grpc(Etcd):
                 messages = []
                 while (message := await stream.receive()) is not None:
                     messages.append(message)
-                if (
-                    name == "RangeStream"
-                ):  # Its messages have the layout of ResponseOp, and parsing merges them.
+                if name == "RangeStream":  # Parsing as ResponseOp merges the messages.
                     return pb.ResponseOp.FromString(b"".join(messages)).response_range
                 (message,) = messages
                 return getattr(pb, f"{name}Response").FromString(message)
@@ -348,7 +346,9 @@ def _result(step: store.Step, response: Any) -> Result:
             return {"deleted": response.deleted, **items}
         case store.Transaction(_, success, failure):
             pairs = zip(success if response.succeeded else failure, response.responses, strict=True)
-            results = [_result(step, getattr(each, f"response_{_STEPS[type(step)]}")) for step, each in pairs]
+            results = [
+                _result(step, getattr(result, f"response_{_STEPS[type(step)]}")) for step, result in pairs
+            ]
             return {"succeeded": response.succeeded, "responses": results}
     return {}
 
@@ -375,8 +375,8 @@ def _rejection(error: GrpcError) -> str:
     """Returns the result that an error stands for. Raises Failure if it has none."""
     if error.message in REJECTIONS:
         return REJECTIONS[error.message]
-    for words, (code, unknown) in STORE_ERRORS.items():
-        if words in error.message:
+    for fragment, (code, unknown) in STORE_ERRORS.items():
+        if fragment in error.message:
             raise Failure(code, unknown=unknown)
     if error.message not in NOT_APPLIED | UNKNOWN:
         raise Violation("error", f"a correct request got {error!r}")

@@ -1,7 +1,7 @@
 """A small gRPC channel on asyncio streams.
 
-grpcio has its own threads and sockets, so it can't run in the simulation, and it retries behind the caller's
-back. This channel leaves HTTP/2 to the h2 library, which also validates the node's frames.
+grpcio has its own threads and sockets, so it can't run in the simulation, and it retries transparently. This
+channel leaves HTTP/2 to the h2 library, which also validates the node's frames.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class GrpcError(Exception):
 
 
 class Channel(asyncio.Protocol):
-    """One HTTP/2 connection. A small `window_bytes` makes the node feel backpressure early."""
+    """One HTTP/2 connection. A small `window_bytes` applies backpressure to the node early."""
 
     def __init__(self, address: Address, scheme: str, window_bytes: int) -> None:
         self.closed = False

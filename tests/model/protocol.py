@@ -39,14 +39,14 @@ class Cluster(typing.Protocol):
 
 @dataclass(slots=True)
 class Attempt:
-    """The node gets `timeout_s` as the request's deadline, and the client hangs up after `patience_s`.
+    """The node gets `timeout_s` as the request's deadline, and the client hangs up after `abandon_after_s`.
 
     A redirect changes `node`.
     """
 
     node: str
     timeout_s: float
-    patience_s: float
+    abandon_after_s: float
     idempotency_key: str | None = None
 
 
@@ -86,16 +86,16 @@ class Protocol(ABC):
     async def http(
         self, attempt: Attempt, method: str, target: str, headers: dict[str, str], body: bytes = b""
     ) -> HttpResponse:
-        """Sends one HTTP/1.1 request with the attempt's deadline, mostly on a connection that was kept."""
+        """Sends one HTTP/1.1 request with the attempt's deadline, usually on a reused connection."""
         if attempt.timeout_s:
             target += f"{'&' if '?' in target else '?'}timeout={int(attempt.timeout_s * 1000)}ms"
         connection = self._idle.pop(attempt.node, None) or self._connect(attempt.node)
-        answer = await connection.request(
-            method, target, self._authorized(headers), body, timeout_s=attempt.patience_s
+        response = await connection.request(
+            method, target, self._authorized(headers), body, timeout_s=attempt.abandon_after_s
         )
         if self._rng.random() < 0.1 or self._idle.setdefault(attempt.node, connection) is not connection:
             connection.close()
-        return answer
+        return response
 
     async def _lines(
         self, node: str, method: str, target: str, headers: dict[str, str], body: bytes = b""

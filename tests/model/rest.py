@@ -38,7 +38,7 @@ from tests.model.store import (
 
 # These errors are results: the model says when each is right.
 REJECTIONS = {"precondition_failed", "lock_lost", "lock_held", "lease_not_found", "compacted"}
-# With these errors a correct request may fail, as long as its `outcome` is true.
+# A valid request may fail with these errors, as long as the reported `outcome` is accurate.
 NOT_APPLIED = {"overloaded", "no_leader", "not_leader", "not_ready", "draining", "lease_exists"}
 NOT_APPLIED |= {"unauthenticated", "forbidden"}  # Only the client knows whether these are right.
 NOT_APPLIED |= {"store_unavailable", "value_lost"}  # Only the simulation knows whether these are right.
@@ -69,18 +69,20 @@ class Rest(Protocol):
             revision = operation.revision
             headers = {"If-Match": f'"{revision}"'} if revision else {"If-None-Match": "*"}
         query = {name: value for name, value in query.items() if value}
-        answer = await self._send(attempt, method, f"{path}?{urlencode(query)}".rstrip("?"), headers, body)
-        return _decode(operation, answer) if answer.status < 300 else rejection(decode(answer.body))
+        raw = await self._send(attempt, method, f"{path}?{urlencode(query)}".rstrip("?"), headers, body)
+        return _decode(operation, raw) if raw.status < 300 else rejection(decode(raw.body))
 
     async def batch(self, writes: Sequence[Put | Append], attempt: Attempt) -> list[Response | Failure]:
-        lines = [{"op": type(each).__name__.lower(), "key": each.key, "value": each.value} for each in writes]
+        lines = [
+            {"op": type(write).__name__.lower(), "key": write.key, "value": write.value} for write in writes
+        ]
         body = b"".join(encode(line) + b"\n" for line in lines)
-        answer = await self._send(
+        response = await self._send(
             attempt, "POST", "/v1/batch", {"Content-Type": "application/x-ndjson"}, body
         )
-        if answer.status != 200:
-            raise failure(decode(answer.body))
-        results = [decode(line) for line in answer.body.splitlines()]
+        if response.status != 200:
+            raise failure(decode(response.body))
+        results = [decode(line) for line in response.body.splitlines()]
         if len(results) != len(writes):
             raise Violation("batch", f"{len(writes)} lines got {len(results)} results: {results[-1:]}")
         return [
@@ -185,14 +187,14 @@ class Rest(Protocol):
         if self._rng.random() < 0.5:
             headers["Request-Id"] = f"{self._rng.getrandbits(64):x}"
         for _ in range(REDIRECTS_MAX):
-            answer = await self.http(attempt, method, target, headers, body)
-            if "Request-Id" in headers and answer.headers.get("request-id") != headers["Request-Id"]:
+            response = await self.http(attempt, method, target, headers, body)
+            if "Request-Id" in headers and response.headers.get("request-id") != headers["Request-Id"]:
                 raise Violation(
-                    "response", f"{method} {target} got the response to another request: {answer}"
+                    "response", f"{method} {target} got the response to another request: {response}"
                 )
-            if answer.status != 307:
-                return answer
-            location = urlsplit(answer.headers["location"])
+            if response.status != 307:
+                return response
+            location = urlsplit(response.headers["location"])
             attempt.node = f"{location.scheme}://{location.netloc}"
         raise NotSent("too many redirects")
 
@@ -204,8 +206,8 @@ def is_plain(read: Get) -> bool:
 def transaction_json(transaction: Transaction) -> Json:
     return {
         "compare": [
-            _range(each.keys) | {"target": each.field, "op": each.operator, "value": each.value}
-            for each in transaction.compares
+            _range(compare.keys) | {"target": compare.field, "op": compare.operator, "value": compare.value}
+            for compare in transaction.compares
         ],
         "success": [_step_json(step) for step in transaction.success],
         "failure": [_step_json(step) for step in transaction.failure],
@@ -236,14 +238,18 @@ def _range(keys: Range) -> Json:
     )
 
 
-def _decode(operation: Operation, answer: HttpResponse) -> Response:
-    if isinstance(operation, Get) and operation.keys.is_key and "json" not in answer.headers["content-type"]:
-        item = {"value": answer.body.decode(), "mod_revision": int(answer.headers["etag"].strip('"'))}
+def _decode(operation: Operation, response: HttpResponse) -> Response:
+    if (
+        isinstance(operation, Get)
+        and operation.keys.is_key
+        and "json" not in response.headers["content-type"]
+    ):
+        item = {"value": response.body.decode(), "mod_revision": int(response.headers["etag"].strip('"'))}
         return Response({"items": [item]})
-    if answer.headers["content-type"] == "application/x-ndjson":  # An export.
-        *lines, end = map(decode, answer.body.splitlines())
+    if response.headers["content-type"] == "application/x-ndjson":  # An export.
+        *lines, end = map(decode, response.body.splitlines())
         return Response({"items": [_item(line) for line in lines], "count": end["count"]}, end["revision"])
-    body = decode(answer.body)
+    body = decode(response.body)
     match operation:
         case Get(keys) if keys.is_key:
             return Response(step_result(operation, body))
@@ -252,7 +258,7 @@ def _decode(operation: Operation, answer: HttpResponse) -> Response:
             return Response({"items": items, "more": body["next_cursor"] is not None}, body["revision"])
         case Put() | Replace() | Fenced():
             put = operation if isinstance(operation, Put) else operation.put
-            return Response(step_result(put, body) | {"created": answer.status == 201}, body["revision"])
+            return Response(step_result(put, body) | {"created": response.status == 201}, body["revision"])
         case Append() | Increment() | Delete() | Transaction():
             return Response(step_result(operation, body), body["revision"])
         case Revoke():

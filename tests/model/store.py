@@ -1,4 +1,4 @@
-"""The reference model: what raftkv promises, with nothing of how it is done.
+"""The reference model: a specification of raftkv's behavior, independent of its implementation.
 
 The store is a dict from keys to items. `execute` runs one operation on it and returns the result. An
 operation that changes something takes the next revision, and all of its changes share that revision.
@@ -70,7 +70,7 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """`previous` asks for the item that is replaced."""
+    """`previous` requests the item that is replaced."""
 
     key: str
     value: str
@@ -193,7 +193,7 @@ class ListChanges:
 Operation = Atomic | Grant | KeepAlive | Lock | Unlock | Compact | ListChanges
 
 
-# --- What they do ------------------------------------------------------------------------------------------
+# --- Semantics ---------------------------------------------------------------------------------------------
 
 
 def execute(state: State, operation: Atomic, revision: int) -> tuple[Result, Changes]:

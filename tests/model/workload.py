@@ -1,6 +1,6 @@
 """The random clients. All of them run until the cluster is `stopping`, and then the auditor ends the run.
 
-The checker judges what they record. Only what a history can't show is checked here:
+The checker verifies what they record. Only properties that a history can't show are checked here:
 
 - Liveness: once the faults are over, every node serves reads, every lease that nobody renews ends, every lock
   is granted, and every watch catches up.
@@ -45,7 +45,7 @@ from tests.model.store import (
     claim_key,
 )
 
-# There are few keys, so that clients meet on them.
+# There are few keys, so that clients contend for them.
 KEYS = [f"k/{group}{number}" for group in "abc" for number in range(6)]
 RANGES = [Range.prefix("k/"), Range.prefix("k/a"), Range.prefix("k/c"), Range("k/a3", "k/c2")]
 BULK_KEYS = [f"bulk/{number}" for number in range(12)]  # More than a small history holds.
@@ -60,7 +60,14 @@ CLEAN_UP_S = 5.0  # For a node to remove a claim or free its resources, once the
 POLL_S = 0.05
 RACE_S = 0.006  # About as long as a write takes.
 # These gauges must return to zero when the clients have left.
-HELD = ("watches", "leases", "exports", "writes_in_flight", "write_bytes_in_flight", "reads_in_flight")
+RESOURCE_GAUGES = (
+    "watches",
+    "leases",
+    "exports",
+    "writes_in_flight",
+    "write_bytes_in_flight",
+    "reads_in_flight",
+)
 
 
 @dataclass(slots=True)
@@ -96,8 +103,8 @@ class Role(Client):
         """Returns a value that nobody else writes."""
         return f"{next(self.workload.numbers)};" + "." * self.rng.choices((0, 300, 3000), (16, 2, 1))[0]
 
-    async def insist(self, operation: Operation, node: str = "") -> Response:
-        """Repeats the operation, as a new one each time, until it has a response."""
+    async def retry_until_response(self, operation: Operation, node: str = "") -> Response:
+        """Retries until there is a response. Each retry is a new operation in the history."""
         while (response := (await self.call(operation, node=node)).response) is None:
             await self.pause(POLL_S)
         return response
@@ -201,8 +208,8 @@ class KeyClient(Writer):
             lambda: Delete(Range.key(key), previous=previous): 1,
             lambda: Delete(rng.choice(RANGES), rng.choice((0, 0, 2)), previous): 0.8,
             lambda: self._transaction(rng.sample(KEYS, len(KEYS))): 4,
-            lambda: Transaction(success=tuple(Put(each, self.value()) for each in rng.sample(KEYS, 14))): 1,
-            lambda: Transaction(success=tuple(Put(each, "") for each in BULK_KEYS)): 0.5,
+            lambda: Transaction(success=tuple(Put(name, self.value()) for name in rng.sample(KEYS, 14))): 1,
+            lambda: Transaction(success=tuple(Put(key, "") for key in BULK_KEYS)): 0.5,
             lambda: Delete(Range.prefix("bulk/")): 0.5,
         }
         return rng.choices(list(choices), list(choices.values()))[0]()
@@ -223,14 +230,14 @@ class KeyClient(Writer):
             )
 
         def step() -> Step:
-            dice = rng.random()
-            if dice < 0.1 and not nested:
+            roll = rng.random()
+            if roll < 0.1 and not nested:
                 return self._transaction(keys, nested=True)
-            if dice < 0.4:
+            if roll < 0.4:
                 return self._get()
-            if dice < 0.55 and self.rest in self.protocols:
+            if roll < 0.55 and self.rest in self.protocols:
                 return Append(keys.pop(), self.value())
-            if dice > 0.9:
+            if roll > 0.9:
                 return Delete(Range.key(keys.pop()), previous=rng.random() < 0.5)
             return Put(keys.pop(), self.value(), previous=rng.random() < 0.3)
 
@@ -269,7 +276,7 @@ class Session(Writer):
     """Holds one lease after another, with keys and locks on it. It revokes some, and abandons the others."""
 
     async def work(self) -> None:
-        self.impatience = 0.0
+        self.abandon_probability = 0.0
         while not self.cluster.stopping:
             await self.pause(0.1)
             lease, ttl_s = next(self.workload.numbers), int(self.rng.choice((1, 2)) * self.cluster.pace)
@@ -335,7 +342,7 @@ class Session(Writer):
         Its lease lives on, so the claim would block the lock forever unless the node removes it.
         """
         calm_since = None
-        while (await self.insist(Get(claim))).result["items"]:
+        while (await self.retry_until_response(Get(claim))).result["items"]:
             if self.cluster.may_be_late(self.name, node, call.invoked) or node not in self.cluster.endpoints:
                 return
             if self.cluster.stopping:
@@ -346,7 +353,7 @@ class Session(Writer):
 
 
 class Watcher(Role):
-    """Follows some ranges from node to node, and lists them again when the history has moved on."""
+    """Watches some ranges while moving between nodes, and lists them again after a compaction."""
 
     def __init__(self, workload: Workload, name: str, rng: Random, *, after: int | None = None) -> None:
         super().__init__(workload, name, rng)
@@ -384,7 +391,7 @@ class Watcher(Role):
                 await asyncio.wait([reader], timeout=0.2 * self.cluster.pace)
                 if self._should_leave(node, watches, leaves):
                     if self.cluster.stopping:
-                        self.close()  # The connection may have died unseen.
+                        self.close()  # The connection may have been dropped silently.
                     break
             if reader.done():
                 reader.result()
@@ -392,7 +399,7 @@ class Watcher(Role):
             reader.cancel()
 
     def _should_leave(self, node: str, watches: list[Watch], leaves: float) -> bool:
-        """After the faults it stays, so that a stream that has stalled is noticed."""
+        """After the faults the watcher stays on its node, so that a stalled stream is noticed."""
         now, opened, workload = self.history.now(), watches[0].opened, self.workload
         if not self.cluster.stopping:
             return now > leaves
@@ -420,13 +427,13 @@ class Watcher(Role):
     async def _read(self, node: str, watches: list[Watch]) -> None:
         async with aclosing(self.protocol.watch(node, watches)) as messages:
             async for watch, message in messages:
-                self.see(node, watch, message)
+                self.record_message(node, watch, message)
                 if message.kind == "compacted":
                     return
                 if self.slow and not self.cluster.stopping:
                     await self.pause(0.05)
 
-    def see(self, node: str, watch: Watch, message: Message) -> None:
+    def record_message(self, node: str, watch: Watch, message: Message) -> None:
         message.received = self.history.now()
         message.delayed = self.slow or self.cluster.may_be_late(self.name, node, watch.opened)
         watch.messages.append(message)
@@ -441,10 +448,10 @@ class Auditor(Role):
     """Runs after the faults. It ends only if the cluster is live, so its caller must set a deadline."""
 
     async def work(self) -> None:
-        self.impatience = 0.0
+        self.abandon_probability = 0.0
         while self.workload.writers:
             await self.pause(POLL_S)
-        while any(item.lease for item in (await self.insist(Get(EVERYTHING))).result["items"]):
+        while any(item.lease for item in (await self.retry_until_response(Get(EVERYTHING))).result["items"]):
             await self.pause(4 * POLL_S)
         for name in LOCKS:
             await self._take(name)
@@ -453,19 +460,21 @@ class Auditor(Role):
                 await self.call(Get(EVERYTHING), node=node)
             ):
                 await self.pause(POLL_S)
-        last = await self.insist(Transaction(success=tuple(Put(key, self.value()) for key in LAST_KEYS)))
+        last = await self.retry_until_response(
+            Transaction(success=tuple(Put(key, self.value()) for key in LAST_KEYS))
+        )
         self.workload.last_revision, self.workload.last_written = last.revision or 0, self.history.now()
 
     async def _take(self, name: str) -> None:
         while True:
             lease = next(self.workload.numbers)
             call = await self.call(Lock(name, lease, int(self.cluster.pace)))
-            await self.insist(Revoke(lease))
+            await self.retry_until_response(Revoke(lease))
             if succeeded(call):
                 return
 
 
-class Accountant(Role):
+class LeakChecker(Role):
     """Runs after all other clients have left, and checks that the nodes have freed what they held."""
 
     async def work(self) -> None:
@@ -478,12 +487,12 @@ class Accountant(Role):
 
     async def _held(self, node: str) -> dict[str, object]:
         try:
-            answer = await self.rest.http(Attempt(node, 0.0, 5.0), "GET", "/metrics", {})
+            response = await self.rest.http(Attempt(node, 0.0, 5.0), "GET", "/metrics", {})
         except (NotSent, NoAnswer) as error:
             return {"no metrics": error}
-        lines = (line.rpartition(" ") for line in answer.body.decode().splitlines())
+        lines = (line.rpartition(" ") for line in response.body.decode().splitlines())
         gauges = {name.removeprefix("raftkv_"): value for name, _, value in lines}
-        return {name: gauges[name] for name in HELD if float(gauges[name])}
+        return {name: gauges[name] for name in RESOURCE_GAUGES if float(gauges[name])}
 
 
 def succeeded(call: Call) -> bool:

@@ -1,18 +1,22 @@
-"""Deterministic simulation of a cluster in one process, from one seed.
+"""Deterministic simulation of a cluster in one process, driven by one seed.
 
-    scheduler.py   virtual time, and the events of processes that can be paused and killed
-    network.py     links that behave as TCP does
-    disk.py        a disk that forgets what was not synced
-    store.py       a snapshot store with the contract of the real ones
-    invariants.py  what must hold after every event, kept incrementally
-    client.py      clients, and their recorded history
-    faults.py      the schedule of faults, drawn from the seed alone
-    world.py       one run: puts these together around a kind of process
-    node.py        the process under test: the real engine, journal and state machine
-    stock.py       PySyncObj as released, under the same schedules
-    mutants.py     bugs planted on purpose, each of which the invariants must find
+    scheduler.py     virtual time, and events of processes that can be paused and killed
+    network.py       links with TCP semantics
+    disk.py          a disk that loses unsynced writes
+    bucket.py        an in-memory object store
+    invariants.py    Raft's safety properties, checked incrementally after every event
+    client.py        clients and their recorded history
+    faults.py        the fault schedule, derived from the seed alone
+    world.py         one run: connects the above to the processes under test
+    node.py          the process under test: the real engine, journal and state machine
+    stock.py         unmodified PySyncObj under the same fault schedules
+    mutants.py       deliberate bugs that the invariants must detect
+    program/         the whole server and its clients, simulated at the operating system boundary
 
-Every decision comes from `random.Random` streams named after the seed, and no set's order matters as long
-as PYTHONHASHSEED is fixed, so the same seed is the same run: `scripts/simulate.py --seed S --trace`
-replays it.
+`members.py`, `backups.py`, `coordination.py`, `read_lease.py` and `large_state.py` extend the basic run with
+one feature each.
+
+All randomness comes from `random.Random` streams derived from the seed, and PYTHONHASHSEED fixes the
+iteration order of sets. A seed therefore always gives the same run, and `scripts/simulate.py --seed S
+--trace` replays it.
 """

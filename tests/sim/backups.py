@@ -1,12 +1,12 @@
-"""Worlds with a store: real nodes send their backup there, everything goes wrong, then every disk is lost.
+"""Simulates backup and restore: nodes back up to a faulty store, and then every disk is lost.
 
-The store is then used to restore the latest state, and random revisions, log entries and times. A
-restore must be the state that the cluster had: all that was acknowledged by then, and nothing that came
-later. Else it must be a justified refusal that names the restorable states.
+The store is then used to restore the latest state, and random revisions, log indexes and times. A restore
+must produce the state that the cluster had at that point: everything acknowledged by then, and nothing later.
+A refusal must be justified and must name the nearest restorable states.
 
-The engine, its journal and snapshots, and all of `raftkv.backup` are the real ones. The store is one in
-memory that hangs, fills up, is not mounted for a while, loses responses, applies writes late, and loses or
-damages an object. Another cluster keeps its backup in the same store. Wall clocks jump.
+The engine, journal, snapshots and `raftkv.backup` are real. The in-memory store hangs, fills up, gets
+unmounted, loses responses, applies writes late, and loses or corrupts an object. Another cluster shares the
+store, and wall clocks jump.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ from tests.sim.node import (
     disk_of,
     fingerprint,
     membership,
-    small_bounds,
+    small_limits,
 )
 from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
 
 CLUSTER = "5" * 32
 NEIGHBOUR = "6" * 32
-WALL_MS = 1_700_000_000_000  # when the world begins
+WALL_MS = 1_700_000_000_000  # wall clock at the start of a run
 STORE_LANES = ("archive", "log-archive")
-STEWARD_S = 0.2
+MAINTENANCE_S = 0.2
 INTERVAL_S = 0.5
 LEASE_S = 1.0
 WINDOW_S = 8.0
@@ -69,7 +69,7 @@ T = TypeVar("T")
 
 
 class SharedStore(MemoryBucket):
-    """The store itself. `url` as of a directory: it may be there, or not be mounted."""
+    """The store. It has a file URL, so it behaves like a directory that can be unmounted."""
 
     def __init__(self, world: BackupWorld) -> None:
         super().__init__("file:///mnt/store")
@@ -78,12 +78,12 @@ class SharedStore(MemoryBucket):
         self.full = False
         self.hangs = False
         self.waiting: list[Callable[[], None]] = []
-        self.answers_lost = self.rng.choice((0.0, 0.0, 0.02, 0.1))
+        self.response_loss_rate = self.rng.choice((0.0, 0.0, 0.02, 0.1))
         self.delay_s = self.rng.choice(((0.001, 0.02), (0.01, 0.2)))
 
 
 class Link:
-    """A process's way to the store, as a `Bucket`. `crash_in`: after so many calls the process is gone."""
+    """One process's connection to the store, as a `Bucket`. The process crashes after `crash_in` calls."""
 
     def __init__(self, world: BackupWorld, owner: Owner) -> None:
         self.url = world.store.url
@@ -92,33 +92,33 @@ class Link:
         self._store = world.store
         self._owner = owner
 
-    def _call(self, do: Callable[[], T], nothing: T | None = None, *, writes: bool = False) -> T:
-        """`nothing` is the result for an empty directory."""
+    def _call(self, operation: Callable[[], T], default: T | None = None, *, writes: bool = False) -> T:
+        """`default` is the result for an empty directory."""
         if self.crash_in is not None:
             self.crash_in -= 1
             if self.crash_in < 0:
                 raise Crash
         shared = self._store
         if not shared.mounted:
-            if writes or nothing is None:
+            if writes or default is None:
                 raise StoreUnavailable("there is no directory", reason="io")
-            return nothing
+            return default
         if writes and shared.full:
-            raise StoreUnavailable("no room", reason="full")
-        if shared.rng.random() >= shared.answers_lost:
-            return do()
-        self._world.counts["answers of the store lost"] += 1
+            raise StoreUnavailable("no space left", reason="full")
+        if shared.rng.random() >= shared.response_loss_rate:
+            return operation()
+        self._world.counts["store responses lost"] += 1
         kind = shared.rng.randrange(3)
         if kind == 0 and writes:  # a write that timed out and is applied later
-            self._world.scheduler.after(shared.rng.uniform(0.1, 8.0), None, self._late, do)
+            self._world.scheduler.after(shared.rng.uniform(0.1, 8.0), None, self._apply_late, operation)
         elif kind == 1:
             with contextlib.suppress(FileExistsError):
-                do()
-        raise StoreUnavailable("no answer in time", reason="timed_out")
+                operation()
+        raise StoreUnavailable("the request timed out", reason="timed_out")
 
-    def _late(self, do: Callable[[], object]) -> None:
+    def _apply_late(self, operation: Callable[[], object]) -> None:
         with contextlib.suppress(FileExistsError):
-            do()
+            operation()
 
     def prepare(self) -> None:
         self._call(lambda: None, writes=True)
@@ -126,8 +126,8 @@ class Link:
     def close(self) -> None: ...
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        for each in objects:
-            self._call(lambda each=each: self._store.write([each]), writes=True)  # type: ignore[misc]
+        for item in objects:
+            self._call(lambda item=item: self._store.write([item]), writes=True)  # type: ignore[misc]
 
     def create(self, name: str, data: bytes) -> None:
         self._call(lambda: self._store.create(name, data), writes=True)
@@ -138,8 +138,8 @@ class Link:
         return self._call(lambda: self._store.read(name, offset, size))
 
     def remove(self, names: Iterable[str]) -> None:
-        for each in names:
-            self._call(lambda each=each: self._store.remove([each]))  # type: ignore[misc]
+        for name in names:
+            self._call(lambda name=name: self._store.remove([name]))  # type: ignore[misc]
 
     def names(self, prefix: str) -> list[str]:
         return self._call(lambda: self._store.names(prefix), [])
@@ -198,11 +198,11 @@ class BackupProcess(NodeProcess):
             wall_clock=self._host.wall_s,
         )
         self.engine.compaction.archived = self.backup.archived
-        self._world.scheduler.after(STEWARD_S, self.owner, self._steward)
+        self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
-    def _steward(self) -> None:
+    def _maintain_members(self) -> None:
         self.engine.maintain_members(lambda _: None, store=self.backup.identity)
-        self._world.scheduler.after(STEWARD_S, self.owner, self._steward)
+        self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     def _tick(self) -> None:
         """Mirrors `node/raft_node.py`."""
@@ -229,7 +229,7 @@ class BackupProcess(NodeProcess):
             if not self.backup._snapshot_shipper.open_gap:
                 self._world.claimed = max(self._world.claimed, log.archived)
         if leading and log._newest is not None and dict(log._newest.range.head.leaders).get(engine.core.term):
-            self._world.told_terms.add(engine.core.term)
+            self._world.terms_with_clock.add(engine.core.term)
 
     def _begin_job(self, lane: str) -> None:
         if lane not in STORE_LANES:
@@ -267,24 +267,24 @@ class Neighbour:
 
     def check(self) -> None:
         newest = self._log.newest()
-        found = [
+        stored = [
             entry
             for stretch in self._store.catalogue(NEIGHBOUR).log
-            for each in self._log.walk(stretch, FOUNDED_INDEX, newest)
-            for entry in each.entries
+            for part in self._log.walk(stretch, FOUNDED_INDEX, newest)
+            for entry in part.entries
         ]
-        if found != self._entries:
-            raise Violation("neighbour", f"{len(found)} of {len(self._entries)} entries of another cluster")
+        if stored != self._entries:
+            raise Violation("neighbour", f"{len(stored)} of {len(self._entries)} entries of another cluster")
 
 
 class BackupWorld(World):
     def __init__(self, seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> None:
         self.claimed = 0  # the highest index that a leader reported as archived
-        self.made_ms: dict[tuple[int, int], int] = {}  # (index, term) -> wall clock of who led
+        self.created_ms: dict[tuple[int, int], int] = {}  # (index, term) -> the leader's wall clock
         self.acknowledged_ms: dict[int, int] = {}
         self.had_gap = False  # entries were dropped before the store had them
-        self.spoiled: list[str] = []
-        self.told_terms: set[int] = set()  # whose leader's clock reached the store
+        self.damaged: list[str] = []
+        self.terms_with_clock: set[int] = set()  # terms whose leader's clock reached the store
         reference = Reference()
         super().__init__(
             seed,
@@ -296,7 +296,7 @@ class BackupWorld(World):
         )
         reference.measured_s_max = self.measured_s_max
         self.store = SharedStore(self)
-        for name, clock in self.clocks.items():  # a clock that is half as fast is no clock to tell times by
+        for name, clock in self.clocks.items():  # Restoring to a time needs clocks with realistic drift.
             clock._rate = 1.0 + self.rng("rate " + name).uniform(-1e-4, 1e-4)
         self.neighbour = Neighbour(self)
         self._plan_store_faults(self.rng("store faults"))
@@ -309,10 +309,15 @@ class BackupWorld(World):
             for _ in range(rng.choice((1, 1, 3))):
                 lasts_s = rng.expovariate(1 / rng.choice((0.5, 2.0, 5.0)))
                 self.scheduler.after(
-                    rng.uniform(1.0, DURATION_S), None, self._harm, kind, lasts_s, rng.getrandbits(32)
+                    rng.uniform(1.0, DURATION_S),
+                    None,
+                    self._inject_store_fault,
+                    kind,
+                    lasts_s,
+                    rng.getrandbits(32),
                 )
 
-    def _harm(self, kind: str, lasts_s: float, seed: int) -> None:
+    def _inject_store_fault(self, kind: str, lasts_s: float, seed: int) -> None:
         rng = random.Random(seed)
         self.log("store", kind, f"{lasts_s:.3f}")
         self.counts["store: " + kind] += 1
@@ -330,23 +335,23 @@ class BackupWorld(World):
                     rng.choice((-1, 1)) * rng.choice((30, 800, 4_000, 3_600_000)) * rng.random()
                 )
             case "spoil":
-                self.spoil(rng)
-        self.scheduler.after(lasts_s, None, self._mend_store)
+                self.damage_object(rng)
+        self.scheduler.after(lasts_s, None, self._heal_store)
 
-    def _mend_store(self) -> None:
+    def _heal_store(self) -> None:
         self.store.hangs = self.store.full = False
         self.store.mounted = True
         waiting, self.store.waiting = self.store.waiting, []
-        for each in waiting:
-            each()
+        for resume in waiting:
+            resume()
 
-    def spoil(self, rng: random.Random) -> None:
-        """One object is lost, cut or changed."""
+    def damage_object(self, rng: random.Random) -> None:
+        """Deletes, truncates or corrupts one object."""
         own = [name for name in self.store.names("") if NEIGHBOUR not in name]
-        if self.spoiled or not own:
+        if self.damaged or not own:
             return
         name = rng.choice(own)
-        self.spoiled.append(name)
+        self.damaged.append(name)
         data = self.store.objects.pop(name)
         if rng.random() < 0.5 and data:
             at = rng.randrange(len(data))
@@ -355,7 +360,7 @@ class BackupWorld(World):
             )
         self.log("spoiled", name)
 
-    # --- what is true ---------------------------------------------------------------------------------
+    # --- ground truth ---------------------------------------------------------------------------------
 
     def _after_event(self, owner: Owner) -> None:
         super()._after_event(owner)
@@ -367,9 +372,9 @@ class BackupWorld(World):
         wall_ms = int(host.wall_s() * 1000)
         wal, term = process.engine.wal, process.term
         for _, index, of_term in reversed(wal[-50:]):
-            if of_term != term or (index, term) in self.made_ms:
+            if of_term != term or (index, term) in self.created_ms:
                 break
-            self.made_ms[index, term] = wall_ms
+            self.created_ms[index, term] = wall_ms
         for index in range(self.invariants.last_committed, 0, -1):
             if index in self.acknowledged_ms:
                 break
@@ -377,9 +382,9 @@ class BackupWorld(World):
 
     def state_at(self, index: int, revision: int | None = None) -> Machine:
         machine = Machine()
-        for at, each in enumerate(self.invariants.committed[:index], 1):
+        for at, entry in enumerate(self.invariants.committed[:index], 1):
             apply_entry(
-                machine, at, each.payload, lambda: revision is not None and machine.revision >= revision
+                machine, at, entry.payload, lambda: revision is not None and machine.revision >= revision
             )
         return machine
 
@@ -392,7 +397,7 @@ class BackupWorld(World):
         from tests.sim.faults import schedule
 
         for fault in schedule(self.rng("faults"), self._duration_s):
-            self.scheduler.after(fault.at, None, self._inflict, fault)
+            self.scheduler.after(fault.at, None, self._inject, fault)
         self.scheduler.run(self._duration_s)
         self.settling = True
         for name in self.names:
@@ -402,104 +407,109 @@ class BackupWorld(World):
         rng = self.rng("after")
         if rng.random() < 0.5:
             self.scheduler.run(self.scheduler.now + 10.0)  # deliver in-flight writes
-        self._mend_store()
+        self._heal_store()
         self._check_chunks()
         if rng.random() < 0.5:
-            self.spoil(rng)
+            self.damage_object(rng)
         for client in self.clients:
             client.give_up()
-        if not any(NEIGHBOUR in name for name in self.spoiled) and "store" not in self.spoiled:
+        if not any(NEIGHBOUR in name for name in self.damaged) and "store" not in self.damaged:
             self.neighbour.check()
         self.restore_all(rng)
 
     def _check_chunks(self) -> None:
-        """Nothing that a snapshot needs was deleted, also if snapshots share it."""
+        """Checks that no chunk of a snapshot was deleted, including shared chunks."""
         snapshots = BackupStore(self.store).catalogue(CLUSTER).snapshots
-        for each in () if self.spoiled else snapshots:
-            if each.manifest_object not in self.store.objects:
+        for snapshot in () if self.damaged else snapshots:
+            if snapshot.manifest_object not in self.store.objects:
                 continue  # the store was full, and a leader died while it deleted this one
-            missing = [name for name in each.objects() if name not in self.store.objects]
-            self._must(missing in ([], [each.pin_object]), f"{each.snapshot} lacks {missing}")
-            self.counts["chunks shared"] += each.chunks - len(each.own_chunks())
+            missing = [name for name in snapshot.objects() if name not in self.store.objects]
+            self._require(missing in ([], [snapshot.pin_object]), f"{snapshot.snapshot} lacks {missing}")
+            self.counts["chunks shared"] += snapshot.chunks - len(snapshot.own_chunks())
 
-    # --- every disk is lost ---------------------------------------------------------------------------
+    # --- restoring ------------------------------------------------------------------------------------
 
     def restore_all(self, rng: random.Random) -> None:
-        self._check_promise()
-        found = self._ask(Target(cluster=CLUSTER))
-        if found is not None:
-            self._must(
-                found.machine.applied_index >= self.claimed, f"latest is {found.machine.applied_index}"
+        self._check_window()
+        restored = self._restore(Target(cluster=CLUSTER))
+        if restored is not None:
+            self._require(
+                restored.machine.applied_index >= self.claimed, f"latest is {restored.machine.applied_index}"
             )
         last = self.invariants.last_committed
         for _ in range(RESTORES):
             index = rng.randint(FOUNDED_INDEX + 1, last) if last > FOUNDED_INDEX else last
             match rng.randrange(3):
                 case 0:
-                    found = self._ask(Target(cluster=CLUSTER, to_index=index))
-                    self._must(found is None or found.machine.applied_index == index, "another entry")
+                    restored = self._restore(Target(cluster=CLUSTER, to_index=index))
+                    self._require(restored is None or restored.machine.applied_index == index, "wrong index")
                 case 1:
                     revision = max(1, self.state_at(index).revision - rng.randrange(2))
-                    found = self._ask(Target(cluster=CLUSTER, to_revision=revision))
-                    self._must(found is None or found.machine.revision == revision, "another revision")
+                    restored = self._restore(Target(cluster=CLUSTER, to_revision=revision))
+                    self._require(restored is None or restored.machine.revision == revision, "wrong revision")
                 case _:
                     near_ms = self.acknowledged_ms.get(index, WALL_MS)
                     time_ms = near_ms + rng.randint(-300, 300)
-                    found = self._ask(Target(cluster=CLUSTER, to_time_ms=time_ms))
-                    if found is not None:
-                        self._check_time(found.machine.applied_index, time_ms)
+                    restored = self._restore(Target(cluster=CLUSTER, to_time_ms=time_ms))
+                    if restored is not None:
+                        self._check_time(restored.machine.applied_index, time_ms)
 
-    def _ask(self, target: Target) -> Recovered | None:
+    def _restore(self, target: Target) -> Recovered | None:
         """Restores and checks the state. Returns None for a refusal that names restorable states."""
         backup = BackupStore(self.store, lambda: WALL_MS / 1000 + self.scheduler.now)
         try:
-            found = recover(backup, target)
+            restored = recover(backup, target)
         except NotRestorable as error:
             self.counts["refused"] += 1
             for moment in error.nearest:
                 near = recover(backup, Target(cluster=CLUSTER, to_index=moment.index))
                 self._check_state(near, f"near {target}")
-                self._must(near.machine.revision == moment.revision, f"near {target}: another revision")
-            self._must(bool(error.nearest) or not self._has_any(), f"{target} refused: {error}")
-            if target.to_index is not None and not self.spoiled:
-                there = any(span.begin.index <= target.to_index <= span.end.index for span in self.spans())
-                self._must(not there, f"{target} refused, though the catalogue has it: {error}")
+                self._require(near.machine.revision == moment.revision, f"near {target}: wrong revision")
+            self._require(bool(error.nearest) or not self._has_any(), f"{target} refused: {error}")
+            if target.to_index is not None and not self.damaged:
+                available = any(
+                    span.begin.index <= target.to_index <= span.end.index for span in self.spans()
+                )
+                self._require(not available, f"{target} refused, though the catalogue has it: {error}")
             return None
         except SnapshotMissing as error:
-            self.counts["nothing there"] += 1
-            self._must(self.claimed <= FOUNDED_INDEX or bool(self.spoiled), f"{target}: {error}")
+            self.counts["no backup"] += 1
+            self._require(self.claimed <= FOUNDED_INDEX or bool(self.damaged), f"{target}: {error}")
             return None
         self.counts["restored"] += 1
-        self._check_state(found, str(target))
-        return found
+        self._check_state(restored, str(target))
+        return restored
 
     def spans(self) -> list[Span]:
         history = History(BackupStore(self.store), CLUSTER)
         return history.spans(list(history.blocks()))
 
-    def _check_promise(self) -> None:
-        """Without a gap, and with every object there, all moments of the window can be had."""
+    def _check_window(self) -> None:
+        """Checks that the whole window is restorable, unless the log has a gap or an object was damaged."""
         spans = self.spans()
         log = BackupStore(self.store).catalogue(CLUSTER).log
-        if self.spoiled or len(log) != 1 or self.claimed <= FOUNDED_INDEX:
+        if self.damaged or len(log) != 1 or self.claimed <= FOUNDED_INDEX:
             return
-        span = next((each for each in spans if each.begin.index <= self.claimed <= each.end.index), None)
+        span = next((span for span in spans if span.begin.index <= self.claimed <= span.end.index), None)
         if span is None:
-            raise Violation("restore", f"entry {self.claimed} was said to be in the store: {spans}")
-        if self.had_gap:  # then some of the window is lost
+            raise Violation("restore", f"entry {self.claimed} was reported as archived: {spans}")
+        if self.had_gap:  # Part of the window is legitimately lost.
             return
         times = [
-            (log_time_of(each.payload[1:]), index)
-            for index, each in enumerate(self.invariants.committed, 1)
-            if each.payload[:1] == b"\0"
+            (log_time_of(entry.payload[1:]), index)
+            for index, entry in enumerate(self.invariants.committed, 1)
+            if entry.payload[:1] == b"\0"
         ]
         horizon_ms = times[-1][0] - int(WINDOW_S * 1000) if times else 0
         due = next((index for log_time_ms, index in times if log_time_ms > horizon_ms), 0)
-        self._must(span.begin.index <= max(due, FOUNDED_INDEX), f"from {due} on all should be there: {spans}")
+        self._require(
+            span.begin.index <= max(due, FOUNDED_INDEX),
+            f"entries from {due} on should be restorable: {spans}",
+        )
         self.counts["promises checked"] += 1
 
     def _has_any(self) -> bool:
-        """Whether the store can give any state at all."""
+        """Returns whether any state can be restored."""
         backup = BackupStore(self.store)
         for index in range(FOUNDED_INDEX + 1, self.invariants.last_committed + 1):
             with contextlib.suppress(NotRestorable, SnapshotMissing):
@@ -507,40 +517,42 @@ class BackupWorld(World):
                 return True
         return False
 
-    def _check_state(self, found: Recovered, what: str) -> None:
-        machine = found.machine
-        revision = machine.revision if found.target.to_revision is not None else None
-        self._must(
-            machine.applied_index <= self.invariants.last_committed, f"{what}: what was never committed"
+    def _check_state(self, restored: Recovered, what: str) -> None:
+        machine = restored.machine
+        revision = machine.revision if restored.target.to_revision is not None else None
+        self._require(
+            machine.applied_index <= self.invariants.last_committed, f"{what}: restored an uncommitted entry"
         )
         expected = self.state_at(machine.applied_index, revision)
-        self._must(fingerprint(expected) == fingerprint(machine), f"{what}: another state")
+        self._require(fingerprint(expected) == fingerprint(machine), f"{what}: wrong state")
 
     def _check_time(self, last: int, time_ms: int) -> None:
         latest_ms = 0
-        for index, each in enumerate(self.invariants.committed, 1):
-            made_ms = self.made_ms.get((index, each.term))
-            if made_ms is None or each.payload[:1] != b"\0" or each.term not in self.told_terms:
-                continue  # of an unknown clock only the bounds are known, and those may lie
-            set_back = made_ms < latest_ms - TOLERANCE_MS
-            latest_ms = max(latest_ms, made_ms)
+        for index, entry in enumerate(self.invariants.committed, 1):
+            created_ms = self.created_ms.get((index, entry.term))
+            if created_ms is None or entry.payload[:1] != b"\0" or entry.term not in self.terms_with_clock:
+                continue  # For an unrecorded clock the store has only bounds, and they may be wrong.
+            set_back = created_ms < latest_ms - TOLERANCE_MS
+            latest_ms = max(latest_ms, created_ms)
             if index <= last:
-                self._must(
-                    made_ms <= time_ms + TOLERANCE_MS, f"{time_ms}: entry {index} of {made_ms} is later"
+                self._require(
+                    created_ms <= time_ms + TOLERANCE_MS, f"{time_ms}: entry {index} of {created_ms} is later"
                 )
-            elif index <= self.claimed or not set_back:  # the store can't know that its time came again
-                by_then = max(made_ms, self.acknowledged_ms[index]) <= time_ms - TOLERANCE_MS
-                self._must(not by_then, f"{time_ms}: entry {index} of {made_ms} is missing behind {last}")
+            elif index <= self.claimed or not set_back:  # The store can't know that the clock was set back.
+                by_then = max(created_ms, self.acknowledged_ms[index]) <= time_ms - TOLERANCE_MS
+                self._require(
+                    not by_then, f"{time_ms}: entry {index} of {created_ms} is missing after {last}"
+                )
 
-    def _must(self, holds: bool, message: str) -> None:
+    def _require(self, holds: bool, message: str) -> None:
         if not holds:
             raise Violation(
-                "restore", f"{message}; claimed {self.claimed}, spoiled {self.spoiled or 'nothing'}"
+                "restore", f"{message}; claimed {self.claimed}, damaged {self.damaged or 'nothing'}"
             )
 
 
 @contextlib.contextmanager
-def small_backup_bounds(rng: random.Random) -> Iterator[None]:
+def small_backup_limits(rng: random.Random) -> Iterator[None]:
     draws = SimpleNamespace(token_hex=lambda count: f"{rng.getrandbits(8 * count):0{2 * count}x}")
     bounds: tuple[tuple[Any, str, Any], ...] = (
         (stored_log, "SEAL_BYTES", rng.choice((300, 2_000))),
@@ -552,7 +564,7 @@ def small_backup_bounds(rng: random.Random) -> Iterator[None]:
         (catalogue, "LOG_SHARE", rng.choice((0.5, 50.0))),
         (catalogue, "OLD_MS", rng.choice((2_000, 86_400_000))),
         (snapshot_shipper, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
-        (store, "SHARING_LEVEL", 1),  # these clusters stay at it
+        (store, "SHARING_LEVEL", 1),  # These clusters stay at level 1.
         (snapshots, "secrets", draws),
         (store, "secrets", draws),
     )
@@ -564,7 +576,7 @@ def small_backup_bounds(rng: random.Random) -> Iterator[None]:
 
 def run_backups(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
     rng = random.Random(f"{seed} bounds")
-    with small_bounds(rng), small_backup_bounds(rng):
+    with small_limits(rng), small_backup_limits(rng):
         world = BackupWorld(seed, nodes, transcript)
         voters = [disk_of(name) for name in world.founders]
         world.invariants.formed(MEMBERSHIP_ENTRY + msgspec.json.encode(membership(world.founders)), voters)

@@ -1,8 +1,8 @@
 """Clients of the simulated cluster, and their recorded history.
 
-A client does one thing at a time. A refusal that says "not applied" is retried on another node; a timeout is
-an unknown outcome: under an idempotency key the same request is sent again until it gets a response,
-without one the operation stays unknown in the history and the client goes on under another name.
+A client has one operation in flight at a time. A request that was definitely not applied is retried on
+another node. A timeout leaves the outcome unknown: a request with an idempotency key is resent until it gets
+a response, and one without is recorded as unknown.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.sim.scheduler import Scheduler
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One call on one key; `idempotency_key` is None where the client has none."""
+    """One operation on one key."""
 
     key: bytes
     call: Hashable
@@ -50,11 +50,11 @@ class Unknown(Exception):
     """The request may have been applied, or may yet be."""
 
 
-Response = Callable[[object], None]  # receives the result, a Refused or an Unknown
+Respond = Callable[[object], None]  # receives the result, a Refused or an Unknown
 
 
 class Client:
-    """Draws operations on a few keys until `stop`, each recorded in `history` by key."""
+    """Issues random operations on a few keys until `stop`, and records them in `history` by key."""
 
     def __init__(
         self,
@@ -86,12 +86,12 @@ class Client:
         self._last_read: dict[bytes, bytes | None] = {}
         self._current: tuple[Request, float] | None = None
         self._attempt = 0
-        self._silences = 0
+        self._timeouts = 0
         self._uncertain = False
         scheduler.after(rng.uniform(0.0, 1.0), None, self._begin)
 
     def stop(self) -> None:
-        """No new operations; the one on its way is followed to its end."""
+        """Stops issuing operations. The one in flight runs to completion."""
         self._stopping = True
         if self._current is None:
             self.idle = True
@@ -110,7 +110,7 @@ class Client:
         request = self._draw()
         self._current = (request, self._scheduler.now)
         self._uncertain = False
-        self._silences = 0
+        self._timeouts = 0
         self._log("invoke", self.name, request)
         self._send()
 
@@ -136,11 +136,8 @@ class Client:
     def _send(self) -> None:
         assert self._current is not None
         request = self._current[0]
-        if isinstance(request.call, Get):
-            self._current = (
-                request,
-                self._scheduler.now,
-            )  # an earlier attempt had no effect, whatever it saw
+        if isinstance(request.call, Get):  # Earlier attempts of a read had no effect.
+            self._current = (request, self._scheduler.now)
         self._attempt += 1
         attempt = self._attempt
         server = self._server_of(self._target)
@@ -149,20 +146,20 @@ class Client:
             self._scheduler.after(self._rng.uniform(0.01, 0.1), None, self._retry, attempt)
             return
 
-        def answer(result: object) -> None:
-            self._scheduler.after(self._rng.uniform(0.0, 0.002), None, self._on_answer, attempt, result)
+        def respond(result: object) -> None:
+            self._scheduler.after(self._rng.uniform(0.0, 0.002), None, self._on_response, attempt, result)
 
         # Double the timeout after each expiry, or simultaneous retries would sustain the overload.
-        timeout_s = self._timeout_s * 2 ** min(self._silences, 5)
+        timeout_s = self._timeout_s * 2 ** min(self._timeouts, 5)
         delay_s = self._rng.uniform(0.0, 0.002)
-        self._scheduler.after(delay_s, server.owner, server.submit, request, answer, timeout_s)
-        self._scheduler.after(timeout_s, None, self._on_answer, attempt, Unknown())
+        self._scheduler.after(delay_s, server.owner, server.submit, request, respond, timeout_s)
+        self._scheduler.after(timeout_s, None, self._on_response, attempt, Unknown())
 
     def _retry(self, attempt: int) -> None:
         if attempt == self._attempt and self._current is not None:
             self._send()
 
-    def _on_answer(self, attempt: int, result: object) -> None:
+    def _on_response(self, attempt: int, result: object) -> None:
         if self._current is None or attempt != self._attempt:
             return
         request = self._current[0]
@@ -171,13 +168,13 @@ class Client:
             named = result.leader if isinstance(result, Refused) else None
             self._target = named or self._rng.choice(self._names)
             if self._stopping and not self._uncertain:
-                self._finish()  # certain not to have happened: no part of the history
+                self._finish()  # It definitely had no effect, so it is left out of the history.
                 return
             self._attempt += 1
             self._scheduler.after(self._rng.uniform(0.005, 0.1), None, self._retry, self._attempt)
         elif isinstance(result, Unknown):
             self._uncertain = True
-            self._silences += 1
+            self._timeouts += 1
             self._target = self._rng.choice(self._names)
             if request.idempotency_key is None:
                 self._record(None, None)
@@ -226,6 +223,6 @@ def check_history(history: dict[bytes, list[Operation]], steps_max: int = 200_00
             )
             raise Violation(
                 "linearizability",
-                f"key {key.decode()}: after {len(verdict.longest)} operations none fits: {stuck}",
+                f"key {key.decode()}: no operation can follow the first {len(verdict.longest)}: {stuck}",
             )
     return undecided

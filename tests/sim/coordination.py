@@ -1,15 +1,15 @@
-"""Watches and leases in the simulation: followers that move from node to node, and holders who keep leases.
+"""Simulates watches and leases: watchers move between nodes, and lease holders renew and take a lock.
 
-Nothing of raftkv is replaced: the watchers' cursors and the leader's deadlines are the real ones, on the
-engine of `node.py`, under the faults of `world.py`. What must hold:
+The real watch cursors and lease deadlines run on the engine of `node.py`, under the faults of `world.py`.
+These properties must hold:
 
-- a follower has every committed change of its range, in order, once, whatever nodes it read from; if its
-  position was compacted, it reread the state and resumed from there;
-- no lease ends before the time that its holder was last promised, by the world's clock;
-- the tokens of the fenced writes that happen never go back.
+- A watcher receives every committed change in its range exactly once and in order, whichever nodes it reads
+  from. If its position was compacted, it rereads the state and resumes from there.
+- No lease expires, in virtual time, before the end of the TTL that its holder was last promised.
+- The tokens of successful fenced writes never decrease.
 
     python -m tests.sim.coordination --seeds 100
-    python -m tests.sim.coordination --mutant all          each planted bug must be found
+    python -m tests.sim.coordination --mutant all          every mutant must be detected
 """
 
 from __future__ import annotations
@@ -51,24 +51,26 @@ from tests.sim.node import (
     Reference,
     disk_of,
     membership,
-    small_bounds,
+    small_limits,
 )
 from tests.sim.world import Result, World
 
 LEVEL = 2
-CLOCK_RATE_MAX = 2.0  # as `world.Clock` draws it: a leader's clock may run so much faster than a holder's
+CLOCK_RATE_MAX = 2.0  # as in `world.Clock`: how much faster a leader's clock may run than a holder's
 KEYS = (b"w/1", b"w/2", b"w/3", b"other")
 DRAIN_S = 3.0
 
-Told = tuple[int, bytes, bytes | None]  # revision, key, value (None: gone)
+Event = tuple[int, bytes, bytes | None]  # (revision, key, value or None for a delete)
 
 
 @dataclass(frozen=True)
-class Plain:
-    """Messages that can be read again."""
+class PlainEncoding:
+    """A watch encoding that is easy to decode."""
 
     def encode(self, changes: Sequence[Change]) -> bytes:
-        return msgspec.msgpack.encode([(each.revision, each.key, _value(each.new)) for each in changes])
+        return msgspec.msgpack.encode(
+            [(change.revision, change.key, _value(change.new)) for change in changes]
+        )
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         parts = (msgspec.msgpack.decode(part) for _, parts in revisions for part in parts)
@@ -110,7 +112,7 @@ class CoordinationWorld(World):
     def __init__(self, seed: int, nodes: int, **options: Any) -> None:
         rng = random.Random(f"{seed} window")
         self.window = Window(rng.choice((5, 50, 10_000)), 1 << 20, 1 << 40)
-        self.truth: list[Told] = []
+        self.committed_events: list[Event] = []
         self.jumps: list[float] = []
         self.ended: dict[int, float] = {}
         self.promised: dict[int, tuple[float, float]] = {}  # lease -> (requested, until)
@@ -118,32 +120,32 @@ class CoordinationWorld(World):
         self._reference = Reference()
         super().__init__(seed, nodes, CoordinationHost, reference=self.apply_reference, **options)
         self._reference.measured_s_max = self.measured_s_max
-        self.followers = [Follower(self, number) for number in range(4)]
+        self.watchers = [Watcher(self, number) for number in range(4)]
         self.holders = [Holder(self, number) for number in range(4)]
         entry = MEMBERSHIP_ENTRY + msgspec.json.encode(founding(self.founders))
         self.invariants.formed(entry, [disk_of(name) for name in self.founders])
-        for _ in range(3):  # what leases are about
-            trouble = rng.choice((self._pause_leader, self._jump_leader))
-            self.scheduler.after(rng.uniform(1.5, 5.0), None, trouble, rng.uniform(1.0, 3.0))
+        for _ in range(3):  # Leader pauses and clock jumps are the faults that matter most to leases.
+            fault = rng.choice((self._pause_leader, self._jump_leader))
+            self.scheduler.after(rng.uniform(1.5, 5.0), None, fault, rng.uniform(1.0, 3.0))
 
-    # --- what was committed, as it is committed -------------------------------------------------------
+    # --- committed entries ----------------------------------------------------------------------------
 
     def apply_reference(self, index: int, payload: bytes) -> Hashable:
         machine = self._reference.machine
         before = machine.revision
         if payload[:1] == b"\x00":
             _, commands = command.decode_entry(payload[1:])
-            for each in commands:
-                self._look_at(each)
+            for operation in commands:
+                self._check_command(operation)
         fingerprint = self._reference.apply(index, payload)
         if machine.history.window is not None:
             for segment in machine.history.after(max(before, machine.history.floor)):
-                for told in zip(segment.revisions, segment.keys, map(_value, segment.news), strict=True):
-                    self.truth.append(told)
+                for event in zip(segment.revisions, segment.keys, map(_value, segment.news), strict=True):
+                    self.committed_events.append(event)
         return fingerprint
 
-    def _look_at(self, each: operations.Command) -> None:
-        """Before it is applied."""
+    def _check_command(self, each: operations.Command) -> None:
+        """Checks a command just before it is applied."""
         machine = self._reference.machine
         if isinstance(each, operations.EndLease) and each.expired:
             lease = machine.leases.get(each.lease)
@@ -157,19 +159,19 @@ class CoordinationWorld(World):
             self._token = each.token
             self.counts["fenced writes"] += 1
 
-    def promise(self, lease: int, asked: float, ttl_s: float) -> None:
-        until = asked + ttl_s / CLOCK_RATE_MAX
+    def promise(self, lease: int, requested_at: float, ttl_s: float) -> None:
+        until = requested_at + ttl_s / CLOCK_RATE_MAX
         if until > self.promised.get(lease, (0.0, 0.0))[1]:
-            self.promised[lease] = (asked, until)
+            self.promised[lease] = (requested_at, until)
         self._check_promise(lease)
 
     def _check_promise(self, lease: int) -> None:
         ended = self.ended.get(lease)
-        asked, until = self.promised.get(lease, (0.0, 0.0))
+        requested_at, until = self.promised.get(lease, (0.0, 0.0))
         if ended is None or ended >= until:
             return
-        # A clock that jumps, which a monotonic one never does, takes one long step.
-        early_s = sum(lease_deadlines.STEP_S_MAX for each in self.jumps if asked <= each <= ended)
+        # A clock jump, which a real monotonic clock never makes, counts as one maximal step.
+        early_s = sum(lease_deadlines.STEP_S_MAX for jump in self.jumps if requested_at <= jump <= ended)
         if ended + early_s < until:
             raise Violation("lease ended early", f"{lease:x} at {ended:.3f}, promised until {until:.3f}")
 
@@ -200,20 +202,20 @@ class CoordinationWorld(World):
     def _check_agreement(self) -> None:
         self.scheduler.run(self.scheduler.now + DRAIN_S)
         super()._check_agreement()
-        for follower in self.followers:
-            follower.check()
+        for watcher in self.watchers:
+            watcher.check()
 
     def process(self, rng: random.Random) -> CoordinationProcess | None:
         process = self.processes[rng.choice(self.names)]
         return process if isinstance(process, CoordinationProcess) else None
 
 
-class Follower:
-    """Reads a prefix from one node after another."""
+class Watcher:
+    """Watches a prefix, and moves from node to node."""
 
     def __init__(self, world: CoordinationWorld, number: int) -> None:
         self.position = 0
-        self.got: list[Told] = []
+        self.received: list[Event] = []
         self._since = 0  # it has everything after this revision
         self._world = world
         self._rng = world.rng(f"follower {number}")
@@ -232,8 +234,8 @@ class Follower:
             machine = process.engine.machine
             if machine.revision >= self.position and (
                 not self.position or self.position < machine.history.floor
-            ):  # what there is now stands in for what was missed
-                self.got.clear()
+            ):  # Start over from the current state.
+                self.received.clear()
                 self._since = self.position = machine.revision
             self._connection = Connection(self, process, self._prefix, self._rng)
             world.counts["watches"] += 1
@@ -241,29 +243,30 @@ class Follower:
 
     def check(self) -> None:
         expected = [
-            told
-            for told in self._world.truth
-            if self._since < told[0] <= self.position and told[1].startswith(self._prefix)
+            event
+            for event in self._world.committed_events
+            if self._since < event[0] <= self.position and event[1].startswith(self._prefix)
         ]
-        if self.got != expected:
-            missing = [told for told in expected if told not in self.got]
+        if self.received != expected:
+            missing = [event for event in expected if event not in self.received]
             raise Violation(
-                "watch", f"{self._prefix!r} since {self._since}: {len(self.got)} changes came, not {missing}"
+                "watch",
+                f"{self._prefix!r} since {self._since}: got {len(self.received)} changes, missing {missing}",
             )
 
 
 class Connection:
-    """One node's cursor for a follower."""
+    """A watcher's cursor on one node."""
 
     def __init__(
-        self, follower: Follower, process: CoordinationProcess, prefix: bytes, rng: random.Random
+        self, watcher: Watcher, process: CoordinationProcess, prefix: bytes, rng: random.Random
     ) -> None:
-        self.position = follower.position
-        self._follower = follower
+        self.position = watcher.position
+        self._watcher = watcher
         self._process = process
         self._rng = rng
         self._open = True
-        self._feed = process.watches.follow(self, ((prefix, prefix_end(prefix)),), Plain())
+        self._feed = process.watches.follow(self, ((prefix, prefix_end(prefix)),), PlainEncoding())
 
     def close(self) -> None:
         if self._open and self._process.owner.alive:
@@ -273,7 +276,7 @@ class Connection:
     def take(self, *, last: bool) -> bool | None:
         if not self._open:
             return None
-        if self._rng.random() < 0.1:  # a reader that is slow for a moment
+        if self._rng.random() < 0.1:  # Simulate a slow reader.
             watches = self._process.watches
             self._process.pause(lambda: watches.resume(self._feed, self) if self._open else None)
             return None
@@ -282,20 +285,20 @@ class Connection:
         except Compacted:
             self.close()
             return None
-        self.position = self._follower.position = piece.position
+        self.position = self._watcher.position = piece.position
         if piece.message:
-            self._follower.got += map(tuple, msgspec.msgpack.decode(piece.message))
+            self._watcher.received += map(tuple, msgspec.msgpack.decode(piece.message))
         return not self._feed.is_caught_up(piece.position)
 
     def progress(self, revision: int) -> None:
-        self._follower.position = max(self.position, revision)
+        self._watcher.position = max(self.position, revision)
 
     def fail(self, error: RaftkvError) -> None:
         self.close()
 
 
 class Holder:
-    """Takes a lease, hangs a claim on it, keeps it for a while, writes as long as it may, and forgets it."""
+    """Acquires a lease and a lock, renews and makes fenced writes for a while, then abandons both."""
 
     def __init__(self, world: CoordinationWorld, number: int) -> None:
         self.stopping = False
@@ -304,7 +307,7 @@ class Holder:
         self._ttl_s = self._rng.choice((0.3, 0.8, 2.0))
         self._lease = 0
         self._token = 0
-        self._keeps_until = 0.0
+        self._renews_until = 0.0
         world.scheduler.after(self._rng.uniform(0.5, 2.0), None, self._act)
 
     def _act(self) -> None:
@@ -317,8 +320,8 @@ class Holder:
             return
         if not self._lease:
             self._submit(process, operations.GrantLease(int(self._ttl_s * 1000)), self._granted)
-        elif world.scheduler.now < self._keeps_until:
-            world.scheduler.after(0.0, process.owner, self._keep, process, self._lease)
+        elif world.scheduler.now < self._renews_until:
+            world.scheduler.after(0.0, process.owner, self._renew, process, self._lease)
             if self._token:
                 write = operations.Increment(b"w/1", 1)
                 self._submit(process, operations.Fenced(b"lock/", self._token, write), self._wrote)
@@ -326,7 +329,10 @@ class Holder:
             self._lease = self._token = 0
 
     def _submit(
-        self, process: CoordinationProcess, asked: operations.Command, done: Callable[[float, Applied], None]
+        self,
+        process: CoordinationProcess,
+        operation: operations.Command,
+        done: Callable[[float, Applied], None],
     ) -> None:
         now = self._world.scheduler.now
 
@@ -336,31 +342,31 @@ class Holder:
 
         def submit() -> None:
             with contextlib.suppress(RaftkvError):
-                process.engine.propose([command.encode(asked)], ended)
+                process.engine.propose([command.encode(operation)], ended)
 
         self._world.scheduler.after(0.0, process.owner, submit)
 
-    def _granted(self, asked: float, applied: Applied) -> None:
+    def _granted(self, requested_at: float, applied: Applied) -> None:
         result = applied.result
         if isinstance(result, LeaseGranted) and not self._lease:
             self._lease = result.lease
-            self._keeps_until = asked + self._rng.uniform(0.0, 3.0)
-            self._world.promise(result.lease, asked, self._ttl_s)
+            self._renews_until = requested_at + self._rng.uniform(0.0, 3.0)
+            self._world.promise(result.lease, requested_at, self._ttl_s)
             process = self._world.process(self._rng)
             if process is not None:
                 claim = operations.LeasedPut(b"lock/%x" % result.lease, b"", lease=result.lease)
                 self._submit(process, claim, self._claimed)
 
-    def _claimed(self, asked: float, applied: Applied) -> None:
+    def _claimed(self, requested_at: float, applied: Applied) -> None:
         self._token = getattr(applied.result, "revision", 0)
 
-    def _wrote(self, asked: float, applied: Applied) -> None:
+    def _wrote(self, requested_at: float, applied: Applied) -> None:
         if isinstance(applied.result, LockLost | LeaseEnded):
             self._world.counts["lock lost"] += 1
 
-    def _keep(self, process: CoordinationProcess, lease: int) -> None:
+    def _renew(self, process: CoordinationProcess, lease: int) -> None:
         """Mirrors `coordination.keep_alive`."""
-        engine, asked = process.engine, self._world.scheduler.now
+        engine, requested_at = process.engine, self._world.scheduler.now
         term = engine.core.term
         if not engine.core.leading or engine.deadlines.keep(lease) is None:
             return
@@ -369,7 +375,7 @@ class Holder:
             leads = error is None and engine.core.leading and engine.core.term == term
             if leads and engine.deadlines.keep(lease) is not None:
                 self._world.counts["leases kept"] += 1
-                self._world.promise(lease, asked, self._ttl_s)
+                self._world.promise(lease, requested_at, self._ttl_s)
 
         with contextlib.suppress(RaftkvError):
             engine.read_index(confirmed)
@@ -382,21 +388,21 @@ def founding(names: tuple[str, ...]) -> Membership:
 def run_coordination(seed: int, nodes: int = 3, transcript: Callable[[str], None] | None = None) -> Result:
     rng = random.Random(f"{seed} messages")
     with (
-        small_bounds(random.Random(f"{seed} bounds")),
+        small_limits(random.Random(f"{seed} bounds")),
         mock.patch.object(feeds, "PIECE_BYTES", rng.choice((1, 50, feeds.PIECE_BYTES))),
         mock.patch.object(feeds, "STEP_WORK", rng.choice((0.1, feeds.STEP_WORK))),
     ):
         return CoordinationWorld(seed, nodes, transcript=transcript).run()
 
 
-# --- planted bugs ----------------------------------------------------------------------------------------
+# --- mutants ---------------------------------------------------------------------------------------------
 
 MUTANTS = tuple(
-    Mutant(name, story, tuple(Edit(*edit) for edit in edits))
-    for name, story, *edits in (
+    Mutant(name, description, tuple(Edit(*edit) for edit in edits))
+    for name, description, *edits in (
         (
-            "leases-go-on-under-a-new-leader",
-            "a new leader goes by the time at which it applied the grant",
+            "new-leader-keeps-old-deadlines",
+            "a new leader counts a TTL from when it applied the grant",
             (
                 engine.Engine,
                 "_begin_to_lead",
@@ -411,8 +417,8 @@ MUTANTS = tuple(
             ),
         ),
         (
-            "kept-without-a-majority",
-            "a leader that was cut off tells holders that their leases were kept",
+            "renewed-without-a-majority",
+            "a partitioned leader confirms lease renewals",
             (
                 core.Core,
                 "confirmed_sequence",
@@ -421,13 +427,13 @@ MUTANTS = tuple(
             ),
         ),
         (
-            "kept-while-it-ends",
-            "a lease whose end is on its way is kept all the same",
+            "renewed-while-expiring",
+            "a lease is renewed although its expiry was already proposed",
             (lease_deadlines.Deadlines, "keep", "or lease in self._ending", ""),
         ),
         (
             "pauses-count",
-            "leases go on while the clock jumps",
+            "a clock jump counts against a lease's TTL",
             (
                 lease_deadlines.Deadlines,
                 "_advance",
@@ -436,13 +442,13 @@ MUTANTS = tuple(
             ),
         ),
         (
-            "whole-when-made",
-            "a watcher takes a message made for another one for all there is",
+            "cached-message-catches-up",
+            "a watcher that gets a cached message assumes that it has caught up",
             (feeds.Feed, "is_caught_up", "position >= self._machine().revision", "True"),
         ),
         (
             "woken-too-late",
-            "a watcher that waited begins behind the change that woke it",
+            "an idle watcher skips the change that woke it",
             (
                 watches.Watches,
                 "_wake_changed",
@@ -452,7 +458,7 @@ MUTANTS = tuple(
         ),
         (
             "half-a-revision",
-            "a message ends in the midst of a revision",
+            "a message ends in the middle of a revision",
             (feeds.Feed, "_build", "if size >= PIECE_BYTES and not continues:", "if size:"),
             (feeds.Feed, "_build", "self._make_batch(revisions[-1][0], ", "self._make_batch(revision, "),
         ),
@@ -464,15 +470,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Watches and leases in simulated time.")
     parser.add_argument("--seeds", type=int, default=100)
     parser.add_argument("--start", type=int, default=0)
-    parser.add_argument("--mutant", help="a planted bug by name, or all")
+    parser.add_argument("--mutant", help="a mutant's name, or all")
     parser.add_argument("--trace", action="store_true")
     options = parser.parse_args()
     logging.disable(logging.CRITICAL)
     seeds = range(options.start, options.start + options.seeds)
     if options.mutant is None:
         return _simulate(seeds, trace=options.trace)
-    chosen = [each for each in MUTANTS if options.mutant in ("all", each.name)]
-    escaped = [each.name for each in chosen if not _is_found(each, seeds)]
+    chosen = [mutant for mutant in MUTANTS if options.mutant in ("all", mutant.name)]
+    escaped = [mutant.name for mutant in chosen if not _is_found(mutant, seeds)]
     print(f"{len(chosen)} mutants, {len(chosen) - len(escaped)} found")
     return 1 if escaped or not chosen else 0
 

@@ -1,19 +1,19 @@
-"""A directory that behaves as badly as a real one may. Deterministic from one `random.Random`.
+"""An in-memory `raftkv.journal.disk.Disk` with worst-case crash behavior, driven by one `random.Random`.
 
-It implements `raftkv.journal.disk.Disk`. What a process sees is the page cache; what a power cut leaves is:
+Reads see the page cache. A power cut has these effects:
 
-- of the sectors (512 bytes) written since the last sync: none, all, the first ones, whole pages here and
-  there, or any subset; a write that the crash interrupted stops at any byte besides;
-- of a file's length: what is needed to hold the sectors that got there, or more;
-- of the names changed since the last directory sync: each its old value or any later one, on its own.
+- Of the 512-byte sectors written since the last sync, it keeps none, all, a prefix, some whole pages, or any
+  subset. An interrupted write may also stop at any byte.
+- A file is at least long enough to hold its surviving sectors.
+- Each name that changed since the last directory sync independently has its old value or any later one.
 
-A failed sync is worse than none: any part of the sectors got there, and the kernel holds the rest for clean.
-The next sync succeeds and writes none of them, and reads show what no disk has (fsyncgate; "Can Applications
-Recover from fsync Failures?", USENIX ATC 2020).
+A failed sync persists any subset of the dirty sectors and marks the rest clean. The next sync succeeds
+without writing them, so reads return data that is not on disk (fsyncgate; "Can Applications Recover from
+fsync Failures?", USENIX ATC 2020).
 
-Operations are counted from 1, so that a sweep can stop at every one: `crash_at` raises `Crash` in the middle
-of that operation, `fail_at` fails it with an errno. Then `kill()` or `power_cut()`, and a new process may
-`lock()`.
+Operations are numbered from 1, so that a sweep can stop at each one. `crash_at` raises `Crash` in the middle
+of that operation, and `fail_at` fails it with an errno. After `kill()` or `power_cut()`, a new process may
+`lock()` the disk.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Crash(BaseException):
 
 @dataclass(eq=False, slots=True)
 class _Inode:
-    """`cached` is what reads see, `durable` what the disk has; both without trailing zeros up to the size."""
+    """`cached` is the page cache and `durable` is the disk. Both are implicitly zero-padded to their size."""
 
     cached: bytearray = field(default_factory=bytearray)
     size: int = 0
@@ -63,7 +63,7 @@ class _Inode:
         for number in sectors:
             start, end = number * SECTOR, min((number + 1) * SECTOR, len(self.cached))
             if start >= end:
-                continue  # cut away meanwhile
+                continue  # truncated since the write
             if len(self.durable) < end:
                 self.durable.extend(bytes(end - len(self.durable)))
             self.durable[start:end] = self.cached[start:end]
@@ -78,12 +78,12 @@ class MemoryDisk:
     ) -> None:
         self.directory = "memory"
         self.operations = 0
-        self.trail: list[str] | None = None  # a list: what each operation was, from then on
+        self.trail: list[str] | None = None  # set to a list to record each operation
         self.crash_at: int | None = None
         self.fail_at: dict[int, int] = {}
         self.capacity_bytes = capacity_bytes
         self.preallocates = preallocates
-        self.sync_later: SyncLater | None = None  # None: no kernel that syncs without a thread
+        self.sync_later: SyncLater | None = None  # None if the kernel has no asynchronous sync
         self._rng = rng
         self._life = 0
         self._locked = False
@@ -93,7 +93,7 @@ class MemoryDisk:
         self._changed: dict[str, list[_Inode | None]] = {}  # name -> its values since the last directory sync
 
     def __deepcopy__(self, memo: dict[int, object]) -> MemoryDisk:
-        """The generator's state is 625 numbers: copying each took as long as all the rest."""
+        """Copies the generator's state in bulk. deepcopy took half its time on those 625 numbers."""
         rng = memo[id(self._rng)] = random.Random()
         rng.setstate(self._rng.getstate())
         copied = memo[id(self)] = self.__class__.__new__(self.__class__)
@@ -107,11 +107,11 @@ class MemoryDisk:
         self._fail_next_sync = True
 
     def rot(self, name: str) -> None:
-        """A bit of the file changes."""
+        """Flips a bit in the file."""
         self._names[name].cached[0] ^= 1
 
     def kill(self) -> None:
-        """The process is gone (kill -9); the page cache is not."""
+        """Simulates kill -9. The page cache survives."""
         self._life += 1
         self._locked = False
         self._fail_next_sync = False
@@ -119,7 +119,7 @@ class MemoryDisk:
         self.fail_at = {}
 
     def power_cut(self) -> None:
-        """The machine is gone, with all that the disk does not have."""
+        """Simulates a power failure. Unsynced data may be lost."""
         self.kill()
         names = dict(self._durable_names)
         for name, values in self._changed.items():
@@ -136,7 +136,7 @@ class MemoryDisk:
 
     def _forget(self, inode: _Inode) -> None:
         inode.persist(self.survivors(inode.sectors()))
-        if inode.size > inode.durable_size:  # a length is metadata, and may get there before the data
+        if inode.size > inode.durable_size:  # The length is metadata, and may reach the disk before the data.
             inode.durable_size = self._rng.choice((inode.durable_size, inode.size))
         inode.size = inode.durable_size
         inode.cached = bytearray(inode.durable)
@@ -208,7 +208,7 @@ class MemoryDisk:
             self._changed = {}
         self._end_if(crashed)
 
-    # --- inside -----------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------
 
     @property
     def used_bytes(self) -> int:
@@ -219,7 +219,7 @@ class MemoryDisk:
         return self._life
 
     def room_for(self, more: int) -> int:
-        """How many of `more` bytes there is room for."""
+        """Returns how many of `more` additional bytes fit on the disk."""
         if self.capacity_bytes is None:
             return more
         return max(0, min(more, self.capacity_bytes - self.used_bytes))
@@ -260,7 +260,7 @@ class MemoryDisk:
 
 
 class MemoryFile:
-    """A file of a `MemoryDisk`, open in one life of its process."""
+    """An open file of a `MemoryDisk`. It is valid until its process dies."""
 
     def __init__(self, disk: MemoryDisk, inode: _Inode, name: str) -> None:
         self._disk = disk
@@ -325,5 +325,5 @@ class MemoryFile:
         inode.dirty.append((offset, offset + len(data)))
 
     def _check(self, kind: str) -> bool:
-        assert self._life == self._disk.life, "a process that is gone still writes"
+        assert self._life == self._disk.life, "a dead process wrote to the disk"
         return self._disk.operate(kind, self._name)

@@ -1,7 +1,8 @@
-"""The schedule of faults of one run, drawn from the seed before anything happens.
+"""The fault schedule of one run, derived from the seed before the run starts.
 
-Swarm testing (Groce 2012): each run draws which kinds it has and how dense they are, so that some runs
-are all partitions and others all power cuts; a mixture of everything in every run finds less.
+This is swarm testing (Groce 2012): each run picks its own subset of fault kinds and its own fault rate. Some
+runs have only partitions and others only power cuts, which finds more bugs than mixing everything in every
+run.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-# kind -> how often it is drawn, among those that a run has
+# fault kind -> relative weight among the kinds that a run enables
 KINDS: dict[str, int] = {
     "kill": 4,
     "power_cut": 4,

@@ -1,27 +1,25 @@
-"""Invariants that are checked incrementally after every event: an event that changed nothing costs a few
-comparisons.
+"""Raft's safety properties, checked incrementally after every event.
 
-The checker knows more than any node: every entry that was ever in a log, every entry that was ever
-committed, and what each disk would give back after a power cut. Disks are told apart, not names: a member
-that lost its disk is another one. A disk that is gone counts on with what it held, since what it
-acknowledged was so. From that the checker holds, with Raft's own names:
+The checker has a global view: every entry that was ever in a log, every entry that was ever committed, and
+what each disk would recover after a power cut. It tracks disks rather than names, since a member that lost
+its disk is a different member. A lost disk still counts for the entries that it acknowledged.
 
-- election safety: one leader a term, elected by a majority of the disks that its own log names;
-- log matching: (index, term) names one payload, and one entry before it;
-- leader completeness: the leader of a later term holds all that was committed in earlier ones;
-- state-machine safety: an index has one committed entry for ever, on every node and across restarts, and
-  a node applies just that, in order, once: its state's fingerprint is that of a reference replica;
-- applied <= committed <= durable on a majority of the disks that the committing node's log names, its own
-  among them if it leads, at that moment;
-- what a leader believes of a peer's disk is true;
-- a node's log loses nothing that it knew as committed; its term and commit index never go back in one
-  incarnation;
-- a promise is durable before it is sent: `spoke_of_term` and `spoke_of_log` check the disk.
+It checks these properties:
 
-Recovery is checked too: what a node reads back at its start is what its last finished sync wrote, or what
-the sync in flight wrote, and nothing else.
+- Election safety: a term has at most one leader, elected by a majority of the voters in its own log.
+- Log matching: (index, term) identifies one payload and one preceding entry.
+- Leader completeness: a leader's log holds every entry that was committed in an earlier term.
+- State machine safety: the committed entry at an index never changes, on any node or across restarts. Nodes
+  apply entries in order and exactly once, so their state matches a reference replica's.
+- Applied entries are committed. An entry is committed only while it is durable on a majority of the voters in
+  the committing node's log, including that node if it is the leader.
+- A leader's match indexes agree with its peers' disks.
+- A log never loses an entry that its node knew to be committed. The term and the commit index never decrease
+  within one incarnation.
+- Votes and acknowledgements are durable before they are sent (`check_term_durable`, `check_log_durable`).
+- Recovery returns the state of the last completed sync, or of the sync that was in flight.
 
-Sources: Raft (Ongaro, Ousterhout 2014), figure 3 and §5; docs of `raftkv.raft.engine` on the gate.
+Sources: Raft (Ongaro and Ousterhout 2014), figure 3 and §5; the durability gate in `raftkv.raft.engine`.
 """
 
 from __future__ import annotations
@@ -36,14 +34,14 @@ from raftkv.raft.quorum import majority
 Entry = tuple[bytes, int, int]  # PySyncObj's order: (payload, index, term)
 
 
-# (a number that changes whenever the log does, term, is it the leader, commit index, last applied)
-Now = tuple[int, int, bool, int, int]
+# (log version, term, is leader, commit index, last applied)
+RaftState = tuple[int, int, bool, int, int]
 
 
 class Violation(BaseException):
-    """Something that must never be so was so. `kind` is stable, the message is for people.
+    """A broken invariant. `kind` is a stable identifier, and the message gives the details.
 
-    Not an Exception: the engine's edge, which catches those, must not take it for a failure of its own.
+    It is not an Exception, so that the engine's own error handling cannot catch it.
     """
 
     def __init__(self, kind: str, message: str) -> None:
@@ -59,10 +57,10 @@ class View(Protocol):
     term: int
     is_leader: bool
 
-    def now(self) -> Now: ...
+    def now(self) -> RaftState: ...
     @property
     def voters(self) -> Sequence[str]:
-        """Their disks, by the membership in effect here."""
+        """The voters' disks, according to this node's current membership."""
 
     def log(self) -> Sequence[Entry]: ...
     def fingerprint(self) -> object: ...
@@ -79,7 +77,7 @@ class Durable:
     entries: Sequence[Entry]
 
     def is_suffix_of(self, other: Durable) -> bool:
-        """The first entry of a log stands for its index and term only."""
+        """A log's first entry is compared by index and term only."""
         first, *rest = self.entries
         tail = other.entries[-len(self.entries) :]
         ours = (self.term, self.voted_for, first[1:], rest)
@@ -89,7 +87,7 @@ class Durable:
         if not self.entries:
             return False  # the node has not joined a cluster yet
         first = self.entries[0][1]
-        if index <= first:  # behind a snapshot, whose index was committed when it was taken
+        if index <= first:  # covered by a snapshot, and therefore committed
             return index < first or self.entries[0][2] == term
         return index - first < len(self.entries) and self.entries[index - first][2] == term
 
@@ -102,7 +100,7 @@ class _Seen:
     is_leader: bool = False
     commit_index: int = 0
     last_applied: int = 0
-    now: Now = (-1, 0, False, 0, 0)
+    now: RaftState = (-1, 0, False, 0, 0)
     log: Sequence[Entry] = ()
     matches: dict[str, int] = field(default_factory=dict)
 
@@ -117,13 +115,13 @@ class _Committed:
 
 @dataclass(slots=True)
 class Invariants:
-    """Each dictionary that is keyed by a string is keyed by a disk."""
+    """All dictionaries with string keys are keyed by disk."""
 
     apply_reference: Callable[[int, bytes], object]  # (index, payload) -> fingerprint after it
     durable: dict[str, Durable] = field(default_factory=dict)
-    on_disk: dict[str, Durable | None] = field(default_factory=dict)  # the sync on its way, if there is one
+    on_disk: dict[str, Durable | None] = field(default_factory=dict)  # the sync in flight, if any
     leaders: dict[int, str] = field(default_factory=dict)  # term -> its leader's disk
-    voters: Sequence[str] = ()  # by the newest membership that is committed
+    voters: Sequence[str] = ()  # according to the newest committed membership
     committed: list[_Committed] = field(default_factory=list)
     fingerprints: list[object] = field(default_factory=list)
     _entries: dict[tuple[int, int], tuple[bytes, int | None]] = field(default_factory=dict)
@@ -131,7 +129,7 @@ class Invariants:
     _votes: dict[tuple[str, int], str] = field(default_factory=dict)  # (disk, term) -> name
 
     def formed(self, payload: bytes, voters: Sequence[str]) -> None:
-        """Entry 1, of term 0, is on every disk before any member starts."""
+        """Records entry 1 of term 0, which is on every disk before any member starts."""
         self.voters = voters
         self.committed.append(_Committed(0, payload, 0, "everybody"))
         self.fingerprints.append(self.apply_reference(1, payload))
@@ -163,7 +161,7 @@ class Invariants:
                 if index != seen.matches.get(disk, 0):
                     self._observe_match(view, seen, disk, index)
 
-    def _observe_change(self, view: View, seen: _Seen, now: Now) -> None:
+    def _observe_change(self, view: View, seen: _Seen, now: RaftState) -> None:
         version, term, is_leader, commit_index, last_applied = now
         if version != seen.now[0]:
             self._observe_log(view, seen)
@@ -191,7 +189,7 @@ class Invariants:
             start = len(before)  # appended or unchanged: log matching guarantees the same prefix
         else:
             start = 0
-            self._check_nothing_committed_is_gone(view, seen, before, log)
+            self._check_no_committed_entry_lost(view, seen, before, log)
         for at in range(start, len(log)):
             self._check_entry(view, log, at)
 
@@ -205,7 +203,7 @@ class Invariants:
             )
         previous_term = None if before is None else before[2]
         if at == 0 and (index > 1 or payload == NO_OP):
-            return  # stands for a snapshot's (index, term) only: its payload is never read
+            return  # This entry only marks a snapshot's index and term. Its payload is never read.
         known = self._entries.get((index, term))
         if known is None:
             self._entries[index, term] = (payload, previous_term)
@@ -221,7 +219,7 @@ class Invariants:
                 f" elsewhere one of term {known[1]}",
             )
 
-    def _check_nothing_committed_is_gone(
+    def _check_no_committed_entry_lost(
         self, view: View, seen: _Seen, before: Sequence[Entry], log: Sequence[Entry]
     ) -> None:
         first, last = log[0][1], log[-1][1]
@@ -231,10 +229,10 @@ class Invariants:
             if index > last or log[index - first][2] != term:
                 raise Violation(
                     "committed entry lost",
-                    f"{view.name} dropped entry {index} of term {term}, committed here",
+                    f"{view.name} dropped entry {index} of term {term}, which it had committed",
                 )
         if first > max(seen.commit_index, self.last_committed):
-            raise Violation("log", f"{view.name} dropped its log up to {first}, beyond all that is committed")
+            raise Violation("log", f"{view.name} dropped its log up to {first}, beyond the commit index")
 
     def _observe_commit(self, view: View, seen: _Seen, commit_index: int) -> None:
         if commit_index < seen.commit_index:
@@ -244,7 +242,7 @@ class Invariants:
         if commit_index > last:
             raise Violation("commit", f"{view.name} committed {commit_index}, its log ends at {last}")
         for index in range(max(seen.commit_index + 1, first), commit_index + 1):
-            self._check_committed(view, log[index - first], standing_for_snapshot=index == first)
+            self._check_committed(view, log[index - first], is_snapshot_marker=index == first)
         if view.is_leader and seen.is_leader and log[commit_index - first][2] != view.term:
             raise Violation(
                 "commit rule",
@@ -252,14 +250,16 @@ class Invariants:
                 f" of term {log[commit_index - first][2]}",
             )
         if first > self.last_committed:
-            raise Violation("commit", f"{view.name} starts at {first}; committed is {self.last_committed}")
+            raise Violation(
+                "commit", f"{view.name} starts at {first}; the commit index is {self.last_committed}"
+            )
         seen.commit_index = commit_index
 
-    def _check_committed(self, view: View, entry: Entry, *, standing_for_snapshot: bool) -> None:
+    def _check_committed(self, view: View, entry: Entry, *, is_snapshot_marker: bool) -> None:
         payload, index, term = entry
         if index <= self.last_committed:
             known = self.committed[index - 1]
-            if known.term != term or (known.payload != payload and not standing_for_snapshot):
+            if known.term != term or (known.payload != payload and not is_snapshot_marker):
                 raise Violation(
                     "state-machine safety",
                     f"{view.name} commits entry {index} of term {term};"
@@ -297,7 +297,7 @@ class Invariants:
         if self._votes and len(votes.intersection(voters)) < majority(len(voters)):
             raise Violation(
                 "election safety",
-                f"{leader} leads in term {term} with the votes of {sorted(votes)}; by its log {voters} vote",
+                f"{leader} leads in term {term} with the votes of {sorted(votes)}; its voters are {voters}",
             )
         log = seen.log
         first, last = log[0][1], log[-1][1]
@@ -319,7 +319,7 @@ class Invariants:
         if index > last or (index >= first and not durable.holds(index, seen.log[index - first][2])):
             raise Violation(
                 "match",
-                f"{view.name} leads in term {view.term} and believes that {disk} agrees up to {index}",
+                f"{view.name} leads in term {view.term} and has a wrong match index {index} for {disk}",
             )
 
     def _observe_applied(self, view: View, seen: _Seen, last_applied: int) -> None:
@@ -327,14 +327,14 @@ class Invariants:
             raise Violation("applied went back", f"{view.name} from {seen.last_applied} to {last_applied}")
         if last_applied > seen.commit_index or last_applied > self.last_committed:
             raise Violation(
-                "applied", f"{view.name} applied {last_applied}, committed is {seen.commit_index}"
+                "applied", f"{view.name} applied {last_applied}, but committed only {seen.commit_index}"
             )
         seen.last_applied = last_applied
-        found, expected = view.fingerprint(), self.fingerprints[last_applied - 1]
-        if found != expected:
+        actual, expected = view.fingerprint(), self.fingerprints[last_applied - 1]
+        if actual != expected:
             raise Violation(
                 "state-machine safety",
-                f"{view.name} at index {last_applied} is {found}, should be {expected}",
+                f"{view.name} at index {last_applied} is {actual}, should be {expected}",
             )
 
     # --- disks ----------------------------------------------------------------------------------------
@@ -351,13 +351,15 @@ class Invariants:
     def recovered(self, disk: str, state: Durable, *, shortened: bool = False) -> None:
         """Checks what the journal returned at startup. If `shortened`, a snapshot may replace its start."""
         possible = [self.durable.get(disk), self.on_disk.pop(disk, None)]
-        is_suffix = shortened and any(each is not None and state.is_suffix_of(each) for each in possible)
+        is_suffix = shortened and any(
+            candidate is not None and state.is_suffix_of(candidate) for candidate in possible
+        )
         if possible[0] is not None and state not in possible and not is_suffix:
             raise Violation("recovery", f"{disk} {_difference(possible[0], state)}")
         self.durable[disk] = state
 
     def _check_still_durable(self, disk: str, before: Durable, now: Durable) -> None:
-        """A disk may lose what was committed only while a majority of others has it."""
+        """A disk may drop a committed entry only while a majority still holds it."""
         if not before.entries:
             return  # the cluster is being formed
         index = min(self.last_committed, before.entries[-1][1])
@@ -370,13 +372,13 @@ class Invariants:
                 "durability", f"{disk} drops entry {index} of term {term}, committed; it is left on {holders}"
             )
 
-    # --- what leaves a node -----------------------------------------------------------------------------
+    # --- outgoing messages ------------------------------------------------------------------------------
 
-    def spoke_of_term(self, disk: str, term: int, voted_for: str | None) -> None:
+    def check_term_durable(self, disk: str, term: int, voted_for: str | None) -> None:
         """Checks a message from `disk` that is valid only if `term` and its vote are durable."""
         durable = self.durable[disk]
         if durable.term < term:
-            raise Violation("gate", f"{disk} speaks in term {term}; its disk knows term {durable.term}")
+            raise Violation("gate", f"{disk} sends in term {term}; its durable term is {durable.term}")
         if voted_for is None:
             return
         if durable.term == term and durable.voted_for != voted_for:
@@ -387,7 +389,7 @@ class Invariants:
         if earlier != voted_for:
             raise Violation("two votes", f"{disk} votes for {voted_for} in term {term} after {earlier}")
 
-    def spoke_of_log(self, disk: str, term: int, index: int) -> None:
+    def check_log_durable(self, disk: str, term: int, index: int) -> None:
         """Checks an acknowledgement to the leader of `term` that `disk` holds its log up to `index`."""
         durable = self.durable[disk]
         if durable.term > term:
@@ -408,10 +410,10 @@ class Invariants:
             )
 
 
-def _difference(expected: Durable, found: Durable) -> str:
+def _difference(expected: Durable, actual: Durable) -> str:
     return (
-        f"recovered term {found.term}, vote {found.voted_for}, entries {_span(found.entries)};"
-        f" synced were term {expected.term}, vote {expected.voted_for}, entries {_span(expected.entries)}"
+        f"recovered term {actual.term}, vote {actual.voted_for}, entries {_span(actual.entries)};"
+        f" expected term {expected.term}, vote {expected.voted_for}, entries {_span(expected.entries)}"
     )
 
 

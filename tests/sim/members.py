@@ -1,13 +1,13 @@
-"""Worlds in which members come and go: spare nodes join, are promoted, are removed, lose their disks.
+"""Simulates membership changes: nodes join, are promoted, are removed and lose their disks.
 
-The decisions are raftkv's own: `KnownMembers` and `handshake.check_admission` admit and reject connections,
-`Forming` detects added members, `Engine.maintain_members` binds and promotes. What `node/raft_node.py`
-does with threads and sockets around them, `MemberProcess` does here in virtual time.
+The logic under test is raftkv's own. `KnownMembers` and `handshake.check_admission` admit connections,
+`Forming` detects added members, and `Engine.maintain_members` binds and promotes them. `MemberProcess`
+replaces the threads and sockets of `node/raft_node.py` with virtual time.
 
-A disk is lost only where the guarantees still hold: of voters at most one disk is lost at a time, and
-those with theirs are a majority. A removed member gets an empty disk, and may be added again. Members
-that are scaled away together keep their disks, and return on them. New disks may be behind a slow link, so
-that they take long to fetch the state.
+Disk loss stays within the fault model: at most one voter's disk is lost at a time, and the voters with intact
+disks form a majority. A removed member gets an empty disk and may be added again. Members that are removed by
+scaling down keep their disks and rejoin with them. A new disk may be behind a slow link, which prolongs its
+state transfer.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
 from raftkv.raft.quorum import majority
 from raftkv.snapshot.codec import Manifest
-from tests.sim.client import Refused, Request, Response
+from tests.sim.client import Refused, Request, Respond
 from tests.sim.disk import MemoryDisk
 from tests.sim.invariants import Entry, Violation
-from tests.sim.network import Doors
+from tests.sim.network import Handshake
 from tests.sim.node import (
     MEMBERSHIP_ENTRY,
     Caller,
@@ -49,23 +49,32 @@ from tests.sim.node import (
     Reference,
     disk_of,
     membership,
-    small_bounds,
+    small_limits,
 )
 from tests.sim.scheduler import Owner
 from tests.sim.world import Process, Result, World
 
-STEWARD_S = 0.2
-ADMINISTER_S = 10.0  # of a run; a change takes a few round trips, an added node a fetch of the state
+MAINTENANCE_S = 0.2
+DURATION_S = 10.0  # A change takes a few round trips, and a new node also fetches the state.
 CHANGE_TIMEOUT_S = 1.0
-REMOVED_S = 0.3  # until a removed node is wiped, or restarted by a supervisor
+REMOVED_S = 0.3  # delay until a removed node is wiped, or restarted by a supervisor
 
 # administrative action -> relative weight among the actions that a run enables
-ACTS = {"add": 6, "promote": 4, "remove": 4, "wipe": 4, "burst": 2, "hasty": 4, "replace": 4, "divide": 2}
+ACTIONS = {
+    "add": 6,
+    "promote": 4,
+    "remove": 4,
+    "wipe": 4,
+    "burst": 2,
+    "early change": 4,
+    "replace": 4,
+    "divide": 2,
+}
 REPLACE_S = 0.05  # interval between checks of a replacement's progress
 
 
 class MemberHost(NodeHost):
-    """A disk with an identity; `life` counts the disks that were lost before this one."""
+    """A host whose disk has an identity. `life` counts the disks that it has lost."""
 
     def __init__(self, world: MemberWorld, name: str) -> None:
         self.life = 0
@@ -83,7 +92,7 @@ class MemberHost(NodeHost):
         self.life += 1
         self.disk = disk_of(self.name, self.life)
         self.founding = self.joined = None
-        self.joining = self.rng.random() < 0.7  # else it comes back as it was started first
+        self.joining = self.rng.random() < 0.7  # otherwise it restarts with its original flags
         self.journal_disk = MemoryDisk(self.rng)
         self.snapshot_disk = MemoryDisk(self.rng)
         self.sync_failure_armed = False
@@ -120,12 +129,12 @@ class MemberProcess(NodeProcess):
             draw=lambda: f"{self._rng.getrandbits(128):032x}",
             joining=host.joining,
         )
-        self._act(self.forming.start())
-        self._world.scheduler.after(STEWARD_S, self.owner, self._steward)
+        self._perform(self.forming.start())
+        self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     # --- forming ------------------------------------------------------------------------------------------
 
-    def _act(self, actions: Iterable[Action]) -> None:
+    def _perform(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
                 case SendControl(peer, control):
@@ -149,7 +158,7 @@ class MemberProcess(NodeProcess):
                 self.fatal(result)
                 return
             assert result is None, result
-            self._act(self.forming.persisted())
+            self._perform(self.forming.persisted())
 
         self.run("journal", persist, persisted)
 
@@ -174,13 +183,13 @@ class MemberProcess(NodeProcess):
 
     def _on_role(self) -> None:
         if self.engine.core.role == "candidate" and self.disk not in self.voters:
-            raise Violation("candidate", f"{self.disk} stands for election; by its log {self.voters} vote")
-        rng = self._world.hasty
+            raise Violation("candidate", f"{self.disk} campaigns, but its log's voters are {self.voters}")
+        rng = self._world.early_change
         if rng is not None and self.is_leader and not self._world.settling:
-            self._world.hasty = None
-            self._world.scheduler.after(0.0, self.owner, self._world.change_hastily, self, rng)
+            self._world.early_change = None
+            self._world.scheduler.after(0.0, self.owner, self._world.change_after_election, self, rng)
 
-    # --- doors --------------------------------------------------------------------------------------------
+    # --- admission ----------------------------------------------------------------------------------------
 
     @property
     def admission_state(self) -> AdmissionState:
@@ -198,8 +207,8 @@ class MemberProcess(NodeProcess):
         if self.engine.core.membership_index != newest:
             raise Violation(
                 "membership",
-                f"{self.name} goes by the membership of entry {self.engine.core.membership_index}, the "
-                f"newest in its log is of {newest}",
+                f"{self.name} uses the membership of entry {self.engine.core.membership_index}, the "
+                f"newest in its log is entry {newest}",
             )
         return log
 
@@ -218,11 +227,11 @@ class MemberProcess(NodeProcess):
         if self.formed:
             self.known.effective = self.engine.membership
             self.known.learn(self.engine.core.committed_membership)
-        self._world.network.judge_again(self.name, self._stays)
+        self._world.network.recheck_admission(self.name, self._is_allowed)
         if self.known.committed is not None:
-            self._act(self.forming.membership_committed(self.known.committed))
+            self._perform(self.forming.membership_committed(self.known.committed))
 
-    def _stays(self, dialed: bool, peer: str, hello: Hello) -> bool:
+    def _is_allowed(self, dialed: bool, peer: str, hello: Hello) -> bool:
         return (not dialed or peer in self.dials) and self.check_admission(hello) is None
 
     def called(self, hello: Hello) -> None:
@@ -238,7 +247,7 @@ class MemberProcess(NodeProcess):
         hello = self.hellos[peer]
         if self.known.linked(hello):
             self._on_membership()
-        self._act(self.forming.peer_connected(hello))
+        self._perform(self.forming.peer_connected(hello))
         if self.formed:
             self.engine.peer_connected(peer)
 
@@ -253,16 +262,16 @@ class MemberProcess(NodeProcess):
         if isinstance(message, tuple):
             encoded, hello = message
             control: Control = decode_control(encoded)
-            self._act(self.forming.receive(hello, control))
+            self._perform(self.forming.receive(hello, control))
         elif self.formed:
             super().receive(sender, message)
 
-    def _steward(self) -> None:
+    def _maintain_members(self) -> None:
         if self.formed:
             self.engine.maintain_members(self.known.change_due)
-        self._world.scheduler.after(STEWARD_S, self.owner, self._steward)
+        self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
-    # --- what needs a cluster -------------------------------------------------------------------------------
+    # --- operations that require a cluster ------------------------------------------------------------------
 
     @property
     def term(self) -> int:
@@ -278,11 +287,11 @@ class MemberProcess(NodeProcess):
         else:
             self._world.scheduler.after(self._host.tick_s, self.owner, self._tick)
 
-    def submit(self, request: Request, answer: Response, timeout_s: float) -> None:
+    def submit(self, request: Request, respond: Respond, timeout_s: float) -> None:
         if self.formed:
-            super().submit(request, answer, timeout_s)
+            super().submit(request, respond, timeout_s)
         else:
-            answer(Refused())
+            respond(Refused())
 
     def campaign(self) -> None:
         if self.formed:
@@ -300,7 +309,7 @@ class MemberProcess(NodeProcess):
         """Mirrors the API: a leader hands over before it is removed."""
         if not self.formed:
             return
-        if not self._world.is_prudent(self.engine.membership, change):
+        if not self._world.is_safe_change(self.engine.membership, change):
             return
         if isinstance(change, Remove) and change.name == self.name:
             self.engine.transfer_leadership()
@@ -314,9 +323,9 @@ class MemberProcess(NodeProcess):
             caller.leave()
             self._world.log("refused", self.name, type(error).__name__, change)
         else:
-            if not settled:  # thesis §4.1 and its correction: two majorities might share no voter
+            if not settled:  # Thesis §4.1 and its correction: the two majorities might be disjoint.
                 raise Violation(
-                    "membership", f"{self.name} changes the members before its term may: {change}"
+                    "membership", f"{self.name} changes the membership too early in its term: {change}"
                 )
             self._world.counts[type(change).__name__.lower()] += 1
 
@@ -325,7 +334,9 @@ class MemberWorld(World):
     def __init__(self, seed: int, nodes: int, spares: int, transcript: Callable[[str], None] | None) -> None:
         self.committed = membership(tuple(f"n{number}" for number in range(1, nodes + 1)))
         self._history = [(1, self.committed)]
-        self.hasty: random.Random | None = None  # whoever is elected next changes something at once
+        self.early_change: random.Random | None = (
+            None  # if set, the next leader changes the membership at once
+        )
         self._replacing = False
         self._scaled: set[str] = set()  # members removed by scaling keep their disks
         reference = Reference()
@@ -346,18 +357,19 @@ class MemberWorld(World):
             nodes,
             MemberHost,  # type: ignore[arg-type]
             reference=apply,
-            duration_s=ADMINISTER_S,
+            duration_s=DURATION_S,
             transcript=transcript,
             spares=spares,
         )
-        lines = self.rng("lines")
-        self._slow = lines.choice((None, None, (0.05, 20_000.0), (0.2, 5_000.0)))  # (s, bytes a second)
+        link_rng = self.rng("lines")
+        # (delay in seconds, bytes per second).
+        self._slow = link_rng.choice((None, None, (0.05, 20_000.0), (0.2, 5_000.0)))
         for name in self.names[nodes:]:
             self._slow_down(name)
         self._schedule()
 
-    def doors(self) -> Doors:
-        def doors(dialer: MemberProcess, acceptor: MemberProcess) -> tuple[Hello, Hello] | None:
+    def handshake(self) -> Handshake:
+        def handshake(dialer: MemberProcess, acceptor: MemberProcess) -> tuple[Hello, Hello] | None:
             if acceptor.name not in dialer.dials:
                 return None
             own = dialer.admission_state.hello(target=acceptor.name, release="")
@@ -373,7 +385,7 @@ class MemberWorld(World):
             self.scheduler.after(0.0, acceptor.owner, acceptor.called, own)
             return own, other
 
-        return doors
+        return handshake
 
     def host(self, name: str) -> MemberHost:
         host = self.hosts[name]
@@ -384,7 +396,8 @@ class MemberWorld(World):
         return next(membership for at, membership in reversed(self._history) if at <= index)
 
     def joined(self, process: MemberProcess) -> None:
-        if self.processes[process.name] is process:  # else it is starting, and will be looked at
+        # Otherwise it is still starting, and `start` registers it.
+        if self.processes[process.name] is process:
             self.invariants.process_started(process)
 
     def exclude(self, process: MemberProcess) -> None:
@@ -398,12 +411,12 @@ class MemberWorld(World):
             return
         self._end(process, power_cut=True)
         self.network.process_ended(process, power_cut=True)
-        self.scheduler.after(REMOVED_S, None, self._start_again, process.name)
+        self.scheduler.after(REMOVED_S, None, self._restart, process.name)
 
-    def _start_again(self, name: str) -> None:
-        """In the end only members run."""
+    def _restart(self, name: str) -> None:
+        """Restarts the node. While the cluster settles, only members are restarted."""
         if self.settling and self.committed.member(name) is None:
-            self.scheduler.after(REMOVED_S, None, self._start_again, name)
+            self.scheduler.after(REMOVED_S, None, self._restart, name)
         else:
             self.start(name)
 
@@ -419,25 +432,23 @@ class MemberWorld(World):
             self.scheduler.after(REMOVED_S, None, self.start, name)
 
     def _slow_down(self, name: str) -> None:
-        """The line of a new disk."""
+        """Puts a node with a new disk behind slow links, if this run has them."""
         if self._slow is None or self.settling:
             return
         for link in self.network.links.values():
             if name in (link.source, link.target):
-                link.delay_s, link.bytes_a_second = self._slow
+                link.delay_s, link.bytes_per_second = self._slow
 
     def _settled(self) -> bool:
-        return (
-            super()._settled() and not self._goes_on_without_its_place() and not self._waits_for_its_place()
-        )
+        return super()._settled() and not self._has_removed_node_running() and not self._has_unbound_member()
 
-    def _waits_for_its_place(self) -> bool:
-        """Was added, and is there, but the cluster has not taken its disk."""
+    def _has_unbound_member(self) -> bool:
+        """Returns whether an added member is running, but the cluster has not bound its disk yet."""
         waiting = [name for name in self.committed.names if self.committed.instance(name) == ""]
         return any(name in self._scaled or self.processes[name] is not None for name in waiting)
 
-    def _goes_on_without_its_place(self) -> bool:
-        """A disk that is no member's any more learns it once a majority of the other voters refuses it."""
+    def _has_removed_node_running(self) -> bool:
+        """Returns whether a removed node still runs, although a majority of its peers rejects it."""
         return any(
             isinstance(process, MemberProcess)
             and process.formed
@@ -449,82 +460,86 @@ class MemberWorld(World):
     def _is_refused(self, process: MemberProcess) -> bool:
         assert process.known.committed is not None
         others = [name for name in process.known.committed.voters if name != process.name]
-        members = [name for name in others if self._has_its_disk(self.committed, name)]
+        members = [name for name in others if self._has_disk(self.committed, name)]
         return len(members) >= majority(len(others))
 
     def expected(self) -> list[Process] | None:
-        """The members whose disks the newest membership names, all of them there and part of it."""
-        members = [name for name in self.committed.names if self._has_its_disk(self.committed, name)]
+        """Returns the members whose disks are in the newest membership, or None until all have joined."""
+        members = [name for name in self.committed.names if self._has_disk(self.committed, name)]
         processes = [self.processes[name] for name in members]
-        there = [process for process in processes if process is not None and process.formed]
-        return there if len(there) == len(members) else None
+        running = [process for process in processes if process is not None and process.formed]
+        return running if len(running) == len(members) else None
 
-    def _has_its_disk(self, membership: Membership, name: str) -> bool:
+    def _has_disk(self, membership: Membership, name: str) -> bool:
         return membership.instance(name) == self.host(name).disk
 
     # --- the administrator ----------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
         rng = self.rng("administrator")
-        acts = rng.sample(list(ACTS), rng.randint(2, len(ACTS)))
-        acts = acts if "add" in acts else [*acts, "add"]
+        actions = rng.sample(list(ACTIONS), rng.randint(2, len(ACTIONS)))
+        actions = actions if "add" in actions else [*actions, "add"]
         gap_s = rng.choice((0.2, 0.4, 0.8))
         at = rng.uniform(1.0, 2.0)
-        while at < ADMINISTER_S - 1.0:
-            act = rng.choices(acts, [ACTS[each] for each in acts])[0]
-            self.scheduler.after(at, None, self._administer, act, random.Random(rng.getrandbits(32)))
+        while at < DURATION_S - 1.0:
+            action = rng.choices(actions, [ACTIONS[action] for action in actions])[0]
+            self.scheduler.after(at, None, self._administer, action, random.Random(rng.getrandbits(32)))
             at += rng.expovariate(1 / gap_s)
         scale = self.rng("scale")
         if scale.random() < 0.5:
-            self.scheduler.after(scale.uniform(1.0, ADMINISTER_S / 2), None, self._rescale, scale)
+            self.scheduler.after(scale.uniform(1.0, DURATION_S / 2), None, self._rescale, scale)
 
-    def _administer(self, act: str, rng: random.Random) -> None:
-        if act == "wipe":
+    def _administer(self, action: str, rng: random.Random) -> None:
+        if action == "wipe":
             self._wipe(rng)
-        elif act == "hasty":
-            self.hasty = rng
-        elif act == "replace":
+        elif action == "early change":
+            self.early_change = rng
+        elif action == "replace":
             self._replace(rng)
-        elif act == "divide":
-            self._move_a_partition(rng)
-        elif act == "burst":
-            for each in ("remove", "add", "add"):
-                self._propose(each, rng)
+        elif action == "divide":
+            self._move_partition(rng)
+        elif action == "burst":
+            for step in ("remove", "add", "add"):
+                self._propose(step, rng)
         else:
-            self._propose(act, rng)
+            self._propose(action, rng)
 
-    def change_hastily(self, process: MemberProcess, rng: random.Random) -> None:
-        """The change reaches only some of the members."""
-        now = process.engine.membership
-        learners = [name for name in now.learners if now.instance(name)]
+    def change_after_election(self, process: MemberProcess, rng: random.Random) -> None:
+        """Changes the membership right after an election, and partitions the leader so that only some members
+        receive the change.
+        """
+        current = process.engine.membership
+        learners = [name for name in current.learners if current.instance(name)]
         change = (
             Promote(rng.choice(learners))
             if learners and rng.random() < 0.6
-            else Remove(rng.choice(now.names))
+            else Remove(rng.choice(current.names))
         )
         process.change(change)
         others = [name for name in self.names if name != process.name]
-        self._apart([process.name, *rng.sample(others, rng.randint(0, 2))], rng.uniform(0.5, 2.5))
+        self._partition([process.name, *rng.sample(others, rng.randint(0, 2))], rng.uniform(0.5, 2.5))
 
-    # --- partitions that move ---
+    # --- moving partitions ---
 
-    def _divide(self, *side: str) -> None:
+    def _set_partition(self, *side: str) -> None:
         if not self.settling:
             self.log("divide", ",".join(side) or "nobody")
-            self.network.divide(side)
+            self.network.set_partition(side)
 
-    def _move_a_partition(self, rng: random.Random) -> None:
+    def _move_partition(self, rng: random.Random) -> None:
         at = 0.0
         for _ in range(rng.randint(2, 4)):
             side = rng.sample(self.names, rng.randint(1, majority(len(self.names))))
-            self.scheduler.after(at, None, self._divide, *side)
+            self.scheduler.after(at, None, self._set_partition, *side)
             at += rng.uniform(0.3, 1.5)
-        self.scheduler.after(at, None, self._divide)
+        self.scheduler.after(at, None, self._set_partition)
 
     def _replace(self, rng: random.Random) -> None:
-        """Some voters are removed and added again under their names, with empty disks. Another one is cut off
-        meanwhile and misses it; then the partition moves, and it meets them alone. Of five voters or more,
-        they and it are a majority by its log."""
+        """Replaces some voters with empty disks under the same names, while another voter is partitioned.
+
+        The partition then moves, so that the stale voter can reach only the replacements. With five or more
+        voters, they form a majority according to its log.
+        """
         leader = self._leading()
         if leader is None or self._replacing:
             return
@@ -537,38 +552,40 @@ class MemberWorld(World):
         replaced, away = others[:count], others[count : count + 1] if len(others) > 2 else []
         self._replacing = True
         self.counts["replace"] += 1
-        self._divide(*away)
+        self._set_partition(*away)
         disks = {name: self.host(name).disk for name in replaced}
         until = self.scheduler.now + rng.uniform(2.0, 5.0)
-        self._go_on_replacing(disks, away, until, rng)
+        self._continue_replacing(disks, away, until, rng)
 
-    def _go_on_replacing(
+    def _continue_replacing(
         self, disks: dict[str, str], away: Sequence[str], until: float, rng: random.Random
     ) -> None:
-        """`disks`: those that go, by the names that they leave behind."""
-        there = [self._replaced(name, disk) for name, disk in disks.items()]
-        if not all(there) and self.scheduler.now < until and not self.settling:
-            self.scheduler.after(REPLACE_S, None, self._go_on_replacing, disks, away, until, rng)
+        """`disks` maps the name of each member that is being replaced to its old disk."""
+        replaced = [self._replaced(name, disk) for name, disk in disks.items()]
+        if not all(replaced) and self.scheduler.now < until and not self.settling:
+            self.scheduler.after(REPLACE_S, None, self._continue_replacing, disks, away, until, rng)
             return
         self._replacing = False
-        self._divide(*away, *disks)
-        self.scheduler.after(rng.uniform(1.0, 4.0), None, self._divide)
+        self._set_partition(*away, *disks)
+        self.scheduler.after(rng.uniform(1.0, 4.0), None, self._set_partition)
 
     def _replaced(self, name: str, disk: str) -> bool:
-        """Takes the next step, from a member that runs on `disk` to one that runs on another."""
-        now = self.committed.instance(name)
-        if now is None and self.host(name).disk == disk:
+        """Takes the next step in replacing `disk`, and returns whether the member runs on a new one."""
+        current_disk = self.committed.instance(name)
+        if current_disk is None and self.host(name).disk == disk:
             self._lose_disk(name)
         leader = self._leading()
-        if leader is not None and now in (disk, None):
-            change = Remove(name) if now == disk else Add(_member(name), promote=True)
+        if leader is not None and current_disk in (disk, None):
+            change = Remove(name) if current_disk == disk else Add(_member(name), promote=True)
             self.scheduler.now_or_when_resumed(leader.owner, leader.change, change)
         process = self.processes[name]
-        return process is not None and process.formed and process.disk == now != disk
+        return process is not None and process.formed and process.disk == current_disk != disk
 
     def _rescale(self, rng: random.Random) -> None:
-        """Members are removed together, perhaps all but the leader. Some may be cut off and not hear of it.
-        Then they are added again, on the disks that they had."""
+        """Removes several members, possibly all but the leader, and adds them again with their old disks.
+
+        Some may be partitioned and never learn of their removal.
+        """
         leader = self._leading()
         if leader is None or self._replacing:
             return
@@ -579,25 +596,27 @@ class MemberWorld(World):
         self.counts["rescale"] += 1
         names = rng.sample(others, rng.randint(1, len(others)))
         self._scaled.update(names)
-        self._divide(*names[: rng.randint(0, len(others) // 2)])
-        self._go_on_rescaling(names, False, self.scheduler.now + rng.uniform(2.0, 5.0), rng)
+        self._set_partition(*names[: rng.randint(0, len(others) // 2)])
+        self._continue_rescaling(names, False, self.scheduler.now + rng.uniform(2.0, 5.0), rng)
 
-    def _go_on_rescaling(self, names: Sequence[str], added: bool, until: float, rng: random.Random) -> None:
-        """`added`: they are to be members, or else none."""
+    def _continue_rescaling(
+        self, names: Sequence[str], added: bool, until: float, rng: random.Random
+    ) -> None:
+        """Adds the named members if `added` is true, and removes them otherwise."""
         todo = [name for name in names if (self.committed.member(name) is not None) != added]
         if self.settling or self.scheduler.now > until or (added and not todo):
             self._replacing = False
-            self._divide()
+            self._set_partition()
             return
         if not todo:
             self.log("scaled away", ",".join(names))
-            self._divide()
+            self._set_partition()
             for name in names:
-                self.stop(name, power_cut=False, down_s=rng.uniform(0.0, 1.0), why="scaled away")
+                self.stop(name, power_cut=False, down_s=rng.uniform(0.0, 1.0), reason="scaled away")
         elif (leader := self._leading()) is not None:
             change = Add(_member(todo[0]), promote=True) if added else Remove(todo[0])
             self.scheduler.now_or_when_resumed(leader.owner, leader.change, change)
-        self.scheduler.after(REPLACE_S, None, self._go_on_rescaling, names, added or not todo, until, rng)
+        self.scheduler.after(REPLACE_S, None, self._continue_rescaling, names, added or not todo, until, rng)
 
     def _leading(self) -> MemberProcess | None:
         name = self._leader()
@@ -605,28 +624,30 @@ class MemberWorld(World):
         assert process is None or isinstance(process, MemberProcess)
         return process
 
-    def _propose(self, act: str, rng: random.Random) -> None:
+    def _propose(self, action: str, rng: random.Random) -> None:
         process = self._leading()
         if process is None:
             return
-        now = process.engine.membership
+        current = process.engine.membership
         change: Change | None = None
-        if act == "add":
-            outside = [name for name in self.names if now.member(name) is None]
+        if action == "add":
+            outside = [name for name in self.names if current.member(name) is None]
             if outside:
                 change = Add(_member(rng.choice(outside)), promote=rng.random() < 0.7)
-        elif act == "promote":
-            change = Promote(rng.choice(now.learners)) if now.learners else None
+        elif action == "promote":
+            change = Promote(rng.choice(current.learners)) if current.learners else None
         else:
-            lost = [name for name in now.names if not self._has_its_disk(now, name) and now.instance(name)]
-            change = Remove(rng.choice(lost or now.names))
+            lost = [
+                name for name in current.names if not self._has_disk(current, name) and current.instance(name)
+            ]
+            change = Remove(rng.choice(lost or current.names))
         if change is not None:
             self.scheduler.after(0.0, process.owner, process.change, change)
 
     def _wipe(self, rng: random.Random) -> None:
         name = rng.choice(self.names)
         if self.host(name).founding is None or not all(
-            self._may_lose(each, name) for each in self._memberships()
+            self._may_lose(membership, name) for membership in self._memberships()
         ):
             return
         self.log("wipe", name)
@@ -635,36 +656,38 @@ class MemberWorld(World):
 
     def _memberships(self) -> list[Membership]:
         """Returns the memberships that may be in effect on any node, now or after a restart."""
-        found = [self.committed]
+        memberships = [self.committed]
         for process in self.processes.values():
             if isinstance(process, MemberProcess) and process.formed:
-                found += [membership for _, membership in process.engine.core.configurations]
+                memberships += [membership for _, membership in process.engine.core.configurations]
         disks = [self.host(name).disk for name in self.names]
         known = self.invariants
         for durable in (*map(known.durable.get, disks), *map(known.on_disk.get, disks)):
             entries = () if durable is None else durable.entries
-            found += [decode_membership(p) for p, i, _ in entries if p[:1] == MEMBERSHIP_ENTRY and i > 1]
-        return [membership for membership in found if membership.version >= self.committed.version]
+            memberships += [
+                decode_membership(p) for p, i, _ in entries if p[:1] == MEMBERSHIP_ENTRY and i > 1
+            ]
+        return [membership for membership in memberships if membership.version >= self.committed.version]
 
-    def is_prudent(self, before: Membership, change: Change) -> bool:
+    def is_safe_change(self, before: Membership, change: Change) -> bool:
         """Voters must not change while a disk that the rest would need is lost. The leader may not have
         noticed yet, which would make two simultaneous failures."""
         if not isinstance(change, Remove | Promote):
             return True
         others = [name for name in before.voters if name != change.name]
         voters = [*others, change.name] if isinstance(change, Promote) else others
-        whole = [name for name in voters if self._has_its_disk(before, name)]
-        return len(whole) >= majority(len(voters))
+        intact = [name for name in voters if self._has_disk(before, name)]
+        return len(intact) >= majority(len(voters))
 
     def _may_lose(self, membership: Membership, name: str) -> bool:
-        """A learner may be promoted just now: then it is one of the voters that were lost."""
+        """Returns whether the node's disk may be lost. A learner counts too: it may be promoted any time."""
         voters = membership.voters
-        if membership.member(name) is None or not self._has_its_disk(membership, name):
+        if membership.member(name) is None or not self._has_disk(membership, name):
             return True
-        whole = [each for each in voters if self._has_its_disk(membership, each)]
+        intact = [voter for voter in voters if self._has_disk(membership, voter)]
         if name not in voters:
-            return len(whole) == len(voters) >= majority(len(voters) + 1)
-        return len(whole) == len(voters) and len(whole) - 1 >= majority(len(voters))
+            return len(intact) == len(voters) >= majority(len(voters) + 1)
+        return len(intact) == len(voters) and len(intact) - 1 >= majority(len(voters))
 
 
 def _member(name: str) -> Member:
@@ -672,7 +695,7 @@ def _member(name: str) -> Member:
 
 
 def run_members(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
-    with small_bounds(random.Random(f"{seed} bounds")):
+    with small_limits(random.Random(f"{seed} bounds")):
         world = MemberWorld(seed, nodes, 2, transcript)
         voters = [disk_of(name) for name in world.founders]
         world.invariants.formed(MEMBERSHIP_ENTRY + msgspec.json.encode(membership(world.founders)), voters)

@@ -1,11 +1,12 @@
-"""Bugs planted on purpose. Each must be found, or the simulation proves less than it says.
+"""Deliberate bugs that the simulation must detect (mutation testing).
 
-A mutant is a small edit to production code for the duration of a run: the function's source is patched,
-compiled and swapped in. If the text no longer matches, `planted` raises, so a
-mutant can't quietly turn into a run of correct code. Nothing in `raftkv` knows of mutants.
+A mutant is a small edit to production code that lasts for one run: the function's source is patched, compiled
+and swapped in. If the text no longer matches, `planted` raises, so a mutant cannot silently become a run of
+correct code. Nothing in `raftkv` knows about mutants.
 
-Some mutants edit PySyncObj's own source. That they are found shows that its rules are the ones that run.
-Numbers in brackets are rows of docs/pysyncobj.md.
+Some mutants edit PySyncObj's source. Detecting them shows that PySyncObj's rules are the ones in use.
+
+Numbers in brackets refer to rows of docs/pysyncobj.md.
 """
 
 from __future__ import annotations
@@ -42,8 +43,7 @@ from raftkv.raft import (
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """Replaces `old` with `new` in `owner.name`, a function, method or property. A class's text is replaced
-    entirely."""
+    """Replaces `old` with `new` in `owner.name`: a function, method, property or string attribute."""
 
     owner: Any
     name: str
@@ -54,28 +54,28 @@ class Edit:
 @dataclass(frozen=True, slots=True)
 class Mutant:
     name: str
-    story: str
+    description: str
     edits: tuple[Edit, ...]
     nodes: int = 3
-    members: bool = False  # it shows where members come and go
-    read_lease: bool = False  # it shows where leaders have leases for reads
+    members: bool = False  # needs a run with membership changes
+    read_lease: bool = False  # needs a run with read leases
     seed: int = 0  # a seed that finds the bug, if the first few don't; short searches start there
 
 
 def _mutant(
     name: str,
-    story: str,
+    description: str,
     *edits: tuple[Any, str, str, str],
     nodes: int = 3,
     members: bool = False,
     read_lease: bool = False,
     seed: int = 0,
 ) -> Mutant:
-    return Mutant(name, story, tuple(Edit(*edit) for edit in edits), nodes, members, read_lease, seed)
+    return Mutant(name, description, tuple(Edit(*edit) for edit in edits), nodes, members, read_lease, seed)
 
 
 MUTANTS: tuple[Mutant, ...] = (
-    # --- leases for reads ---
+    # --- read leases ---
     _mutant(
         "lease-outlives-handover",
         "a leader keeps its lease after it told its successor to campaign",
@@ -96,8 +96,8 @@ MUTANTS: tuple[Mutant, ...] = (
         seed=148,
     ),
     _mutant(
-        "told-commit-unverified",
-        "a follower believes the leader's word on the commit index for whatever entry stands there [1]",
+        "commit-notice-unverified",
+        "a follower accepts a commit notice without checking the entry's term [1]",
         (
             guards,
             "matching_commit_index",
@@ -108,7 +108,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "snapshot-acks-whole-log",
-        "a follower's installed snapshot counts for all of the leader's log [1]",
+        "an installed snapshot counts as an acknowledgement of the whole log [1]",
         (core.Core, "_on_snapshot_installed", "(peer, message.index)", "(peer, self.last_index)"),
     ),
     _mutant(
@@ -119,13 +119,13 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "truncate-without-conflict",
-        "any append drops all that follows it, conflict or not [2]",
+        "an append truncates the entries after it even without a conflict [2]",
         (guards, "hide_unverified_entries", "raft.visible_index = verified_index", "pass"),
         seed=974,
     ),
     _mutant(
         "skip-log-match",
-        "a follower appends without asking whether the entry before is the leader's",
+        "a follower appends without checking the previous entry's term",
         (SyncObj, "_SyncObj__onMessageReceived", "if prevEntries[0][2] != prevLogTerm:", "if False:"),
         seed=49,
     ),
@@ -136,7 +136,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "minority-commit",
-        "half of the voters is taken for a majority",
+        "an entry is committed without a majority",
         (
             SyncObj,
             "_onTick",
@@ -148,14 +148,14 @@ MUTANTS: tuple[Mutant, ...] = (
     # --- elections ---
     _mutant(
         "votes-counted-twice",
-        "two answers of one voter are two votes [6]",
+        "a duplicate vote is counted twice [6]",
         (guards, "is_new_vote", " and vote not in counted", ""),
         nodes=5,
         seed=79,
     ),
     _mutant(
         "vote-twice",
-        "a follower votes for whoever asks, again in the same term",
+        "a follower votes twice in one term",
         (SyncObj, "_SyncObj__onMessageReceived", "if self.__votedForNodeId is not None:", "if False:"),
     ),
     _mutant(
@@ -185,12 +185,12 @@ MUTANTS: tuple[Mutant, ...] = (
         "acknowledgements of an older term count [6]",
         (guards, "is_for_this_term", " and message.term == raft.term", ""),
         (core.Core, "_on_acknowledgement", "if index > self.last_index:", "if False:"),
-        nodes=5,  # of three, who acknowledged and whom it was told are a majority: nobody else can be elected
+        nodes=5,  # With three nodes, the leader and the acknowledging follower are a majority.
         seed=324,
     ),
     _mutant(
         "stale-leader-obeyed",
-        "appends of a deposed leader are taken [6]",
+        "a follower accepts appends from a deposed leader [6]",
         (
             SyncObj,
             "_SyncObj__onMessageReceived",
@@ -202,7 +202,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "vote-forgotten",
-        "a restart forgets whom it voted for",
+        "a restart loses the vote",
         (
             engine.Engine,
             "__init__",
@@ -213,7 +213,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "term-forgotten",
-        "a restart knows only the term of its last entry",
+        "a restart falls back to the term of the last entry",
         (
             engine.Engine,
             "__init__",
@@ -235,19 +235,19 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "single-voter-unsynced",
-        "a cluster of one answers before its sync",
+        "a single-node cluster responds before its sync",
         (guards, "hide_unsynced_entries", "raft.log.durable_index", "raft.last_index"),
         (core.Core, "advance_commit", "self.log.durable_index", "self.last_index"),
         nodes=1,
     ),
     _mutant(
         "vote-before-sync",
-        "a vote leaves before it is on disk [7]",
+        "a vote is sent before it is on disk [7]",
         (core.Core, "_on_request_vote", "guards.after_sync(self) if granted else 0", "0"),
     ),
     _mutant(
         "candidate-before-sync",
-        "a candidate asks for votes before its own is on disk [7]",
+        "a candidate requests votes before its own is on disk [7]",
         (core.Core, "_send_vote_request", "guards.after_sync(self)", "0"),
     ),
     _mutant(
@@ -262,13 +262,13 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "sync-left-out",
-        "a group commit is written and not synced",
+        "a group commit is written but not synced",
         (writer.Writer, "_sync", "file.sync()", "pass"),
         (writer.Writer, "begin_append", "self._file.begin_sync(synced)", "False"),
     ),
     _mutant(
         "failed-sync-ignored",
-        "a failed sync is taken for done",
+        "a failed sync is treated as successful",
         (writer.Writer, "_sync", "file.sync()", "try: file.sync()\n    except OSError: pass"),
         (writer.Writer, "begin_append", "if error is None:", "if True:"),
         seed=266,
@@ -291,7 +291,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "torn-tail-refused",
-        "a torn tail is taken for damage, not cut",
+        "a torn tail is reported as corruption instead of being truncated",
         (
             recovery._Scan,
             "frames",
@@ -303,12 +303,12 @@ MUTANTS: tuple[Mutant, ...] = (
     # --- snapshots ---
     _mutant(
         "journal-cleared-at-start",
-        "a start keeps of the journal only what the snapshot covers [3]",
+        "startup discards the journal entries after the snapshot [3]",
         (startup, "reconcile_log", 'return "keep" if', 'return "reset" if'),
     ),
     _mutant(
         "older-suffix-kept",
-        "a start keeps a log that ends below the snapshot [3]",
+        "startup keeps a log that ends below the snapshot [3]",
         (
             startup,
             "reconcile_log",
@@ -319,7 +319,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "snapshot-after-compaction",
-        "entries go before the snapshot that covers them is durable",
+        "entries are dropped before the snapshot that covers them is durable",
         (
             compaction.Compaction,
             "start",
@@ -330,7 +330,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "older-snapshot-installed",
-        "a snapshot is installed wherever it stands, and the log begins anew from it [4]",
+        "an outdated snapshot is installed, and the log is reset to it [4]",
         (catch_up.CatchUp, "on_offer", "if manifest.index <= core.commit_index:", "if False:"),
         (catch_up.CatchUp, "tick", "if fetch.manifest.index > self._core.commit_index or", "if True or"),
         (
@@ -374,7 +374,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "self.last_applied = max(index - 1, 1)",
         ),
     ),
-    # --- members that come and go ---
+    # --- membership changes ---
     _mutant(
         "two-changes-at-once",
         "a change of membership begins before the last one is committed [9]",
@@ -404,7 +404,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "learner-acknowledges",
-        "what a learner has on disk counts for a commit",
+        "a learner's acknowledgement counts toward a commit",
         (
             SyncObj,
             "_onTick",
@@ -417,7 +417,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "amnesiac-votes",
-        "a node with an empty disk goes on under its old name",
+        "a node with an empty disk rejoins under its old name",
         (
             handshake,
             "_admit_formed",
@@ -449,7 +449,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "only-empty-disks",
-        "a member that was removed can come back only with an empty disk, which it may never know",
+        "a removed member can rejoin only with an empty disk, but may never learn that",
         (
             handshake,
             "_admit_formed",
@@ -459,37 +459,37 @@ MUTANTS: tuple[Mutant, ...] = (
         members=True,
     ),
     _mutant(
-        "disk-of-old-votes",
-        "a node that was added anew counts itself for the voter that its lagging log still names",
+        "new-disk-votes-as-old",
+        "a re-added node mistakes itself for the old voter in its lagging log",
         (core.Core, "is_voter", "and self.disks[self.name] == self.instance", ""),
         members=True,
         seed=1,
     ),
     _mutant(
         "votes-by-name",
-        "votes and acknowledgements count by name, so those of an empty disk pass for the lost one's",
+        "votes and acknowledgements count by name, so an empty disk stands in for the lost one",
         (guards, "is_from_member", "disks.get(peer) == instance", "peer in disks"),
         nodes=5,
         members=True,
         seed=9,
     ),
     _mutant(
-        "refusal-teaches-nothing",
-        "a node goes on when it was removed, though a majority refuses it",
+        "removed-node-keeps-running",
+        "a removed node keeps running although a majority rejects it",
         (known_members.KnownMembers, "refused_by_majority", ">= majority(len(others))", "< 0"),
         members=True,
         seed=3,
     ),
     _mutant(
         "truncated-membership-stays",
-        "a membership counts on after its entry was truncated",
+        "a membership stays in effect after its entry was truncated",
         (core.Core, "_truncate_log", "if self.membership_index >= index:", "if False:"),
         members=True,
         seed=9,
     ),
     _mutant(
         "membership-when-committed",
-        "a follower takes a membership for its own only once it is applied, its leader at once",
+        "a follower adopts a membership when it is applied instead of when it is appended",
         (
             core.Core,
             "_append_entry",
@@ -511,10 +511,10 @@ MUTANTS: tuple[Mutant, ...] = (
         members=True,
         seed=1,
     ),
-    # --- reads and answers ---
+    # --- reads and responses ---
     _mutant(
         "read-without-quorum",
-        "a leader answers reads without asking whether it still leads",
+        "a leader serves reads without confirming its leadership",
         (
             core.Core,
             "confirmed_sequence",
@@ -526,7 +526,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "followers-read-without-quorum",
-        "a leader answers its followers' reads without asking whether it still leads",
+        "a leader returns a read index to a follower without confirming its leadership",
         (
             read_index.ReadIndex,
             "on_request",
@@ -538,13 +538,13 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "followers-read-before-no-op",
-        "a new leader answers its followers' reads before it knows what is committed",
+        "a new leader returns a read index to a follower before its no-op is committed",
         (read_index.ReadIndex, "on_request", " and core.last_applied >= core.noop_index", ""),
         seed=85,
     ),
     _mutant(
         "read-before-no-op",
-        "a new leader answers reads before it knows what is committed",
+        "a new leader serves reads before its no-op is committed",
         (read_index.ReadIndex, "_start_round", "if core.last_applied < core.noop_index:", "if False:"),
         seed=203,
     ),
@@ -561,7 +561,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "proposed-refused",
-        "a leader that steps down calls what is in its log not applied",
+        "a leader that steps down reports entries in its log as not applied",
         (
             proposals.Proposals,
             "reject_queued",
@@ -575,7 +575,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "callers-forgotten",
-        "a leader that was deposed and leads again forgets who waits at the indexes that it uses anew",
+        "a re-elected leader drops the callers that wait at the indexes it reuses",
         (
             proposals.Proposals,
             "_append",
@@ -590,8 +590,8 @@ MUTANTS: tuple[Mutant, ...] = (
         (proposals.Proposals, "lead", "(self._clock(), log_time_ms)", "(0.0, log_time_ms)"),
     ),
     _mutant(
-        "index-answers-for-term",
-        "whoever's entry is committed at an index, its first proposer is told that it was theirs",
+        "result-of-another-term",
+        "a proposer gets the result of another term's entry at the same index",
         (proposals.Proposals, "applied", "if proposed_term == term:", "if len(tickets) <= len(results):"),
         (proposals, "_complete", "assert at == len(results)", "pass"),
         seed=71,
@@ -603,7 +603,7 @@ def find(name: str, mutants: Sequence[Mutant] = MUTANTS) -> Mutant:
     for mutant in mutants:
         if mutant.name == name:
             return mutant
-    raise KeyError(f"no mutant {name!r}; there are {', '.join(mutant.name for mutant in mutants)}")
+    raise KeyError(f"no mutant {name!r}; choose from {', '.join(mutant.name for mutant in mutants)}")
 
 
 @contextlib.contextmanager
@@ -616,8 +616,8 @@ def planted(mutant: Mutant | None) -> Iterator[None]:
 
 
 def _function(edit: Edit) -> Any:
-    found = inspect.getattr_static(edit.owner, edit.name)
-    return found.fget if isinstance(found, property) else getattr(found, "__func__", found)
+    target = inspect.getattr_static(edit.owner, edit.name)
+    return target.fget if isinstance(target, property) else getattr(target, "__func__", target)
 
 
 _SOURCES: dict[tuple[Any, str], str] = {}
@@ -626,9 +626,9 @@ _SOURCES: dict[tuple[Any, str], str] = {}
 def read_sources(mutants: Sequence[Mutant]) -> None:
     """Reads all sources up front, since the files may change during a long search."""
     for edit in (edit for mutant in mutants for edit in mutant.edits):
-        found = _function(edit)
+        target = _function(edit)
         _SOURCES[edit.owner, edit.name] = (
-            found if isinstance(found, str) else textwrap.dedent(inspect.getsource(found))
+            target if isinstance(target, str) else textwrap.dedent(inspect.getsource(target))
         )
 
 
@@ -639,9 +639,7 @@ def _edited(edit: Edit) -> Any:
     function = _function(edit)
     source: str = getattr(function, "mutated_source", _SOURCES[edit.owner, edit.name])
     if source.count(edit.old) != 1:
-        raise LookupError(
-            f"{edit.name} has {edit.old!r} {source.count(edit.old)} times: the mutant needs new words"
-        )
+        raise LookupError(f"{edit.name} has {edit.old!r} {source.count(edit.old)} times: update the mutant")
     source = source.replace(edit.old, edit.new)
     if isinstance(function, str):
         return source

@@ -1,15 +1,15 @@
-"""Links that behave as TCP does.
+"""Simulated links with TCP semantics.
 
-Each pair of members has two links, one a direction, since a dialed connection carries only its dialer's
-messages. A link has at most one connection. On a live connection messages arrive complete and in order,
-however late; what a connection had not delivered when it broke is lost, all of it from some message on.
+Each pair of members has two links, one per direction, because a connection carries only the dialer's
+messages. A link has at most one connection. Messages on a live connection arrive intact and in order, with
+arbitrary delay. When a connection breaks, some suffix of its messages is lost.
 
-A cut stops packets, not connections: messages sent meanwhile wait in the sender's buffer and arrive late
-if the path heals before the connection gives up (`patience_s`). A connection needs both directions of its
-path to be made or to live on, and only its own direction to deliver: a one-way cut lets the other
-direction deliver for a while.
+A partition drops packets but does not close connections. Messages wait in the sender's buffer and arrive late
+if the path heals before the connection times out (`timeout_s`). Establishing a connection and keeping it
+alive need both directions, but delivery needs only one, so after a one-way cut the other direction still
+delivers for a while.
 
-On a slow link, a message arrives once its bytes, and those of all before it, are through.
+On a link with limited bandwidth, a message arrives after its own bytes and all earlier ones are through.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ class Endpoint(Protocol):
     owner: Owner
 
     def receive(self, sender: Any, message: Any) -> None:
-        """`sender`: the process at the other end, which may be gone by now."""
+        """`sender` is the process at the other end, which may have died since."""
 
     def peer_connected(self, peer: str) -> None: ...
     def peer_disconnected(self, peer: str) -> None: ...
 
 
-# May these two connect, and how do they present themselves to each other (the dialer first)? None: no.
-Doors = Callable[[Any, Any], tuple[Any, Any] | None]
+# Takes the dialer and the acceptor. Returns their hellos in that order, or None to reject the connection.
+Handshake = Callable[[Any, Any], tuple[Any, Any] | None]
 
-BACKLOG_S_MAX = 3.0  # a slow line that is this far behind is cut, as the transport does by bytes
+BACKLOG_S_MAX = 3.0  # A slow link with this much backlog is closed, like the real transport's byte limit.
 
 
 @dataclass(slots=True, eq=False)
 class Connection:
     sender: Endpoint
     receiver: Endpoint
-    patience_s: float
+    timeout_s: float
     hellos: tuple[Any, Any] | None = None
     open: bool = True
     stalled: bool = False
@@ -62,7 +62,7 @@ class Link:
     blocked: bool = False
     delay_factor: float = 1.0
     delay_s: float = 0.0
-    bytes_a_second: float = math.inf
+    bytes_per_second: float = math.inf
     refusals: int = 0  # consecutive; the dialer backs off after each
     connection: Connection | None = None
     orphan: Connection | None = None  # from a dead sender, whose buffered bytes may still arrive
@@ -76,26 +76,26 @@ class Network:
         rng: random.Random,
         endpoint_of: Callable[[str], Endpoint | None],
         log: Callable[..., None],
-        doors: Doors | None = None,
+        handshake: Handshake | None = None,
     ) -> None:
-        self._doors = doors
+        self._handshake = handshake
         self.links = {(a, b): Link(a, b) for a in names for b in names if a != b}
         self.delay_ms = (0.1, rng.choice((1.0, 2.0, 20.0)))
-        self.hiccup_probability = rng.choice((0.0, 0.0, 0.01, 0.05))
-        self.patience_s = rng.choice(((0.3, 1.0), (1.0, 3.0), (5.0, 10.0)))
+        self.spike_probability = rng.choice((0.0, 0.0, 0.01, 0.05))
+        self.timeout_s = rng.choice(((0.3, 1.0), (1.0, 3.0), (5.0, 10.0)))
         self._scheduler = scheduler
         self._rng = rng
         self._endpoint_of = endpoint_of
         self._log = log
 
-    # --- what members do ------------------------------------------------------------------------------
+    # --- process interface ----------------------------------------------------------------------------
 
     def process_started(self, endpoint: Endpoint) -> None:
         name = endpoint.owner.name
         for link in self.links.values():
             if name in (link.source, link.target):
                 link.refusals = 0
-                self._try_later(link, first=True)
+                self._schedule_connect(link, first=True)
 
     def process_ended(self, endpoint: Endpoint, *, power_cut: bool) -> None:
         """A killed process's kernel sends some or all buffered bytes and resets the connection. After a power
@@ -110,7 +110,7 @@ class Network:
                 connection.open = connection.deliverable > 0
                 link.connection, link.orphan = None, connection
             elif link.target == name:
-                notice_s = self._rng.uniform(*self.patience_s) if power_cut else self._rng.uniform(0.0, 0.01)
+                notice_s = self._rng.uniform(*self.timeout_s) if power_cut else self._rng.uniform(0.0, 0.01)
                 connection.in_flight.clear()
                 self._scheduler.after(notice_s, None, self._break, link, connection)
 
@@ -120,20 +120,20 @@ class Network:
             return
         link = self.links[source, target]
         delay_s = self._rng.uniform(*self.delay_ms) * link.delay_factor / 1000 + link.delay_s
-        if self.hiccup_probability and self._rng.random() < self.hiccup_probability:
+        if self.spike_probability and self._rng.random() < self.spike_probability:
             delay_s += self._rng.uniform(0.0, 0.3)
         arrival = max(connection.last_arrival, self._scheduler.now + delay_s)
-        if link.bytes_a_second != math.inf:
+        if link.bytes_per_second != math.inf:
             if arrival > self._scheduler.now + BACKLOG_S_MAX:
                 self._break(link, connection)
                 return
-            arrival += (len(message) if isinstance(message, bytes) else 0) / link.bytes_a_second
+            arrival += (len(message) if isinstance(message, bytes) else 0) / link.bytes_per_second
         connection.last_arrival = arrival
         connection.in_flight.append(message)
         self._scheduler.after(arrival - self._scheduler.now, None, self._arrive, link, connection)
 
-    def judge_again(self, name: str, stays: Callable[[bool, str, Any], bool]) -> None:
-        """Closes the connections of member `name` that fail `stays(dialed, peer, peer's hello)`."""
+    def recheck_admission(self, name: str, is_allowed: Callable[[bool, str, Any], bool]) -> None:
+        """Closes the connections of member `name` that fail `is_allowed(dialed, peer, peer's hello)`."""
         for link in self.links.values():
             if name not in (link.source, link.target):
                 continue
@@ -142,10 +142,10 @@ class Network:
             for connection in (link.connection, link.orphan):
                 if connection is None or not connection.open or connection.hellos is None:
                     continue
-                if not stays(dialed, peer, connection.hellos[1 if dialed else 0]):
+                if not is_allowed(dialed, peer, connection.hellos[1 if dialed else 0]):
                     self._break(link, connection)
 
-    # --- what faults do -------------------------------------------------------------------------------
+    # --- fault injection ------------------------------------------------------------------------------
 
     def block(self, source: str, target: str) -> None:
         self.links[source, target].blocked = True
@@ -153,20 +153,20 @@ class Network:
             connection = link.connection
             if connection is not None and connection.open and not connection.stalled:
                 connection.stalled = True
-                self._scheduler.after(connection.patience_s, None, self._give_up, link, connection)
+                self._scheduler.after(connection.timeout_s, None, self._time_out, link, connection)
 
     def unblock(self, source: str, target: str) -> None:
         link, back = self.links[source, target], self.links[target, source]
         link.blocked = False
-        for each in (link, back):
-            connection = each.connection
+        for direction in (link, back):
+            connection = direction.connection
             if connection is not None and connection.open:
-                if not each.blocked:
-                    self._retransmit(each, connection)
+                if not direction.blocked:
+                    self._retransmit(direction, connection)
                 if not link.blocked and not back.blocked:
                     connection.stalled = False
 
-    def divide(self, side: Sequence[str]) -> None:
+    def set_partition(self, side: Sequence[str]) -> None:
         """Replaces all cuts with one partition between these members and the rest."""
         for (source, target), link in self.links.items():
             if (source in side) != (target in side):
@@ -175,8 +175,7 @@ class Network:
                 self.unblock(source, target)
 
     def reset(self, source: str, target: str) -> None:
-        """Breaks the connection at once: a part of what was in flight still arrives first, the rest is
-        lost."""
+        """Breaks the connection. A random prefix of the messages in flight still arrives."""
         link = self.links[source, target]
         connection = link.connection
         if connection is not None and connection.open:
@@ -188,15 +187,15 @@ class Network:
         for source, target in self.links:
             self.links[source, target].delay_factor = 1.0
             self.links[source, target].delay_s = 0.0
-            self.links[source, target].bytes_a_second = math.inf
+            self.links[source, target].bytes_per_second = math.inf
             if self.links[source, target].blocked:
                 self.unblock(source, target)
 
-    # --- inside ---------------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------------
 
     def _arrive(self, link: Link, connection: Connection) -> None:
         if not connection.open or not connection.in_flight or link.blocked:
-            return  # blocked: stays in flight, and is sent again when the path heals
+            return  # A blocked message stays in flight until the path heals.
         self._deliver(link, connection)
 
     def _deliver(self, link: Link, connection: Connection) -> None:
@@ -212,14 +211,14 @@ class Network:
             )
 
     def _retransmit(self, link: Link, connection: Connection) -> None:
-        """The messages that a cut held back arrive now, after their retransmission, in order."""
+        """Schedules the in-order delivery of the messages that a partition held back."""
         delay_s = self._rng.uniform(0.0, 0.2)
         now = self._scheduler.now
         connection.last_arrival = max(connection.last_arrival, now + delay_s)
         for _ in range(len(connection.in_flight)):
             self._scheduler.after(delay_s, None, self._arrive, link, connection)
 
-    def _give_up(self, link: Link, connection: Connection) -> None:
+    def _time_out(self, link: Link, connection: Connection) -> None:
         if connection.stalled:
             self._break(link, connection)
 
@@ -233,9 +232,9 @@ class Network:
             sender = connection.sender
             if sender.owner.alive:
                 self._scheduler.after(0.0, sender.owner, sender.peer_disconnected, link.target)
-            self._try_later(link)
+            self._schedule_connect(link)
 
-    def _try_later(self, link: Link, *, first: bool = False) -> None:
+    def _schedule_connect(self, link: Link, *, first: bool = False) -> None:
         delay_s = self._rng.expovariate(1 / (0.01 if first else 0.05)) * 2 ** min(link.refusals, 4)
         self._scheduler.after(delay_s, None, self._connect, link, self._endpoint_of(link.source))
 
@@ -245,20 +244,20 @@ class Network:
             return  # the next start dials again
         path_open = not link.blocked and not self.links[link.target, link.source].blocked
         if receiver is None or not path_open or sender.owner.paused or receiver.owner.paused:
-            self._try_later(link)
+            self._schedule_connect(link)
             return
         hellos = None
-        if self._doors is not None:
-            hellos = self._doors(sender, receiver)
+        if self._handshake is not None:
+            hellos = self._handshake(sender, receiver)
             if hellos is None:
                 link.refusals += 1
-                self._try_later(link)
+                self._schedule_connect(link)
                 return
             link.refusals = 0
-            self.links[link.target, link.source].refusals = 0  # whoever is called calls back at once
+            self.links[link.target, link.source].refusals = 0  # The acceptor dials back at once.
         if link.orphan is not None:  # a newer connection from a peer replaces its older one
             link.orphan.open = False
             link.orphan = None
-        link.connection = Connection(sender, receiver, self._rng.uniform(*self.patience_s), hellos)
+        link.connection = Connection(sender, receiver, self._rng.uniform(*self.timeout_s), hellos)
         self._log("connected", link.source, link.target)
         self._scheduler.after(0.0, sender.owner, sender.peer_connected, link.target)

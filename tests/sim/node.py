@@ -1,11 +1,11 @@
-"""The process under test: raftkv's own engine, journal, state machine and snapshots, on simulated disks.
+"""The process under test: raftkv's engine, journal, state machine and snapshots on simulated disks.
 
-Nothing of raftkv is replaced here, only what it calls: `Ports` by the scheduler, the directories of the
-journal and of the snapshots by `MemoryDisk`. A job runs atomically at the end of its time, on its lane;
-when the process dies within that time, the job dies with it, after any number of its calls to the disk.
+Only the engine's dependencies are replaced: the scheduler implements `Ports`, and `MemoryDisk` holds the
+journal and the snapshots. A job runs atomically on its lane after a random delay. If the process dies first,
+the job is cut off after a random number of disk calls.
 
-`ObservedWal` tells the invariants what each sync carries, so that they know what the disk would give
-back. A `Caller` represents each request to the engine, and checks that it gets one response, in time.
+`ObservedWal` reports the contents of each sync to the invariants, which thus know what a disk would recover.
+A `Caller` tracks each request to the engine, and checks that it gets exactly one response by its deadline.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import CHUNK_RAW_BYTES
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns.linearizability import Append, CompareAndSet, Delete, Get, Increment, Put
-from tests.sim.client import Refused, Request, Response, Unknown
+from tests.sim.client import Refused, Request, Respond, Unknown
 from tests.sim.disk import Crash, MemoryDisk
-from tests.sim.invariants import Durable, Entry, Invariants, Now, Violation
+from tests.sim.invariants import Durable, Entry, Invariants, RaftState, Violation
 from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
 
 MEMBERSHIP_ENTRY = b"\x02"
 VALUE_BYTES_MAX = 1 << 20
 
-# lane -> (least, most) milliseconds of a job on a disk in good health
+# lane -> (min, max) duration of a job on a healthy disk, in milliseconds
 JOB_MS = {"journal": (0.2, 3.0), "snapshot": (0.5, 30.0), "snapshot-read": (0.1, 5.0)}
 JOB_S_MAX = 3.0  # slower jobs that began during the faults would outlast the settling period
 CALLS_BEFORE_CRASH_MAX = 12
@@ -121,11 +121,11 @@ class NodeHost:
         entries = shape.choice(thresholds)
         if shape.random() < 0.5:  # nodes that compact at different times offer each other more snapshots
             entries = self.rng.choice(thresholds)
-        log_kept = world.rng("log kept")  # for followers; in most runs none, so that they need many snapshots
+        log_kept = world.rng("log kept")  # for followers; usually none, which forces snapshot transfers
         backlog_bytes_max = log_kept.choice((1_000, 1 << 20)) if log_kept.random() < 0.2 else 0
         self.limits = CompactionLimits(log_entries_max=entries, backlog_bytes_max=backlog_bytes_max)
         self.kernel_syncs = world.rng("kernel " + name).random() < 0.5
-        # In some runs, and only until all heals, jobs for snapshots fail now and then.
+        # In some runs, snapshot jobs fail occasionally until the faults heal.
         self.snapshots_fail = world.rng("snapshot disks").random() < 0.2
         self.snapshot_failures = world.rng("snapshot disk " + name)
         self.job_factor = shape.choice((1.0, 1.0, 10.0))
@@ -177,8 +177,8 @@ class NodeHost:
         self.sync_failure_armed = True
         self.journal_disk.fail_next_sync()
 
-    def spoil_snapshots(self) -> None:
-        """One of the next calls to the snapshots' disk may fail: none of these stops a node."""
+    def inject_snapshot_failure(self) -> None:
+        """May fail one of the next calls to the snapshot disk. The node must survive that."""
         rng, disk = self.snapshot_failures, self.snapshot_disk
         disk.fail_at.clear()
         if self.snapshots_fail and not self._world.settling and rng.random() < 0.3:
@@ -198,19 +198,19 @@ class NodeHost:
 class Caller:
     """Waits for the engine's response, which must arrive exactly once and by the deadline."""
 
-    def __init__(self, process: NodeProcess, answer: Callable[[Any], None], timeout_s: float) -> None:
+    def __init__(self, process: NodeProcess, respond: Callable[[Any], None], timeout_s: float) -> None:
         self.deadline = process.clock() + timeout_s
         self._process = process
-        self._answer = answer
+        self._respond = respond
         process.callers[self] = None
 
     def __call__(self, result: Any) -> None:
         self.leave()
-        self._answer(result)
+        self._respond(result)
 
     def leave(self) -> None:
         if self not in self._process.callers:
-            raise Violation("answers", f"{self._process.name} answers somebody who waits no more")
+            raise Violation("duplicate response", f"{self._process.name} responded twice to one request")
         del self._process.callers[self]
 
 
@@ -280,7 +280,7 @@ class NodeProcess:
     def last_applied(self) -> int:
         return self._core.last_applied
 
-    def now(self) -> Now:
+    def now(self) -> RaftState:
         core = self._core
         return self._wal.position, core.term, core.is_leader, core.commit_index, core.last_applied
 
@@ -300,7 +300,7 @@ class NodeProcess:
         return [(disks[peer], index) for peer, index in self._core.match_index.items()]
 
     @property
-    def owes_answers(self) -> bool:
+    def has_pending_requests(self) -> bool:
         """A snapshot request has no deadline, and stays pending while the snapshot is written."""
         due = any(caller.deadline < math.inf for caller in self.callers)
         return due or (len(self.callers) > 0 and not self.engine.compaction.running)
@@ -320,14 +320,14 @@ class NodeProcess:
         invariants = self._world.invariants
         match message:
             case RequestVote(term):
-                invariants.spoke_of_term(self.disk, term, self.name)
+                invariants.check_term_durable(self.disk, term, self.name)
             case VoteReply(term, True):
-                invariants.spoke_of_term(self.disk, term, peer)
+                invariants.check_term_durable(self.disk, term, peer)
             case AppendReply(term, _, True, index) | SnapshotInstalled(term, index):
                 if isinstance(message, SnapshotInstalled):
                     self._world.counts["snapshots installed"] += 1
-                invariants.spoke_of_term(self.disk, term, None)
-                invariants.spoke_of_log(self.disk, term, index)
+                invariants.check_term_durable(self.disk, term, None)
+                invariants.check_log_durable(self.disk, term, index)
 
     def run(self, lane: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         queue = self._lanes.setdefault(lane, deque())
@@ -346,11 +346,13 @@ class NodeProcess:
         self._world.scheduler.after(delay_s, self.owner, self._end_job, lane)
 
     def crash_at_job(self, lane: str, skip: int, phase: str, stop: Callable[[], None]) -> None:
-        """Calls `stop` in the next job but `skip` of the lane: during it, after it and before its result is
-        known here, or soon after that."""
+        """Calls `stop` at a job on the lane, after skipping `skip` jobs.
+
+        The `phase` is "during" the job, "after" it but before its result is delivered, or "soon" after it.
+        """
         self._crash = (lane, skip, phase, stop)
 
-    def _ends(self, lane: str, phase: str) -> bool:
+    def _crashes_at(self, lane: str, phase: str) -> bool:
         if self._crash is not None and (self._crash[0], self._crash[2]) == (lane, phase):
             _, skip, _, stop = self._crash
             self._crash = (lane, skip - 1, phase, stop) if skip else None
@@ -359,18 +361,18 @@ class NodeProcess:
         return not self.owner.alive
 
     def _end_job(self, lane: str) -> None:
-        if self._ends(lane, "during"):
+        if self._crashes_at(lane, "during"):
             return
         queue = self._lanes[lane]
         job, done = queue.popleft()
         if lane == "snapshot":
-            self._host.spoil_snapshots()
+            self._host.inject_snapshot_failure()
         result: Any
         try:
             result = job()
-        except Exception as error:  # noqa: BLE001 that is how a job's failure comes back
+        except Exception as error:  # noqa: BLE001  # the error is the job's result
             result = error
-        if self._ends(lane, "after") or self._ends(lane, "soon"):
+        if self._crashes_at(lane, "after") or self._crashes_at(lane, "soon"):
             return
         if queue:
             self._begin_job(lane)
@@ -396,7 +398,7 @@ class NodeProcess:
         if not (isinstance(error, JournalFailed) and self._host.sync_failure_armed):
             raise Violation("fatal", f"{self.name} stops: {error}") from error
         self._host.sync_failure_armed = False
-        self._world.stop(self.name, power_cut=False, down_s=self._rng.uniform(0.0, 1.0), why="disk failed")
+        self._world.stop(self.name, power_cut=False, down_s=self._rng.uniform(0.0, 1.0), reason="disk failed")
 
     # --- inputs ---------------------------------------------------------------------------------------
 
@@ -407,7 +409,7 @@ class NodeProcess:
         for caller in self.callers:
             late_s = now - caller.deadline
             if late_s > proposals.EXPIRE_S + 1e-6:  # rounding
-                raise Violation("deadline", f"{self.name} owes an answer for {late_s:.3f} s")
+                raise Violation("deadline", f"{self.name} is {late_s:.3f} s late with a response")
         self._world.scheduler.after(self._host.tick_s, self.owner, self._tick)
 
     def receive(self, sender: NodeProcess, encoded: bytes) -> None:
@@ -423,37 +425,37 @@ class NodeProcess:
         self.engine.transfer_leadership(to)
 
     def campaign(self) -> None:
-        """Unasked, which a member that has promised its vote never does."""
+        """Campaigns without a pre-vote, unless read leases forbid it."""
         if not (self._core.is_leader or self._host.timing.read_lease):
             self.engine.handle(self._core.campaign)
 
     def take_snapshot(self) -> None:
         self.engine.compaction.request(Caller(self, lambda _: None, math.inf))
 
-    def submit(self, request: Request, answer: Response, timeout_s: float) -> None:
+    def submit(self, request: Request, respond: Respond, timeout_s: float) -> None:
         timeout_s = max(min(timeout_s, TIMEOUT_S_MAX), self._host.timeout_s_min)
-        caller = Caller(self, answer, timeout_s)
+        caller = Caller(self, respond, timeout_s)
         try:
             if isinstance(request.call, Get):
                 self._read(request.key, caller, timeout_s)
             else:
-                self._write(request, caller, answer, timeout_s)
+                self._write(request, caller, respond, timeout_s)
         except RaftkvError as error:
             caller(Refused(error.leader if isinstance(error, NotLeader) else None))
 
     def _can_read_at_once(self) -> bool:
         able = self.engine.reads_at_once()
         if able and self.last_applied < self._world.invariants.last_committed:
-            raise Violation("read lease", f"{self.name} would read what another leader has replaced")
+            raise Violation("read lease", f"{self.name} would serve a stale read under its lease")
         return able
 
-    def _read(self, key: bytes, answer: Response, timeout_s: float) -> None:
+    def _read(self, key: bytes, respond: Respond, timeout_s: float) -> None:
         def done(error: RaftkvError | None) -> None:
             if error is not None:
-                answer(Refused())
+                respond(Refused())
                 return
             item = self.engine.machine.get(key)
-            answer(None if item is None else item.value)
+            respond(None if item is None else item.value)
 
         if self._can_read_at_once():
             self._world.counts["reads under a lease"] += 1
@@ -461,7 +463,7 @@ class NodeProcess:
         else:
             self.engine.read_index(done, timeout_s)
 
-    def _write(self, request: Request, caller: Caller, tell: Response, timeout_s: float) -> None:
+    def _write(self, request: Request, caller: Caller, respond: Respond, timeout_s: float) -> None:
         def done(outcome: Sequence[Applied] | RaftkvError) -> None:
             if not isinstance(outcome, RaftkvError):
                 caller(result_of(outcome[0].result))
@@ -472,10 +474,10 @@ class NodeProcess:
 
         self.engine.propose([command.encode(command_of(request))], done, timeout_s)
         if self._rng.random() < 0.2:  # the caller leaves before the deadline; the engine must still respond
-            self._world.scheduler.after(self._rng.uniform(0.0, 0.5), self.owner, lambda: tell(Unknown()))
+            self._world.scheduler.after(self._rng.uniform(0.0, 0.5), self.owner, lambda: respond(Unknown()))
 
 
-# --- the clients' calls as commands ---------------------------------------------------------------------
+# --- client operations as commands ----------------------------------------------------------------------
 
 
 def command_of(request: Request) -> operations.Command:
@@ -524,14 +526,14 @@ def result_of(result: object) -> object:
             return result.length
         case Incremented():
             return result.value
-    raise Violation("result", f"a command answered {result!r}")
+    raise Violation("result", f"unexpected command result {result!r}")
 
 
 # --- the reference ----------------------------------------------------------------------------------------
 
 
 class Reference:
-    """One state machine that applies what was committed, in order, and never crashes."""
+    """A state machine that applies the committed entries in order and never crashes."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -543,10 +545,10 @@ class Reference:
             if log_time_ms > self.measured_s_max() * 1000:
                 raise Violation(
                     "log time",
-                    f"entry {index} is of {log_time_ms / 1000:.3f} s, more than any clocks measured",
+                    f"entry {index} has log time {log_time_ms / 1000:.3f} s, which is ahead of all clocks",
                 )
-            for each in commands:
-                self.machine.apply(index, log_time_ms, each)
+            for operation in commands:
+                self.machine.apply(index, log_time_ms, operation)
         else:
             self.machine.advance(index)
         return fingerprint(self.machine)
@@ -569,14 +571,13 @@ def membership(names: tuple[str, ...]) -> Membership:
 
 
 def disk_of(name: str, life: int = 0) -> str:
-    """The id of the disk that a node has in its `life`, counted in lost disks."""
+    """Returns the ID of the node's disk after it has lost `life` disks."""
     return f"{name}/{life}"
 
 
 @contextlib.contextmanager
-def small_bounds(rng: random.Random) -> Iterator[None]:
-    """Bounds made for megabytes, made for a few bytes: so that messages, batches, pages and chunks are
-    many."""
+def small_limits(rng: random.Random) -> Iterator[None]:
+    """Shrinks size limits from megabytes to bytes, to get many messages, batches, pages and chunks."""
     bounds: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
         (pysyncobj_adapter, "APPEND_BYTES_MAX", (1, 1, 100, pysyncobj_adapter.APPEND_BYTES_MAX)),
         (progress, "IN_FLIGHT_MESSAGES_MAX", (1, 2, 8, progress.IN_FLIGHT_MESSAGES_MAX)),
@@ -596,12 +597,12 @@ def run_node(
     nodes: int,
     transcript: Callable[[str], None] | None = None,
     *,
-    world_of: type[World] = World,
+    world_class: type[World] = World,
     host_of: type[NodeHost] = NodeHost,
 ) -> Result:
-    with small_bounds(random.Random(f"{seed} bounds")):
+    with small_limits(random.Random(f"{seed} bounds")):
         reference = Reference()
-        world = world_of(seed, nodes, host_of, reference=reference.apply, transcript=transcript)
+        world = world_class(seed, nodes, host_of, reference=reference.apply, transcript=transcript)
         reference.measured_s_max = world.measured_s_max
         founding = membership(world.founders)
         voters = [disk_of(name) for name in world.founders]

@@ -1,4 +1,5 @@
-"""Reads under a leader's lease. They trust clocks, so the clocks here are as good as the lease wants them."""
+"""Simulates lease-based reads. A lease relies on bounded clock drift, so these clocks stay within the
+bound."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from tests.sim.world import Clock, Result, World
 
 
 class SteadyClock(Clock):
-    """Two of them differ by a tenth at most, and none jumps."""
+    """A clock that never jumps, and whose rate is within 10% of any other's."""
 
     def __init__(self, scheduler: Scheduler, rng: random.Random) -> None:
         super().__init__(scheduler, rng)
@@ -22,10 +23,10 @@ class SteadyClock(Clock):
 class LeaseWorld(World):
     """Replaces the two kinds of fault that break a lease's assumptions with one that tests the lease."""
 
-    clock_of = SteadyClock
+    clock_class = SteadyClock
 
     def _fault_lease(self, rng: random.Random, lasts_s: float) -> None:
-        """One member loses the leader, and wants to lead. The others lose it later, and may restart."""
+        """Partitions one follower from the leader, and later the others, which may also restart."""
         leader = self._leader()
         if leader is None or len(self.names) == 1:
             return
@@ -34,10 +35,10 @@ class LeaseWorld(World):
         self._cut([(leader, first), (first, leader)], 2.0)
 
         def lose_the_others() -> None:
-            self._apart([leader], 1.0)
+            self._partition([leader], 1.0)
             for name in others:
                 if rng.random() < 0.5:
-                    self.stop(name, power_cut=False, down_s=rng.uniform(0.0, 0.1), why="kill")
+                    self.stop(name, power_cut=False, down_s=rng.uniform(0.0, 0.1), reason="kill")
 
         self.scheduler.after(rng.uniform(0.2, 0.9), None, lose_the_others)
 
@@ -49,4 +50,4 @@ class LeaseHost(NodeHost):
 
 
 def run_read_lease(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
-    return run_node(seed, nodes, transcript, world_of=LeaseWorld, host_of=LeaseHost)
+    return run_node(seed, nodes, transcript, world_class=LeaseWorld, host_of=LeaseHost)

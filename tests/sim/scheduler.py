@@ -1,8 +1,8 @@
-"""Virtual time: events in order of (time, number), and their owners.
+"""Virtual time: a queue of events, ordered by time and then by insertion.
 
-An event belongs to an `Owner`, one incarnation of a process, or has no owner. A dead owner's events vanish; a
-paused owner's wait, in their order, and all fire when it resumes, as a stopped process finds its sockets and
-timers.
+An event may belong to an `Owner`, which is one incarnation of a process. A dead owner's events are dropped. A
+paused owner's events are held and fire in order when it resumes, like the sockets and timers of a process
+after SIGCONT.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any
 
 Action = Callable[..., None]
 
-EVENTS_MAX = 1_000_000  # a run has some 5,000 to 50,000: more is a storm that would never end
+EVENTS_MAX = 1_000_000  # A normal run has 5,000 to 50,000 events. Far more means a livelock.
 
 
 class Owner:
-    """One life of one process, from its start to its end."""
+    """One incarnation of a process."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -57,9 +57,7 @@ class Scheduler:
         heap = self._heap
         while heap and heap[0][0] <= until:
             if self.events > EVENTS_MAX:
-                raise RuntimeError(
-                    f"{EVENTS_MAX} events by {self.now:.3f} s: something goes round in circles"
-                )
+                raise RuntimeError(f"{EVENTS_MAX} events by {self.now:.3f} s: livelock")
             self.now, _, owner, action, arguments = heapq.heappop(heap)
             if owner is None:
                 self.events += 1

@@ -1,9 +1,8 @@
-"""PySyncObj 0.3.17 as released, in the same worlds: what raftkv would be without its subclass.
+"""Runs unmodified PySyncObj 0.3.17 in the same simulation, to show what raftkv's subclass has to fix.
 
-Its disk is better than any real one: a journal entry is durable the moment it is added, and term and vote
-survive always. What the checks find here is thus the protocol's doing, not the disk's. Reads go through
-the log, so that no violation is a stale local read. Messages cross the network pickled, as stock sends
-them.
+Its disk is ideal: a journal entry is durable as soon as it is added, and the term and vote always survive.
+Reads go through the log. Any violation is therefore a protocol bug, not a lost write or a stale local read.
+Messages are pickled, as PySyncObj does it.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from tests.campaigns.linearizability import Append, CompareAndSet, Delete, Get, Increment, Put
-from tests.sim.client import Refused, Request, Response, Unknown
-from tests.sim.invariants import Durable, Entry, Now
+from tests.sim.client import Refused, Request, Respond, Unknown
+from tests.sim.invariants import Durable, Entry, RaftState
 from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
 
@@ -75,7 +74,7 @@ def _run_command(store: _Store, payload: bytes) -> object:
 
 
 class _Journal(Journal):  # type: ignore[misc]
-    """Durable at once, all but the commit index, which stock writes once a second."""
+    """A journal that is durable at once, except for the commit index, which PySyncObj saves once a second."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
@@ -144,7 +143,7 @@ class _Transport(Transport):  # type: ignore[misc]
 
 
 class _Replica(SyncObj):  # type: ignore[misc]
-    """Stock, but that it keeps its store where the snapshot finds it."""
+    """An unmodified SyncObj whose store is an attribute, so that snapshots include it."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -174,12 +173,12 @@ class StockProcess:
             logCompactionMinEntries=host.compact_at,
         )
         others = [node for name, node in self._nodes.items() if name != self.name]
-        with self._inside():
+        with self._node_context():
             self.core = _Replica(self._nodes[self.name], others, configuration, transport=self._transport)
         world.scheduler.after(world.rng(f"tick {self.name}").uniform(0.0, TICK_S), owner, self._tick)
 
-    def _inside(self) -> _Inside:
-        return _Inside(self._world, self.name, self._journal)
+    def _node_context(self) -> _NodeContext:
+        return _NodeContext(self._world, self.name, self._journal)
 
     # --- view -----------------------------------------------------------------------------------------
 
@@ -200,7 +199,7 @@ class StockProcess:
     def last_applied(self) -> int:
         return int(self.core.raftLastApplied)
 
-    def now(self) -> Now:
+    def now(self) -> RaftState:
         return self._journal.version, self.term, self.is_leader, self.commit_index, self.last_applied
 
     def log(self) -> list[Entry]:
@@ -212,7 +211,7 @@ class StockProcess:
         return self._journal.entries[-1][1]
 
     formed = True
-    owes_answers = False  # stock knows no deadlines
+    has_pending_requests = False  # PySyncObj has no deadlines.
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -232,7 +231,7 @@ class StockProcess:
         self._world.scheduler.after(TICK_S, self.owner, self._tick)
 
     def _do_tick(self) -> None:
-        with self._inside():
+        with self._node_context():
             self.core.doTick(0)
 
     def _send(self, peer: str, message: bytes) -> None:
@@ -240,7 +239,7 @@ class StockProcess:
         self._world.network.send(self.name, peer, message)
 
     def receive(self, sender: StockProcess, message: bytes) -> None:
-        with self._inside():
+        with self._node_context():
             self._transport._onMessageReceived(self._nodes[sender.name], pickle.loads(message))
 
     def peer_connected(self, peer: str) -> None:
@@ -249,26 +248,26 @@ class StockProcess:
     def peer_disconnected(self, peer: str) -> None:
         self._transport._onNodeDisconnected(self._nodes[peer])
 
-    def submit(self, request: Request, answer: Response, timeout_s: float) -> None:
+    def submit(self, request: Request, respond: Respond, timeout_s: float) -> None:
         leader = self.core._getLeader()
         if not self.is_leader:
-            answer(Refused(None if leader is None else leader.id))
+            respond(Refused(None if leader is None else leader.id))
             return
 
         def done(result: object, error: int) -> None:
             if error == FAIL_REASON.SUCCESS:
-                answer(result)
+                respond(result)
             elif error in (FAIL_REASON.DISCARDED, FAIL_REASON.LEADER_CHANGED, FAIL_REASON.UNKNOWN_OUTCOME):
-                answer(Unknown())
+                respond(Unknown())
             else:
-                answer(Refused(None))
+                respond(Refused(None))
 
-        with self._inside():
+        with self._node_context():
             self.core._applyCommand(pickle.dumps((0, (request.key, request.call))), done, 0)
             self.core.doTick(0)
 
     def transfer_leadership(self, to: str | None) -> None:
-        with self._inside():
+        with self._node_context():
             self.core.transferLeadership(None if to is None else self._nodes[to])
 
     def campaign(self) -> None:
@@ -285,14 +284,15 @@ class StockProcess:
         self.core.destroy()
 
 
-class _Inside:
-    """PySyncObj's module globals, for as long as one node runs: its clock, its chances, its journal."""
+class _NodeContext:
+    """Points PySyncObj's module globals at one node's clock, random stream and journal while it runs."""
 
     def __init__(self, world: World, name: str, journal: _Journal) -> None:
         clock, self._now = world.clocks[name], 0.0
 
         def monotonic() -> float:
-            # Stock sends keep-alives to a peer that waits for a dump until the time is up: time must pass.
+            # PySyncObj loops until a deadline while a peer waits for a dump, so time must advance on each
+            # read.
             self._now = max(self._now + READ_S, clock())
             return self._now
 
@@ -320,7 +320,7 @@ class StockHost:
 
     def start(self, owner: Owner) -> StockProcess:
         process = StockProcess(self._world, owner, self)
-        process._do_tick()  # loads the dump: until then the journal alone is no state
+        process._do_tick()  # This loads the dump, without which the state is incomplete.
         return process
 
     def end(self, process: Any, *, power_cut: bool) -> None:

@@ -1,4 +1,4 @@
-"""Watches and leases under every fault, and bugs that are planted there to be found."""
+"""Watches and leases survive every fault, and the simulation detects their mutants."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-# A seed that found each: the hunt starts there, and may go on from it.
-FOUND_BY = {
-    "leases-go-on-under-a-new-leader": 22,
-    "kept-without-a-majority": 5,
-    "kept-while-it-ends": 27,
+# mutant -> a seed that once detected it, where the search starts
+START_SEEDS = {
+    "new-leader-keeps-old-deadlines": 22,
+    "renewed-without-a-majority": 5,
+    "renewed-while-expiring": 27,
     "pauses-count": 7,
-    "whole-when-made": 0,
+    "cached-message-catches-up": 0,
     "woken-too-late": 0,
     "half-a-revision": 0,
 }
 
 
 def simulate(*arguments: str) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "tests.sim.coordination", *arguments],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": "0"},
@@ -31,19 +31,19 @@ def simulate(*arguments: str) -> str:
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def test_nothing_is_missed_and_no_lease_ends_early() -> None:
     output = simulate("--seeds", "35")
     assert "35 seeds, 0 violations" in output
-    for what in ("fenced writes", "leases ended", "leases kept", "watches", "snapshots installed"):
-        assert f" {what}" in output
+    for event in ("fenced writes", "leases ended", "leases kept", "watches", "snapshots installed"):
+        assert f" {event}" in output
 
 
-@pytest.mark.parametrize("mutant", FOUND_BY)
+@pytest.mark.parametrize("mutant", START_SEEDS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     assert "1 mutants, 1 found" in simulate(
-        "--mutant", mutant, "--start", str(FOUND_BY[mutant]), "--seeds", "300"
+        "--mutant", mutant, "--start", str(START_SEEDS[mutant]), "--seeds", "300"
     )

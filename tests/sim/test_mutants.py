@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.sim import coordination, mutants
-from tests.sim.program import mutants as of_programs
+from tests.sim.program import mutants as program_mutants
 
-ALL = (*mutants.MUTANTS, *coordination.MUTANTS, *of_programs.MUTANTS)
+ALL = (*mutants.MUTANTS, *coordination.MUTANTS, *program_mutants.MUTANTS)
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)

@@ -1,7 +1,7 @@
-"""The simulation of the whole program finds nothing in raftkv, and finds the bugs that are planted in it.
+"""The whole-program simulation finds no violation in raftkv, and detects its mutants.
 
-See `tests/sim/program`. `scripts/soak` runs more seeds, and `scripts/simulate.py --program --mutant all` also
-hunts for the planted bugs that take longer to find.
+See `tests/sim/program`. `scripts/soak` runs more seeds, and `scripts/simulate.py --program --mutant all`
+includes the mutants that take longer to detect.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ import pytest
 from raftkv.server import main  # noqa: F401  # It imports every module that has a threshold.
 from tests.sim.mutants import planted
 from tests.sim.program import thresholds
-from tests.sim.program.mutants import MUTANTS, story
-from tests.sim.program.shape import STORIES, Shape
+from tests.sim.program.mutants import MUTANTS, scenario
+from tests.sim.program.shape import SCENARIOS, Shape
 from tests.sim.test_simulation import simulate
 
-# A planted bug -> the violations that it may cause. Any other violation is a bug of its own.
-FOUND_SOON = {
+# mutant -> the violations that it may cause. Any other violation is a real bug.
+EXPECTED_VIOLATIONS = {
     "range-reports-later-revision": "response",
     "range-is-stale": "linearizability|error",  # A stale node also rejects a known revision as a future one.
     "transaction-deletes-part": "response|write",
@@ -34,7 +34,7 @@ FOUND_SOON = {
     "new-leader-restarts-ttl": "lease",
     "failed-waiter-stays-queued": "lock",
     "restore-revives-lock": "restore",
-    "forgets-its-doubt": "write|lock",
+    "unknown-reported-not-applied": "write|lock",
     "forwarded-twice": "write",
     "known-key-refused": "idempotency",
     "absence-unnoticed": "write",
@@ -51,23 +51,23 @@ def first_seed(wanted: Callable[[Shape], object]) -> int:
 
 @pytest.mark.parametrize(("nodes", "seeds"), [(3, 10), (5, 5)])
 def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
-    done = simulate("--program", "--nodes", str(nodes), "--seeds", str(seeds))
+    result = simulate("--program", "--nodes", str(nodes), "--seeds", str(seeds))
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f"{seeds} seeds, 0 violations" in done.stdout
-    for what in ("kill", "power cut", "Rest", "Grpc", "Gateway"):
-        assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"{seeds} seeds, 0 violations" in result.stdout
+    for event in ("kill", "power cut", "Rest", "Grpc", "Gateway"):
+        assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
-@pytest.mark.parametrize("name", [name for name in STORIES if name not in ("faults", "members")])
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if name not in ("faults", "members")])
 def test_rare_story_breaks_no_guarantee(name: str) -> None:
-    done = simulate("--program", "--seed", str(first_seed(story(name))))
+    result = simulate("--program", "--seed", str(first_seed(scenario(name))))
 
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_same_seed_gives_the_same_run() -> None:
-    seed = first_seed(lambda shape: shape.workers and shape.busy and shape.story == "faults")
+    seed = first_seed(lambda shape: shape.workers and shape.busy and shape.scenario == "faults")
     first, second = (simulate("--program", "--seed", str(seed), "--hashes").stdout for _ in range(2))
 
     assert first.startswith(f"seed {seed} trace ")
@@ -84,9 +84,9 @@ def test_every_bug_can_be_planted(mutant) -> None:
         assert any(map(mutant.can_show, range(500)))
 
 
-@pytest.mark.parametrize(("mutant", "violations"), FOUND_SOON.items())
+@pytest.mark.parametrize(("mutant", "violations"), EXPECTED_VIOLATIONS.items())
 def test_a_planted_bug_is_found_within_500_seeds(mutant: str, violations: str) -> None:
-    done = simulate("--program", "--mutant", mutant, "--start", "0", "--seeds", "500")
+    result = simulate("--program", "--mutant", mutant, "--start", "0", "--seeds", "500")
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(rf"seed +\d+ \(({violations}): ", done.stdout), done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search(rf"seed +\d+ \(({violations}): ", result.stdout), result.stdout

@@ -1,8 +1,7 @@
-"""The simulation finds nothing in raftkv, something in stock PySyncObj, and each planted bug. `scripts/soak`
-runs more seeds.
+"""The simulation finds no violation in raftkv, finds some in unmodified PySyncObj, and detects every mutant.
 
-Each test runs `scripts/simulate.py`, as a person would, in a process of its own: the hash seed must be fixed
-before Python starts, or a seed that fails here is not the same run there.
+Each test runs `scripts/simulate.py` in a subprocess, because replaying a seed requires PYTHONHASHSEED to be
+set before Python starts. `scripts/soak` runs more seeds.
 """
 
 from __future__ import annotations
@@ -27,48 +26,48 @@ def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(("nodes", "seeds"), [(3, 60), (5, 20), (1, 10)])
 def test_no_seed_violates_an_invariant(nodes: int, seeds: int) -> None:
-    done = simulate("--nodes", str(nodes), "--seeds", str(seeds))
+    result = simulate("--nodes", str(nodes), "--seeds", str(seeds))
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f"{seeds} seeds, 0 violations" in done.stdout
-    if nodes > 1:  # a run in which nothing went wrong proves nothing
-        for what in ("elections", "kill", "power cut", "disk failed", "snapshots installed"):
-            assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"{seeds} seeds, 0 violations" in result.stdout
+    if nodes > 1:  # Make sure that the runs actually had faults.
+        for event in ("elections", "kill", "power cut", "disk failed", "snapshots installed"):
+            assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
 @pytest.mark.parametrize(("nodes", "seeds"), [(3, 14), (5, 10)])
 def test_no_seed_violates_an_invariant_during_membership_changes(nodes: int, seeds: int) -> None:
-    done = simulate("--members", "--nodes", str(nodes), "--seeds", str(seeds))
+    result = simulate("--members", "--nodes", str(nodes), "--seeds", str(seeds))
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f"{seeds} seeds, 0 violations" in done.stdout
-    for what in ("add", "promote", "remove", "replace", "wipe", "excluded"):
-        assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"{seeds} seeds, 0 violations" in result.stdout
+    for event in ("add", "promote", "remove", "replace", "wipe", "excluded"):
+        assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
 def test_no_read_under_a_lease_is_stale() -> None:
-    done = simulate("--read-lease", "--seeds", "20")
+    result = simulate("--read-lease", "--seeds", "20")
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(r"[1-9]\d* reads under a lease", done.stdout)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search(r"[1-9]\d* reads under a lease", result.stdout)
 
 
 def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None:
-    done = simulate("--large-state", "--seeds", "15")
+    result = simulate("--large-state", "--seeds", "15")
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    for what in ("snapshots at startup", "states discarded", "journal reads"):
-        assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("snapshots at startup", "states discarded", "journal reads"):
+        assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
-    """Every disk is lost, and the store had faults of its own."""
-    done = simulate("--backups", "--start", "16", "--seeds", "24")
+    """Every disk is lost after a run in which the store had faults too."""
+    result = simulate("--backups", "--start", "16", "--seeds", "24")
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "24 seeds, 0 violations" in done.stdout
-    for what in ("restored", "refused", "promises checked", "answers of the store lost", "chunks shared"):
-        assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "24 seeds, 0 violations" in result.stdout
+    for event in ("restored", "refused", "promises checked", "store responses lost", "chunks shared"):
+        assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
 def test_same_seed_gives_the_same_run() -> None:
@@ -80,26 +79,26 @@ def test_same_seed_gives_the_same_run() -> None:
 
 
 def test_stock_pysyncobj_violates_state_machine_safety() -> None:
-    done = simulate("--stock", "--seeds", "40")
+    result = simulate("--stock", "--seeds", "40")
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "state-machine safety" in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "state-machine safety" in result.stdout
 
 
 @pytest.fixture(scope="module")
-def hunt() -> dict[str, str]:
+def mutant_outcomes() -> dict[str, str]:
     """Returns each mutant's outcome. All share one process, since startup takes as long as most searches."""
     lines = simulate("--mutant", "all").stdout.splitlines()
     return {line.split()[0]: line for line in lines}
 
 
 @pytest.mark.parametrize("mutant", [mutant.name for mutant in MUTANTS])
-def test_a_planted_bug_is_found(mutant: str, hunt: dict[str, str]) -> None:
-    """The hunt starts at a seed that found it once, and may take 1,000."""
-    assert re.search(r" s  seed +\d+ \(", hunt[mutant]), hunt[mutant]
+def test_a_planted_bug_is_found(mutant: str, mutant_outcomes: dict[str, str]) -> None:
+    """The search starts at a seed that once detected the mutant, and tries up to 1,000 seeds."""
+    assert re.search(r" s  seed +\d+ \(", mutant_outcomes[mutant]), mutant_outcomes[mutant]
 
 
 def test_a_long_journal_without_a_snapshot_starts_from_its_carried_first_entry() -> None:
-    done = simulate("--large-state", "--seed", "70080")
+    result = simulate("--large-state", "--seed", "70080")
 
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,11 +1,11 @@
-"""One run: a cluster, its clients and its faults, all from one seed, in virtual time.
+"""One simulation run: a cluster, its clients and its faults in virtual time.
 
-A run has two parts. First faults and clients for `duration_s`; then everything heals, stopped nodes start,
-and within `SETTLE_S` the cluster must elect a leader, finish all requests and agree. The invariants check
-the process that acted after every event; the history is checked at the end.
+A run has two phases. Clients run under faults for `duration_s`. Then all faults heal, stopped nodes restart,
+and the cluster has `SETTLE_S` to elect a leader, finish all requests and converge. Invariants are checked
+after every event, and the client history is checked at the end.
 
-A `Host` is what survives its processes (a disk, a clock); a `Process` is one incarnation on it. The same
-worlds run raftkv's nodes (`node.py`) and stock PySyncObj (`stock.py`).
+A `Host` holds the state that survives a crash, and a `Process` is one incarnation of a node on that host. The
+same world runs raftkv's nodes (`node.py`) and unmodified PySyncObj (`stock.py`).
 """
 
 from __future__ import annotations
@@ -20,19 +20,20 @@ from typing import Any, Protocol
 
 from raftkv.raft.quorum import majority
 from tests.campaigns.linearizability import Operation
-from tests.sim.client import Client, Request, Response, check_history
+from tests.sim.client import Client, Request, Respond, check_history
 from tests.sim.faults import Fault, schedule
-from tests.sim.invariants import Entry, Invariants, Now, Violation
-from tests.sim.network import Doors, Network
+from tests.sim.invariants import Entry, Invariants, RaftState, Violation
+from tests.sim.network import Handshake, Network
 from tests.sim.scheduler import Owner, Scheduler
 
-# Message types that trigger a trap, by kind. The second names are stock PySyncObj's.
-APPENDS = ("AppendEntries", "append_entries")  # those with entries
+# A trap injects a fault at the moment when a certain message is sent. TRAPS maps message types to kinds of
+# trap. The lowercase type names are PySyncObj's.
+APPENDS = ("AppendEntries", "append_entries")  # These trigger a trap only if they carry entries.
 TRAPS = {
     "AppendEntries": "append",
     "append_entries": "append",
-    "RequestVote": "ask",
-    "request_vote": "ask",
+    "RequestVote": "campaign",
+    "request_vote": "campaign",
     "VoteReply": "vote",
     "response_vote": "vote",
     "SnapshotOffer": "offer",
@@ -44,7 +45,7 @@ TRAPS = {
 }
 
 RATE_MAX = 2.0  # fastest rate of a node's clock
-SETTLE_S = 40.0  # a bound, far above the few elections that it may take
+SETTLE_S = 40.0  # far longer than the few elections that recovery may take
 
 
 class Process(Protocol):
@@ -58,11 +59,11 @@ class Process(Protocol):
     commit_index: int
     last_applied: int
     formed: bool  # it has joined a cluster; until then there is nothing to check
-    owes_answers: bool  # a request is pending that must complete before the run ends
+    has_pending_requests: bool  # a request is pending that must complete before the run ends
 
     @property
     def voters(self) -> tuple[str, ...]: ...
-    def now(self) -> Now: ...
+    def now(self) -> RaftState: ...
     def log(self) -> list[Entry]: ...
     def matches(self) -> Sequence[tuple[str, int]]: ...
     def fingerprint(self) -> object: ...
@@ -70,7 +71,7 @@ class Process(Protocol):
     def receive(self, sender: Any, message: Any) -> None: ...
     def peer_connected(self, peer: str) -> None: ...
     def peer_disconnected(self, peer: str) -> None: ...
-    def submit(self, request: Request, answer: Response, timeout_s: float) -> None: ...
+    def submit(self, request: Request, respond: Respond, timeout_s: float) -> None: ...
     def transfer_leadership(self, to: str | None) -> None: ...
     def take_snapshot(self) -> None: ...
     def campaign(self) -> None: ...
@@ -86,11 +87,11 @@ class Host(Protocol):
 
     def fail_next_sync(self) -> None: ...
     def state(self, process: Process) -> Hashable:
-        """All of a live node's state, to be compared at the end."""
+        """Returns a running node's complete state, for the convergence check."""
 
 
 class Clock:
-    """A node's monotonic clock: it may run at another rate than the world, and jump forward."""
+    """A node's monotonic clock. It may drift from virtual time and jump forward."""
 
     def __init__(self, scheduler: Scheduler, rng: random.Random) -> None:
         self._scheduler = scheduler
@@ -120,7 +121,7 @@ class Result:
 
 
 class World:
-    clock_of = Clock
+    clock_class = Clock
 
     def __init__(
         self,
@@ -134,7 +135,7 @@ class World:
         transcript: Callable[[str], None] | None = None,
         spares: int = 0,
     ) -> None:
-        """`nodes` found the cluster; `spares` more may be added to it."""
+        """`nodes` is the size of the initial cluster. `spares` more nodes may be added later."""
         self.seed = seed
         self.names = tuple(f"n{number}" for number in range(1, nodes + spares + 1))
         self.founders = self.names[:nodes]
@@ -147,13 +148,15 @@ class World:
         self._transcript = transcript
         self._hash = hashlib.blake2b(digest_size=16)
         self._duration_s = duration_s
-        self.clocks = {name: self.clock_of(self.scheduler, self.rng("clock " + name)) for name in self.names}
+        self.clocks = {
+            name: self.clock_class(self.scheduler, self.rng("clock " + name)) for name in self.names
+        }
         self.processes: dict[str, Process | None] = dict.fromkeys(self.names)
         self.down: dict[str, float] = {}  # name -> when it may start again
         self.history: dict[bytes, list[Operation]] = {}
         self.hosts = {name: host_of(self, name) for name in self.names}
         self.network = Network(
-            self.names, self.scheduler, self.rng("network"), self.processes.get, self.log, self.doors()
+            self.names, self.scheduler, self.rng("network"), self.processes.get, self.log, self.handshake()
         )
         client_rng = self.rng("clients")
         self.clients = [
@@ -170,16 +173,16 @@ class World:
             for number in range(1, client_rng.randint(3, 6))
         ]
 
-    def doors(self) -> Doors | None:
-        """None: everybody talks with everybody."""
+    def handshake(self) -> Handshake | None:
+        """Returns the handshake for new connections, or None to accept all of them."""
         return None
 
     def measured_s_max(self) -> float:
-        """Returns the largest possible sum of consecutive spans measured on different nodes' clocks."""
+        """Returns the largest possible sum of consecutive intervals measured on different nodes' clocks."""
         return RATE_MAX * self.scheduler.now + sum(clock.jumped_s for clock in self.clocks.values())
 
     def rng(self, purpose: str) -> random.Random:
-        """A stream of its own for each purpose, so that one more draw here shifts nothing there."""
+        """Returns an independent random stream, so that a new draw for one purpose doesn't affect others."""
         return random.Random(f"{self.seed} {purpose}")
 
     def log(self, *words: object) -> None:
@@ -195,21 +198,21 @@ class World:
         if self._transcript is not None:
             self._transcript(f"{self.scheduler.now:.6f} {source} -> {target} {message}")
         if self._traps:
-            self._spring(source, target, message)
+            self._trigger_trap(source, target, message)
 
-    def _spring(self, source: str, target: str, message: Any) -> None:
+    def _trigger_trap(self, source: str, target: str, message: Any) -> None:
         kind = message["type"] if isinstance(message, dict) else type(message).__name__
         if kind in APPENDS and not (message.get("entries") if isinstance(message, dict) else message.entries):
             return
         trap = self._traps.pop(TRAPS.get(kind, ""), None)
         if trap is not None:
-            act, delay_s = trap
+            action, delay_s = trap
             self.log("trap", kind, source, target)
-            self.scheduler.after(delay_s, None, self._snap, act, source, target)
+            self.scheduler.after(delay_s, None, self._fire_trap, action, source, target)
 
-    def _snap(self, act: Callable[[str, str], None], source: str, target: str) -> None:
+    def _fire_trap(self, action: Callable[[str, str], None], source: str, target: str) -> None:
         if not self.settling:
-            act(source, target)
+            action(source, target)
 
     # --- the run --------------------------------------------------------------------------------------
 
@@ -219,9 +222,9 @@ class World:
         try:
             self._run()
             undecided = check_history(self.history)
-        except Violation as found:
-            violation, message = found.kind, str(found)
-        except Exception as error:  # noqa: BLE001 whatever escapes a node is a finding too
+        except Violation as broken:
+            violation, message = broken.kind, str(broken)
+        except Exception as error:  # noqa: BLE001  # an uncaught exception is a violation too
             if self._transcript is not None:
                 traceback.print_exc()
             violation, message = "exception", f"{type(error).__name__}: {error}"
@@ -248,7 +251,7 @@ class World:
         for name in self.names:
             self.scheduler.after(start_rng.uniform(0.0, 0.5), None, self.start, name)
         for fault in schedule(self.rng("faults"), self._duration_s):
-            self.scheduler.after(fault.at, None, self._inflict, fault)
+            self.scheduler.after(fault.at, None, self._inject, fault)
         self.scheduler.run(self._duration_s)
         self._heal()
         until = self._duration_s + SETTLE_S
@@ -282,7 +285,7 @@ class World:
         leaders = [process for process in processes if process.is_leader]
         if len(leaders) != 1 or not all(client.idle for client in self.clients):
             return False
-        if any(process.owes_answers for process in processes):
+        if any(process.has_pending_requests for process in processes):
             return False
         last = leaders[0].last_index()
         return all(p.last_applied == p.commit_index == last == p.last_index() for p in processes)
@@ -296,10 +299,12 @@ class World:
         processes = self.expected()
         assert processes is not None
         states = {process.name: self.hosts[process.name].state(process) for process in processes}
-        one, first = next(iter(states.items()))
+        first_name, first = next(iter(states.items()))
         for name, state in states.items():
             if state != first:
-                raise Violation("convergence", f"{name} and {one} differ at the end: {state!r} {first!r}")
+                raise Violation(
+                    "convergence", f"{name} and {first_name} differ at the end: {state!r} {first!r}"
+                )
 
     def _describe(self) -> str:
         parts = []
@@ -314,9 +319,9 @@ class World:
                     f" commit {process.commit_index} applied {process.last_applied}"
                     f" last {process.last_index()}"
                 )
-            if process is not None and process.owes_answers:
-                parts.append(f"{name} owes answers")
-        parts.extend(f"{client.name} waits" for client in self.clients if not client.idle)
+            if process is not None and process.has_pending_requests:
+                parts.append(f"{name} has pending requests")
+        parts.extend(f"{client.name} is waiting" for client in self.clients if not client.idle)
         return ", ".join(parts)
 
     def _after_event(self, owner: Owner) -> None:
@@ -324,7 +329,7 @@ class World:
         if process is not None and process.owner is owner and process.formed:
             self.invariants.observe(process)
 
-    # --- lives ----------------------------------------------------------------------------------------
+    # --- process lifecycle ------------------------------------------------------------------------------
 
     def start(self, name: str) -> None:
         if self.processes[name] is not None:
@@ -337,12 +342,12 @@ class World:
             self.invariants.process_started(process)
         self.network.process_started(process)
 
-    def stop(self, name: str, *, power_cut: bool, down_s: float, why: str) -> None:
+    def stop(self, name: str, *, power_cut: bool, down_s: float, reason: str) -> None:
         process = self.processes[name]
         if process is None:
             return
-        self.log(why, name)
-        self.counts[why] += 1
+        self.log(reason, name)
+        self.counts[reason] += 1
         self._end(process, power_cut=power_cut)
         self.network.process_ended(process, power_cut=power_cut)
         self.scheduler.after(down_s, None, self.start, name)
@@ -354,7 +359,7 @@ class World:
 
     # --- faults ---------------------------------------------------------------------------------------
 
-    def _inflict(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         self.counts["faults"] += 1
         self.log("fault", fault.kind, f"{fault.lasts_s:.3f}")
         getattr(self, "_fault_" + fault.kind)(random.Random(fault.seed), fault.lasts_s)
@@ -364,43 +369,43 @@ class World:
         return max(leaders, key=lambda p: p.term).name if leaders else None
 
     def _victim(self, rng: random.Random) -> str:
-        """Any node, the leader more often than its share."""
+        """Picks a random node, with a bias toward the leader."""
         choice = rng.choice(self.names)
         return (self._leader() or choice) if rng.random() < 0.3 else choice
 
     def _fault_kill(self, rng: random.Random, lasts_s: float) -> None:
-        self.stop(self._victim(rng), power_cut=False, down_s=lasts_s, why="kill")
+        self.stop(self._victim(rng), power_cut=False, down_s=lasts_s, reason="kill")
 
     def _fault_power_cut(self, rng: random.Random, lasts_s: float) -> None:
-        self.stop(self._victim(rng), power_cut=True, down_s=lasts_s, why="power cut")
+        self.stop(self._victim(rng), power_cut=True, down_s=lasts_s, reason="power cut")
 
     def _fault_power_cut_all(self, rng: random.Random, lasts_s: float) -> None:
         for name in self.names:
-            self.stop(name, power_cut=True, down_s=rng.uniform(0.0, lasts_s), why="power cut")
+            self.stop(name, power_cut=True, down_s=rng.uniform(0.0, lasts_s), reason="power cut")
 
     def _cut(self, pairs: list[tuple[str, str]], lasts_s: float) -> None:
         for pair in pairs:
             self.network.block(*pair)
-            self.scheduler.after(lasts_s, None, self._mend, pair)
+            self.scheduler.after(lasts_s, None, self._heal_link, pair)
 
-    def _mend(self, pair: tuple[str, str]) -> None:
+    def _heal_link(self, pair: tuple[str, str]) -> None:
         self.log("heal", *pair)
         self.network.unblock(*pair)
 
-    def _apart(self, one: list[str], lasts_s: float) -> None:
-        other = [name for name in self.names if name not in one]
-        self.log("cut", ",".join(one), "from", ",".join(other))
-        self._cut([pair for a in one for b in other for pair in ((a, b), (b, a))], lasts_s)
+    def _partition(self, side: list[str], lasts_s: float) -> None:
+        other = [name for name in self.names if name not in side]
+        self.log("cut", ",".join(side), "from", ",".join(other))
+        self._cut([pair for a in side for b in other for pair in ((a, b), (b, a))], lasts_s)
 
     def _fault_isolate(self, rng: random.Random, lasts_s: float) -> None:
-        self._apart([rng.choice(self.names)], lasts_s)
+        self._partition([rng.choice(self.names)], lasts_s)
 
     def _fault_isolate_leader(self, rng: random.Random, lasts_s: float) -> None:
-        self._apart([self._leader() or rng.choice(self.names)], lasts_s)
+        self._partition([self._leader() or rng.choice(self.names)], lasts_s)
 
     def _fault_split(self, rng: random.Random, lasts_s: float) -> None:
         if len(self.names) > 1:
-            self._apart(rng.sample(self.names, rng.randint(1, majority(len(self.names)))), lasts_s)
+            self._partition(rng.sample(self.names, rng.randint(1, majority(len(self.names)))), lasts_s)
 
     def _fault_one_way(self, rng: random.Random, lasts_s: float) -> None:
         name = self._victim(rng)
@@ -463,16 +468,16 @@ class World:
             self.scheduler.after(0.0, process.owner, process.transfer_leadership, to)
 
     def _fault_contest(self, rng: random.Random, lasts_s: float) -> None:
-        """Some stand for election at once, without asking first: Raft allows that at any time."""
+        """Makes several nodes campaign at once without a pre-vote, which Raft allows at any time."""
         for name in rng.sample(self.names, rng.randint(1, len(self.names))):
             process = self.processes[name]
             if process is not None:
                 self.scheduler.after(rng.uniform(0.0, 0.005), process.owner, process.campaign)
         if rng.random() < 0.5:
-            self._set_trap(rng, lasts_s, rng.choice(("ask", "vote", "vote")))
+            self._set_trap(rng, lasts_s, rng.choice(("campaign", "vote", "vote")))
 
     def _fault_crash_at_job(self, rng: random.Random, lasts_s: float) -> None:
-        """A process ends in or around something that it does on a disk."""
+        """Crashes a process during or just after a disk job."""
         lane = rng.choice(("journal", "snapshot"))
         self._crash_at_job(rng, lasts_s, self._victim(rng), lane)
 
@@ -487,7 +492,7 @@ class World:
 
         def crash() -> None:
             if not self.settling:
-                self.stop(name, power_cut=power_cut, down_s=down_s, why="crash at a job")
+                self.stop(name, power_cut=power_cut, down_s=down_s, reason="crash at a job")
 
         def stop() -> None:
             if delay_s:
@@ -504,28 +509,28 @@ class World:
         if leader is None or len(self.names) < 3:
             return
         if len(self.names) == 3:  # two of them would be a majority
-            self._usurp(leader, rng)
+            self._depose_and_reelect(leader, rng)
             return
         follower = rng.choice([name for name in self.names if name != leader])
         link = self.network.links[follower, leader]
         link.delay_s = rng.uniform(1.0, 4.0)
         self.scheduler.after(rng.uniform(0.1, 1.5), None, self._restore_links, [link])
-        apart_s = rng.uniform(1.0, 2.5)
-        self._apart([leader, follower], apart_s)
+        partition_s = rng.uniform(1.0, 2.5)
+        self._partition([leader, follower], partition_s)
         for _ in range(3):
-            self.scheduler.after(apart_s + rng.uniform(0.05, 1.5), None, self._stand, leader)
+            self.scheduler.after(partition_s + rng.uniform(0.05, 1.5), None, self._campaign, leader)
 
-    def _usurp(self, leader: str, rng: random.Random) -> None:
+    def _depose_and_reelect(self, leader: str, rng: random.Random) -> None:
         """Isolates a leader whose log keeps growing. A follower is elected, truncates that log, and
         immediately loses leadership to the old leader."""
         followers = [name for name in self.names if name != leader]
-        unheard_s = rng.uniform(0.1, 0.8)
-        self._cut([(leader, follower) for follower in followers], unheard_s)
-        self.scheduler.after(unheard_s - 0.02, None, self._stand, rng.choice(followers))
+        isolated_s = rng.uniform(0.1, 0.8)
+        self._cut([(leader, follower) for follower in followers], isolated_s)
+        self.scheduler.after(isolated_s - 0.02, None, self._campaign, rng.choice(followers))
         for _ in range(3):
-            self.scheduler.after(unheard_s + rng.uniform(0.0, 0.1), None, self._stand, leader)
+            self.scheduler.after(isolated_s + rng.uniform(0.0, 0.1), None, self._campaign, leader)
 
-    def _stand(self, name: str) -> None:
+    def _campaign(self, name: str) -> None:
         process = self.processes[name]
         if process is not None and not self.settling:
             self.scheduler.after(0.0, process.owner, process.campaign)
@@ -535,33 +540,33 @@ class World:
         self._set_trap(rng, lasts_s, kind)
 
     def _set_trap(self, rng: random.Random, lasts_s: float, kind: str) -> None:
-        """Injects a fault into the sender or receiver of the next message of a kind, at that moment."""
+        """Arms a fault that hits the sender or receiver of the next message of the given kind."""
         down_s = rng.uniform(0.0, rng.choice((0.1, lasts_s)))
-        whom = rng.choice(((0,), (1,), (0, 1)))
+        victims = rng.choice(((0,), (1,), (0, 1)))
 
         def kill(*ends: str) -> None:
-            for end in whom:
-                self.stop(ends[end], power_cut=False, down_s=down_s, why="kill")
+            for end in victims:
+                self.stop(ends[end], power_cut=False, down_s=down_s, reason="kill")
 
         def power_cut(*ends: str) -> None:
-            for end in whom:
-                self.stop(ends[end], power_cut=True, down_s=down_s, why="power cut")
+            for end in victims:
+                self.stop(ends[end], power_cut=True, down_s=down_s, reason="power cut")
 
         def reset(source: str, target: str) -> None:
             self.network.reset(source, target)
             self.network.reset(target, source)
 
         def isolate_target(source: str, target: str) -> None:
-            self._apart([target], lasts_s)
+            self._partition([target], lasts_s)
 
         def crash_install(source: str, target: str) -> None:
             self._crash_at_job(rng, lasts_s, source if kind == "fetch" else target, "snapshot")
 
-        act = rng.choice((kill, power_cut, reset, isolate_target))
+        action = rng.choice((kill, power_cut, reset, isolate_target))
         if kind in ("offer", "fetch", "part") and rng.random() < 0.5:
-            act = crash_install
+            action = crash_install
         delay_s = rng.choice((0.0, rng.uniform(0.0, 0.003), rng.uniform(0.0, 0.1)))
-        self._traps[kind] = (act, delay_s)
+        self._traps[kind] = (action, delay_s)
 
     def _fault_snapshot(self, rng: random.Random, lasts_s: float) -> None:
         process = self.processes[self._victim(rng)]

@@ -1,7 +1,7 @@
-"""What people do to a cluster while it works, by the book: docs/membership.md and docs/backup-and-restore.md.
+"""An operator who follows docs/membership.md and docs/backup-and-restore.md while the cluster is under load.
 
-One thing after another, through the API and with the project's own client, each until it is done. A disk is
-lost only where the promise holds all the same: one at a time, and the voters with theirs are a majority.
+Actions run one at a time through the Python client, and each is retried until it completes. Disk loss stays
+within the fault model: one disk at a time, and the voters with intact disks form a majority.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from tests.sim.program.node import Node
     from tests.sim.program.world import World
 
-ASK_S = 1.0
-ACTS = {
+REQUEST_TIMEOUT_S = 1.0
+ACTIONS = {
     "add": 4,
     "remove": 4,
     "replace": 4,
@@ -29,7 +29,7 @@ ACTS = {
     "roll": 1,
     "snapshot": 1,
 }
-VOTERS_MIN = 3  # below, one more failure is too much
+VOTERS_MIN = 3  # A smaller cluster tolerates no failure.
 
 
 class Administrator:
@@ -40,33 +40,33 @@ class Administrator:
 
     async def run(self) -> None:
         rng, world = self._rng, self._world
-        acts = rng.sample(list(ACTS), rng.randint(1, len(ACTS)))
+        actions = rng.sample(list(ACTIONS), rng.randint(1, len(ACTIONS)))
         pause_s = rng.choice((0.05, 0.3))
-        async with world.client(timeout_s=ASK_S) as self._client:
-            while world.shape.story == "handovers" and not world.stopping:
+        async with world.client(timeout_s=REQUEST_TIMEOUT_S) as self._client:
+            while world.shape.scenario == "handovers" and not world.stopping:
                 await asyncio.sleep(rng.uniform(0.6, 1.2))
                 await self._transfer()
             await asyncio.sleep(rng.uniform(0.5, 1.5))
             if len(self._committed.voters) >= 5 and rng.random() < 0.5:
-                await self._replace_two_behind_the_back_of_a_third()
+                await self._replace_two_while_one_is_partitioned()
             if world.restored and not world.stopping:
                 await self._lose_a_restored_disk()
             while not world.stopping:
-                (act,) = rng.choices(acts, [ACTS[each] for each in acts])
-                await getattr(self, f"_{act}")()
+                (action,) = rng.choices(actions, [ACTIONS[action] for action in actions])
+                await getattr(self, f"_{action}")()
                 await asyncio.sleep(rng.expovariate(1 / pause_s))
 
-    # --- how ------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
-    async def _until(self, ask: Callable[[], Awaitable[Any]], done: Callable[[], bool]) -> bool:
-        """Asks again and again until it is so by the newest committed membership."""
+    async def _until(self, request: Callable[[], Awaitable[Any]], done: Callable[[], bool]) -> bool:
+        """Repeats the request until `done()`. Returns False if the run ends first."""
         while not done():
             if self._world.stopping:
                 return False
             try:
-                await ask()
+                await request()
             except ClientError as error:
-                self._world.log("administrator is told", repr(error)[:200])
+                self._world.log("administrator gets", repr(error)[:200])
                 await asyncio.sleep(0.05)
         return True
 
@@ -78,7 +78,7 @@ class Administrator:
     def _members(self) -> list[str]:
         return list(self._committed.names)
 
-    # --- acts -----------------------------------------------------------------------------------------------
+    # --- actions --------------------------------------------------------------------------------------------
 
     async def _add(self) -> None:
         outside = [node for name, node in self._world.nodes.items() if name not in self._members()]
@@ -86,7 +86,7 @@ class Administrator:
             await self._add_node(self._rng.choice(outside))
 
     async def _add_node(self, node: Node, *, wait: bool = True) -> None:
-        """With an empty disk; unless time was up before it was removed."""
+        """Adds the node with an empty disk, unless it is still a member."""
         world, member = self._world, node.member
         if node.name in self._members():
             return
@@ -105,15 +105,15 @@ class Administrator:
                 await self._until(lambda: asyncio.sleep(0.05), lambda: node.name in self._committed.voters)
 
     async def _remove(self) -> None:
-        """Perhaps while it is down. Then it is started again, and has to find out."""
+        """Removes a voter. If it was down at the time, it is restarted and must detect its removal."""
         voters = self._committed.voters
         if len(voters) <= VOTERS_MIN:
             return
         node = self._world.nodes[self._rng.choice(voters)]
         absent = self._rng.random() < 0.5
         if absent:
-            self._world.trouble(1.0)
-            self._world.disturb(node.name)
+            self._world.record_fault(1.0)
+            self._world.record_disruption(node.name)
             node.end(power_cut=False)
         if await self._remove_node(node) and absent:
             node.start()
@@ -127,7 +127,7 @@ class Administrator:
         )
 
     async def _replace(self) -> None:
-        """A node whose disk is lost."""
+        """Replaces a voter that has lost its disk."""
         world = self._world
         voters = self._committed.voters
         if len(voters) < VOTERS_MIN or set(self._members()) - set(voters):
@@ -135,40 +135,43 @@ class Administrator:
         node = world.nodes[self._rng.choice(voters)]
         world.log("administrator replaces", node.name)
         world.counts["replace"] += 1
-        world.trouble(1.0)
-        world.disturb(node.name)
+        world.record_fault(1.0)
+        world.record_disruption(node.name)
         world.lose_disk(node)
         await self._remove_node(node)
         await self._add_node(node)
 
     async def _lose_a_restored_disk(self) -> None:
-        """While another member is behind. It was restored by itself once, and is so again, if the store lets
-        it be; then the leader is cut off."""
+        """Destroys the disk of a restored member while another member lags.
+
+        If the store allows the member to be restored a second time, the leader is then partitioned.
+        """
         world, faults = self._world, self._world.faults
         leader = world.leader
         if leader is None:
             return
         lost, behind, *_ = self._rng.sample([node for node in world.nodes.values() if node is not leader], 2)
         world.log("administrator loses the disk of", lost.name, "while", behind.name, "is behind")
-        world.trouble(10.0)
-        world.disturb(lost.name)
-        number = faults.apart([behind.name], 60.0)
+        world.record_fault(10.0)
+        world.record_disruption(lost.name)
+        number = faults.partition([behind.name], 60.0)
         await asyncio.sleep(self._rng.uniform(0.1, 0.5))
-        while not world.store.is_well:
+        while not world.store.is_healthy:
             await asyncio.sleep(0.05)
         world.lose_disk(lost)
         if world.restore(lost) is None:
-            faults.mend(number)
+            faults.heal_cut(number)
             await self._remove_node(lost)
             await self._add_node(lost)
         else:
             lost.start()
-            faults.mend(number)
-            faults.apart([leader.name], 2.0)
+            faults.heal_cut(number)
+            faults.partition([leader.name], 2.0)
 
     def _leader_changes(self) -> None:
-        if self._world.shape.keeps_few_outcomes:  # then who asks may not get an answer anew, or hear of doubt
-            self._world.trouble(0.0)
+        # A full idempotency table may reject the retry, which leaves the outcome unknown.
+        if self._world.shape.keeps_few_outcomes:
+            self._world.record_fault(0.0)
 
     async def _transfer(self) -> None:
         self._world.counts["transfer"] += 1
@@ -176,34 +179,37 @@ class Administrator:
         try:
             await self._client.transfer_leadership(self._rng.choice((None, *self._members())))
         except ClientError as error:
-            self._world.log("administrator is told", repr(error)[:200])
+            self._world.log("administrator gets", repr(error)[:200])
 
     async def _snapshot(self) -> None:
         self._world.counts["snapshot"] += 1
         try:
             await self._client.create_snapshot()
         except ClientError as error:
-            self._world.log("administrator is told", repr(error)[:200])
+            self._world.log("administrator gets", repr(error)[:200])
 
     async def _roll(self) -> None:
-        """Restarts every node in order, one after another."""
+        """Restarts every node gracefully, one at a time."""
         self._world.counts["roll"] += 1
         for name in self._members():
             node = self._world.nodes[name]
             before = node.process
             self._leader_changes()
             node.stop()
-            while not self._world.stopping and (node.process in (None, before) or not node.follows):
+            while not self._world.stopping and (node.process in (None, before) or not node.knows_leader):
                 await asyncio.sleep(0.05)
 
-    async def _replace_two_behind_the_back_of_a_third(self) -> None:
-        """Of five, while the third is cut off. The new disks hear of the cluster and get its log over slow
-        lines; then the partition moves, and they are alone with the third."""
+    async def _replace_two_while_one_is_partitioned(self) -> None:
+        """Replaces two of five voters while a third is partitioned.
+
+        The replacements join and fetch the log over slow links. The partition then moves, so that they can
+        reach only the stale third voter.
+        """
         world, rng, faults = self._world, self._rng, self._world.faults
         away, *two = rng.sample(list(self._committed.voters), 3)
         world.log("administrator replaces", *two, "without", away)
-        world.trouble(10.0)
-        number = faults.apart([away], 60.0)
+        world.record_fault(10.0)
+        number = faults.partition([away], 60.0)
         for name in two:
             await self._remove_node(world.nodes[name])
         for name in two:
@@ -212,5 +218,5 @@ class Administrator:
         while not world.stopping and not all(world.nodes[name].formed for name in two):
             await asyncio.sleep(0.01)
         if not world.stopping:
-            faults.mend(number)
-            faults.apart([away, *two], 10 * world.shape.election_timeout_ms / 1000)
+            faults.heal_cut(number)
+            faults.partition([away, *two], 10 * world.shape.election_timeout_ms / 1000)

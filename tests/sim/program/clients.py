@@ -1,4 +1,4 @@
-"""Clients for particular faults and stories, beside the random ones of `tests.model.workload`."""
+"""Clients for specific faults and scenarios. The random clients are in `tests.model.workload`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CROWD = 8
+BURST_WRITES = 8
 FLEET = 24
 GRANTS = [("read", "k/"), ("write", "k/")]
 
@@ -30,36 +30,36 @@ class AtNode(Writer):
     def __init__(self, workload: Workload, name: str, rng: random.Random, *, node: str) -> None:
         super().__init__(workload, name, rng)
         self.node = node
-        self.impatience = 0.0
+        self.abandon_probability = 0.0
 
 
-class Crowd(AtNode):
-    """Sends several patient writes within two election timeouts."""
+class Burst(AtNode):
+    """Sends a burst of writes with long timeouts, spread over two election timeouts."""
 
     async def work(self) -> None:
         election_s = self.cluster.shape.election_timeout_ms / 1000
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(CROWD):
+            for _ in range(BURST_WRITES):
                 put = Put(KEYS[0], self.value())
                 tasks.create_task(self.call(put, node=self.node, timeout_s=self.rng.choice(TIMEOUTS_S[1:])))
-                await asyncio.sleep(self.rng.uniform(0.0, 2 * election_s / CROWD))
+                await asyncio.sleep(self.rng.uniform(0.0, 2 * election_s / BURST_WRITES))
 
 
-class Deserter(AtNode):
-    """Gives up on the node soon, and repeats the write elsewhere."""
+class ImpatientWriter(AtNode):
+    """Abandons its request to the node early, and retries the write elsewhere."""
 
     async def work(self) -> None:
         for number in range(4):
             key = f"{self.name} {number}"
-            self.impatience = 1.0
+            self.abandon_probability = 1.0
             call = await self.call(Put(KEYS[0], self.value()), idempotency_key=key, node=self.node)
-            self.impatience = 0.0
+            self.abandon_probability = 0.0
             while call.response is None and not self.cluster.stopping:
                 await asyncio.sleep(0.1)
                 await self.attempt(call, key)
 
 
-class Resident(Watcher):
+class PinnedWatcher(Watcher):
     """Keeps watching at one node for as long as the faults last."""
 
     def __init__(self, workload: Workload, name: str, rng: random.Random, *, node: str) -> None:
@@ -71,9 +71,9 @@ class Fleet(Session):
     """Renews many leases on one gRPC stream, as a process with many registrations does."""
 
     async def work(self) -> None:
-        self.protocols, self.impatience = [self.grpc], 0.0
+        self.protocols, self.abandon_probability = [self.grpc], 0.0
         node = self.rng.choice(self.cluster.endpoints)
-        await self.insist(Get(Range.key(KEYS[0])), node)
+        await self.retry_until_response(Get(Range.key(KEYS[0])), node)
         async with asyncio.TaskGroup() as tasks:
             for _ in range(FLEET):
                 tasks.create_task(self._hold(next(self.workload.numbers), node))
@@ -85,20 +85,20 @@ class Fleet(Session):
 
 
 class Waiter(Session):
-    """Takes one lock again and again through etcd's API, on a lease that outlasts an election."""
+    """Takes one lock repeatedly through etcd's API, on a lease that outlasts an election."""
 
     async def work(self) -> None:
-        self.protocols, self.impatience = [self.rng.choice((self.grpc, self.gateway))], 0.0
+        self.protocols, self.abandon_probability = [self.rng.choice((self.grpc, self.gateway))], 0.0
         while not self.cluster.stopping:
             lease = next(self.workload.numbers)
             if succeeded(await self.call(Grant(lease, 3), attempts=5)):
                 async with self.renewing(lease, 0.5):
                     while not self.cluster.stopping and await self._use_lock(Lock(LOCKS[0], lease)):
                         pass
-            await self.insist(Revoke(lease))
+            await self.retry_until_response(Revoke(lease))
 
 
-class Tenant(Writer):
+class LeasedWriter(Writer):
     """Writes a key on a lease, and never renews it."""
 
     async def work(self) -> None:
@@ -115,21 +115,23 @@ class FormerHolder(Writer):
         self._released = [
             call.operation for call in calls if isinstance(call.operation, Unlock) and succeeded(call)
         ]
-        self.impatience = 0.0
+        self.abandon_probability = 0.0
 
     async def work(self) -> None:
         restored = self.history.log[-1].number if self.history.log else 0
-        for unlock in [each for each in self._released if each.token <= restored][-4:]:
-            response = await self.insist(Fenced(Put("guarded/old", self.value()), unlock.name, unlock.token))
+        for unlock in [call for call in self._released if call.token <= restored][-4:]:
+            response = await self.retry_until_response(
+                Fenced(Put("guarded/old", self.value()), unlock.name, unlock.token)
+            )
             if "rejected" not in response.result:
                 raise Violation("restore", f"the lock is held again after {unlock}")
 
 
 class Holder(Writer):
-    """Takes a lock and holds it for a while, again and again."""
+    """Repeatedly takes a lock and holds it briefly."""
 
     async def work(self) -> None:
-        self.impatience = 0.0
+        self.abandon_probability = 0.0
         while not self.cluster.stopping:
             lock = Lock("lock-c", next(self.workload.numbers), 2)
             if succeeded(call := await self.call(lock)):
@@ -139,8 +141,8 @@ class Holder(Writer):
                 await self.pause(0.1)
 
 
-class Guest(Writer):
-    """Has a token for the keys below k/ alone, and asks for others too, until the token is revoked."""
+class ScopedClient(Writer):
+    """Uses a token for the keys under k/, and also tries other keys, before and after its revocation."""
 
     async def work(self) -> None:
         world, rng = self.cluster, self.rng
@@ -168,10 +170,10 @@ class Guest(Writer):
                 raise Violation("authorization", f"{'may' if permitted else 'may not'}: {call}")
 
 
-async def _until_done(world: World, ask: Callable[[], Awaitable[T]]) -> T | None:
+async def _until_done(world: World, request: Callable[[], Awaitable[T]]) -> T | None:
     while not world.stopping:
         try:
-            return await ask()
+            return await request()
         except ClientError as error:
             world.log("gets", repr(error)[:200])
             await asyncio.sleep(0.05)

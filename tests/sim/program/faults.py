@@ -1,7 +1,7 @@
-"""What goes wrong in a run, drawn from its seed: to processes, disks, paths and clocks.
+"""Injects faults into processes, disks, the network, clocks and the store.
 
-Swarm testing (Groce 2012): each run draws which kinds it has and how dense they are, so that some runs are
-all partitions and others all restarts; a mixture of everything in every run finds less.
+This is swarm testing (Groce 2012): each run picks its own subset of fault kinds and its own fault rate. Some
+runs have only partitions and others only restarts, which finds more bugs than mixing everything in every run.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING
 
 from tests.model.client import TIMEOUTS_S
 from tests.sim.faults import Fault
-from tests.sim.program.clients import Crowd, Deserter, Resident
-from tests.sim.program.network import REPEAT_S
+from tests.sim.program.clients import Burst, ImpatientWriter, PinnedWatcher
+from tests.sim.program.network import RETRANSMIT_S
 from tests.sim.program.shape import WITHOUT_FAULTS, Shape
 
 if TYPE_CHECKING:
     from tests.sim.program.node import Node
     from tests.sim.program.world import World
 
-# kind -> how often it is drawn, among those that a run has
+# fault kind -> relative weight among the kinds that a run enables
 KINDS: dict[str, int] = {
     "kill": 4,
     "kill_worker": 3,
@@ -34,7 +34,7 @@ KINDS: dict[str, int] = {
     "isolate_leader": 5,
     "split": 3,
     "one_way": 3,
-    "away_from_client": 2,
+    "partition_client": 2,
     "reset": 4,
     "reconnect": 2,
     "forget": 3,
@@ -43,33 +43,33 @@ KINDS: dict[str, int] = {
     "sync_fails": 1,
     "clock_jump": 1,
     "depose": 4,
-    "store_away": 3,
+    "store_outage": 3,
 }
 VALUE_KINDS = {"slow_store": 4, "store_loses": 4}  # Only for runs with values in the store.
 
 
 def schedule(rng: random.Random, began_s: float, ends_s: float, shape: Shape) -> list[Fault]:
     pace = shape.pace
-    if shape.story == "absence":  # longer than outcomes are kept
+    if shape.scenario == "absence":  # The pause outlasts the retention of idempotency keys.
         return [Fault(began_s, "absence", rng.uniform(125.0, 140.0), rng.getrandbits(32))]
-    if shape.story == "partition":
+    if shape.scenario == "partition":
         return [Fault(began_s, "partition", ends_s - began_s, rng.getrandbits(32))]
-    if shape.story == "queue":
+    if shape.scenario == "queue":
         kinds = rng.choices(("kill_leader", "isolate_leader"), k=2)
         return [Fault(began_s + 1.5 * at, kind, 1.2, rng.getrandbits(32)) for at, kind in enumerate(kinds)]
-    if shape.story == "unheard":
+    if shape.scenario == "unheard":
         return [
             Fault(began_s, "reconnect", 0.0, rng.getrandbits(32)),
             Fault(began_s + 1.0, "unheard", 0.0, rng.getrandbits(32)),
         ]
-    if shape.story in WITHOUT_FAULTS:
+    if shape.scenario in WITHOUT_FAULTS:
         return []
-    known = [kind for kind in KINDS if kind != "store_away" or shape.has_store]
+    known = [kind for kind in KINDS if kind != "store_outage" or shape.has_store]
     if shape.values:
         known += VALUE_KINDS
     if not shape.workers:
         known.remove("kill_worker")
-    if shape.read_lease:  # It relies on clocks that run evenly.
+    if shape.read_lease:  # Read leases assume that clocks don't jump.
         known.remove("clock_jump")
     kinds = rng.sample(known, rng.randint(1, len(known)))
     weights = [(KINDS | VALUE_KINDS)[kind] for kind in kinds]
@@ -97,21 +97,21 @@ class Faults:
     def begin(self, faults: Iterable[Fault]) -> None:
         now = self._scheduler.now
         for fault in faults:
-            self._scheduler.after(fault.at - now, None, self._inflict, fault)
+            self._scheduler.after(fault.at - now, None, self._inject, fault)
 
-    def _inflict(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         world = self._world
         if world.stopping:
             return
         world.counts[fault.kind.replace("_", " ")] += 1
         world.log("fault", fault.kind, f"{fault.lasts_s:.3f}")
-        world.trouble(fault.lasts_s)
+        world.record_fault(fault.lasts_s)
         getattr(self, f"_{fault.kind}")(random.Random(fault.seed), fault.lasts_s)
 
     def heal(self) -> None:
-        """Everything, at once."""
+        """Ends all faults at once."""
         for number in list(self._heals):
-            self.mend(number)
+            self.heal_cut(number)
         for host in self._network.hosts.values():
             host.slowness = host.store_slowness = 1.0
         self._network.speed_up()
@@ -122,7 +122,7 @@ class Faults:
     # --- processes ------------------------------------------------------------------------------------------
 
     def _victim(self, rng: random.Random) -> Node:
-        """The leader, half of the time."""
+        """Picks the leader half of the time, and a random node otherwise."""
         leader = self._world.leader
         nodes = list(self._world.nodes.values())
         return leader if leader is not None and rng.random() < 0.5 else rng.choice(nodes)
@@ -136,8 +136,10 @@ class Faults:
 
     def _kill_worker(self, rng: random.Random, lasts_s: float) -> None:
         node = self._victim(rng)
-        if node.process is not None and (workers := [each for each in node.process.children if each.alive]):
-            self._world.disturb(node.name)
+        if node.process is not None and (
+            workers := [child for child in node.process.children if child.alive]
+        ):
+            self._world.record_disruption(node.name)
             rng.choice(workers).exit(-9)
 
     def _power_cut(self, rng: random.Random, lasts_s: float) -> None:
@@ -150,7 +152,7 @@ class Faults:
     def _end(self, node: Node, lasts_s: float, *, power_cut: bool) -> None:
         if node.process is not None:
             self._world.log("power cut" if power_cut else "kill", node.name)
-            self._world.disturb(node.name)
+            self._world.record_disruption(node.name)
             node.end(power_cut=power_cut)
             self._world.start_later(node, lasts_s)
 
@@ -160,9 +162,9 @@ class Faults:
         node.stop()
 
     def _pause(self, rng: random.Random, lasts_s: float) -> None:
-        self._stop_running(self._victim(rng), lasts_s)
+        self._pause_node(self._victim(rng), lasts_s)
 
-    def _stop_running(self, node: Node, lasts_s: float) -> None:
+    def _pause_node(self, node: Node, lasts_s: float) -> None:
         if node.process is not None and not node.process.paused:
             self._world.log("pause", node.name)
             node.process.pause()
@@ -171,47 +173,47 @@ class Faults:
     def _resume(self, node: Node) -> None:
         if node.process is not None and node.process.paused:
             self._world.log("resume", node.name)
-            self._world.disturb(node.name)
+            self._world.record_disruption(node.name)
             node.process.resume()
 
     # --- paths ----------------------------------------------------------------------------------------------
 
     def _cut(self, paths: list[tuple[str, str]], lasts_s: float) -> int:
-        """A number, for who wants to `mend` it sooner."""
+        """Cuts the paths, and returns an ID that `heal_cut` accepts to end the cut early."""
         number = next(self._cut_number)
         self._world.log("cut", *(f"{source}>{target}" for source, target in paths))
         self._heals[number] = paths
         self._network.cut(paths)
-        self._scheduler.after(lasts_s, None, self.mend, number)
+        self._scheduler.after(lasts_s, None, self.heal_cut, number)
         return number
 
-    def mend(self, number: int) -> None:
+    def heal_cut(self, number: int) -> None:
         paths = self._heals.pop(number, None)
         if paths is not None:
-            self._world.log("mend", *(f"{source}>{target}" for source, target in paths))
+            self._world.log("heal", *(f"{source}>{target}" for source, target in paths))
             self._network.heal(paths)
             for path in paths:
-                if not self._world.nodes.keys() >= set(path):  # what a client sent arrives now
+                if not self._world.nodes.keys() >= set(path):  # A client's delayed requests arrive now.
                     for name in self._world.nodes.keys() & set(path):
-                        self._world.disturb(name, max(REPEAT_S))
+                        self._world.record_disruption(name, max(RETRANSMIT_S))
 
-    def apart(self, one: Iterable[str], lasts_s: float) -> int:
-        """These nodes from all others."""
-        group = set(one)
+    def partition(self, names: Iterable[str], lasts_s: float) -> int:
+        """Partitions these nodes from all others."""
+        group = set(names)
         pairs = itertools.permutations(self._world.nodes, 2)
         return self._cut([pair for pair in pairs if (pair[0] in group) != (pair[1] in group)], lasts_s)
 
     def _isolate(self, rng: random.Random, lasts_s: float) -> None:
-        self.apart([rng.choice(list(self._world.nodes))], lasts_s)
+        self.partition([rng.choice(list(self._world.nodes))], lasts_s)
 
     def _isolate_leader(self, rng: random.Random, lasts_s: float) -> None:
         leader = self._world.leader
         if leader is not None:
-            self.apart([leader.name], lasts_s)
+            self.partition([leader.name], lasts_s)
 
     def _split(self, rng: random.Random, lasts_s: float) -> None:
         names = list(self._world.nodes)
-        self.apart(rng.sample(names, rng.randint(1, len(names) // 2)), lasts_s)
+        self.partition(rng.sample(names, rng.randint(1, len(names) // 2)), lasts_s)
 
     def _one_way(self, rng: random.Random, lasts_s: float) -> None:
         name = self._victim(rng).name
@@ -220,11 +222,11 @@ class Faults:
         inward = rng.random() < 0.5
         self._cut([(other, name) if inward else (name, other) for other in others], lasts_s)
 
-    def _away_from_client(self, rng: random.Random, lasts_s: float) -> None:
+    def _partition_client(self, rng: random.Random, lasts_s: float) -> None:
         if not self._world.clients:
             return
         name, client = self._victim(rng).name, rng.choice(list(self._world.clients))
-        self._world.disturb(name)
+        self._world.record_disruption(name)
         self._cut([(name, client), (client, name)][: rng.randint(1, 2)], lasts_s)
 
     def _reset(self, rng: random.Random, lasts_s: float) -> None:
@@ -233,7 +235,7 @@ class Faults:
                 self._network.reset(end)
 
     def _forget(self, rng: random.Random, lasts_s: float) -> None:
-        """Something between the hosts, such as a firewall, lost its table."""
+        """Drops connections silently, like a firewall that loses its connection table."""
         for end in self._network.remote_connections:
             if rng.random() < 0.3:
                 self._world.forgotten.add((end.host.name, end.peer.host.name))
@@ -259,10 +261,10 @@ class Faults:
             for disk in node.host.disks.values():
                 disk.fail_next_sync()
 
-    def _store_away(self, rng: random.Random, lasts_s: float) -> None:
-        what = rng.choice(("hears", "answers"))
-        setattr(self._world.store, what, False)
-        self._scheduler.after(lasts_s, None, setattr, self._world.store, what, True)
+    def _store_outage(self, rng: random.Random, lasts_s: float) -> None:
+        flag = rng.choice(("reachable", "responds"))
+        setattr(self._world.store, flag, False)
+        self._scheduler.after(lasts_s, None, setattr, self._world.store, flag, True)
 
     def _slow_store(self, rng: random.Random, lasts_s: float) -> None:
         slowness = rng.choice((10.0, 100.0))
@@ -283,42 +285,41 @@ class Faults:
         node.host.clock.jump(lasts_s)
         self._world.history.clock_jumps_s += lasts_s
         if node.process is not None:
-            node.process.rouse()
+            node.process.schedule_turn()
 
-    # --- stories --------------------------------------------------------------------------------------------
+    # --- scenarios
+    # --------------------------------------------------------------------------------------------
 
     def _absence(self, rng: random.Random, lasts_s: float) -> None:
-        """A follower is paused while clients ask it. They turn to others, and have long forgotten about
-        it."""
+        """Pauses a follower with requests in its sockets. Their clients retry elsewhere and move on."""
         node = rng.choice([node for node in self._world.nodes.values() if not node.is_leader])
-        self._stop_running(node, lasts_s)
-        self._world.start_client("d", partial(Deserter, node=node.member.client_url))
+        self._pause_node(node, lasts_s)
+        self._world.start_client("d", partial(ImpatientWriter, node=node.member.client_url))
 
     def _partition(self, rng: random.Random, lasts_s: float) -> None:
-        """A node loses its peers while clients watch there, and they can still reach it."""
+        """Partitions a node from its peers while its watchers can still reach it."""
         node = self._victim(rng)
         for _ in range(3):
-            self._world.start_client("resident", partial(Resident, node=node.member.client_url))
-        self._scheduler.after(0.3, None, self.apart, [node.name], lasts_s)
+            self._world.start_client("resident", partial(PinnedWatcher, node=node.member.client_url))
+        self._scheduler.after(0.3, None, self.partition, [node.name], lasts_s)
 
     def _unheard(self, rng: random.Random, lasts_s: float) -> None:
-        """What a follower passes on reaches the leader, and no answer comes back while anybody waits for
-        it."""
+        """Lets a follower's forwarded writes reach the leader, but drops the responses past all deadlines."""
         world = self._world
         follower = rng.choice([node for node in world.nodes.values() if node is not world.leader])
         election_s = world.shape.election_timeout_ms / 1000
-        world.trouble(2 * max(TIMEOUTS_S))
-        world.start_client("crowd", partial(Crowd, node=follower.member.client_url))
+        world.record_fault(2 * max(TIMEOUTS_S))
+        world.start_client("crowd", partial(Burst, node=follower.member.client_url))
         inward = [(other, follower.name) for other in world.nodes if other != follower.name]
         self._scheduler.after(rng.uniform(0.0, election_s), None, self._cut, inward, 2 * max(TIMEOUTS_S))
 
     def _reconnect(self, rng: random.Random, lasts_s: float) -> None:
-        """The same for a moment, and then the follower's connections to its peers are reset."""
+        """Briefly drops the responses to a follower's forwarded writes, then resets its connections."""
         world = self._world
         follower = rng.choice([node for node in world.nodes.values() if node is not world.leader])
         unheard_s = 0.7 * world.shape.election_timeout_ms / 1000
-        world.trouble(2 * unheard_s)
-        world.start_client("crowd", partial(Crowd, node=follower.member.client_url))
+        world.record_fault(2 * unheard_s)
+        world.start_client("crowd", partial(Burst, node=follower.member.client_url))
         self._cut([(other, follower.name) for other in world.nodes if other != follower.name], unheard_s)
         self._scheduler.after(unheard_s, None, self._reset_peers_of, follower)
 
@@ -328,19 +329,22 @@ class Faults:
                 self._network.reset(end)
 
     def _depose(self, rng: random.Random, lasts_s: float) -> None:
-        """A leader is cut off with writes under way, another one is elected, and then the first may lead
-        again before those who wait for it have given up."""
+        """Partitions a leader with writes in flight, then kills its successor, so that the old leader may be
+        re-elected while those writes still wait.
+        """
         leader = self._world.leader
         if leader is None:
             return
         election_s = self._world.shape.election_timeout_ms / 1000
-        apart_s = rng.uniform(1.0, 4.0) * election_s
-        self._world.trouble(apart_s + 2 * election_s)
-        self._world.start_client("crowd", partial(Crowd, node=leader.member.client_url))
-        self.apart([leader.name], apart_s)
-        self._scheduler.after(apart_s + rng.uniform(0.0, election_s), None, self._unseat, leader, rng)
+        partition_s = rng.uniform(1.0, 4.0) * election_s
+        self._world.record_fault(partition_s + 2 * election_s)
+        self._world.start_client("crowd", partial(Burst, node=leader.member.client_url))
+        self.partition([leader.name], partition_s)
+        self._scheduler.after(
+            partition_s + rng.uniform(0.0, election_s), None, self._kill_successor, leader, rng
+        )
 
-    def _unseat(self, former: Node, rng: random.Random) -> None:
+    def _kill_successor(self, former: Node, rng: random.Random) -> None:
         leader = self._world.leader
         if leader is not None and leader is not former and not self._world.stopping:
             self._end(leader, rng.uniform(0.5, 2.0), power_cut=rng.random() < 0.5)

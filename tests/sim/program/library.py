@@ -54,24 +54,24 @@ class LibraryClient(Role):
     async def _batch(self, client: Client) -> None:
         """The client sends each line exactly once, whatever happens, so a batch has no deadline."""
         puts = [Put(self.rng.choice(KEYS), self.value()) for _ in range(self.rng.choice((2, 10)))]
-        unanswered = dict(enumerate(map(self._begin, puts), 1))
+        pending = dict(enumerate(map(self._begin, puts), 1))
 
         def on_result(line: LineResult) -> None:
-            if line.number not in unanswered:
+            if line.number not in pending:
                 raise Violation("batch", f"line {line.number} got two results")
             outcome = Response({}, line.answer["revision"]) if line.error is None else _failure(line.error)
-            self.record(unanswered.pop(line.number), outcome)
+            self.record(pending.pop(line.number), outcome)
 
         await client.batch([{"op": "put", "key": put.key, "value": put.value} for put in puts], on_result)
-        if unanswered:
-            raise Violation("batch", f"lines {list(unanswered)} got no result")
+        if pending:
+            raise Violation("batch", f"lines {list(pending)} got no result")
 
 
 async def _request(client: Client, operation: Any) -> Response:
     match operation:
         case Get(keys):
-            found = await client.get(keys.start)
-            return Response({"items": [{"value": found.value.decode(), "mod_revision": found.revision}]})
+            item = await client.get(keys.start)
+            return Response({"items": [{"value": item.value.decode(), "mod_revision": item.revision}]})
         case Put(key, value):
             result = await client.put(key, value)
         case Append(key, value):

@@ -46,13 +46,13 @@ class CommittedLog:
         machine = self.machine
         log_time_ms, commands = command.decode_entry(payload)
         self._check_log_time(log_time_ms)
-        for each in commands:
+        for operation in commands:
             before = max(machine.revision, 1)
-            machine.apply(index, log_time_ms, each)
+            machine.apply(index, log_time_ms, operation)
             if machine.revision > before:
                 self._record(before)
-            if isinstance(each, TrimHistory):  # To the checker, this is a compaction without a response.
-                self._history.begin("leader", Compact(each.revision)).unresolved = 1
+            if isinstance(operation, TrimHistory):  # To the checker, this is a compaction without a response.
+                self._history.begin("leader", Compact(operation.revision)).unresolved = 1
 
     def _record(self, after: int) -> None:
         """Reads the changes before the entry ends, since a small history may drop them then."""
@@ -74,7 +74,7 @@ class CommittedLog:
         """Outcomes of idempotent writes expire by log time, so it must not run faster than the clocks."""
         now = self._history.clock()
         if log_time_ms > (now * CLOCK_RATE_MAX + self._history.clock_jumps_s) * 1000 + LOG_TIME_SLACK_MS:
-            raise Violation("log time", f"it is at {log_time_ms} ms after {now:.3f} s")
+            raise Violation("log time", f"log time is {log_time_ms} ms after {now:.3f} s")
 
     def _item(self, key: bytes, stored: bytes) -> Item:
         """No client changes the lease of an old value, so only a large value is written as a reference."""

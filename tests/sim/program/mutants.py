@@ -1,7 +1,8 @@
-"""Bugs that only the whole program shows, planted as in `tests.sim.mutants`.
+"""Mutants that only the whole-program simulation can detect. See `tests.sim.mutants`.
 
-Most of them take a fix out again. A hunt doesn't rely on a pinned seed, because every change to raftkv
-changes what a seed does. Instead, each bug says which runs can show it, and the hunt skips the others.
+Most of them revert a bug fix. The search doesn't rely on a pinned seed, because every change to raftkv
+changes what a seed does. Instead, each mutant declares which runs can expose it, and the search skips the
+others.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from tests.sim.program.shape import Shape
 
 @dataclass(frozen=True, slots=True)
 class Mutant(mutants.Mutant):
-    shows_in: Callable[[Shape], object] = lambda shape: True
+    exposed_by: Callable[[Shape], object] = lambda shape: True
 
     def can_show(self, seed: int) -> bool:
-        return bool(self.shows_in(Shape.of(seed)))
+        return bool(self.exposed_by(Shape.of(seed)))
 
 
-def story(name: str) -> Callable[[Shape], bool]:
-    return lambda shape: shape.story == name
+def scenario(name: str) -> Callable[[Shape], bool]:
+    return lambda shape: shape.scenario == name
 
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -42,13 +43,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "range-reports-later-revision",
         "an etcd range that is read in steps reports the revision after the last step",
         (Edit(ranges, "_read", "header=began", "header=header(service)"),),
-        shows_in=lambda shape: shape.busy and {"KEYS_PER_STEP", "ROUND_S"} <= shape.thresholds.keys(),
+        exposed_by=lambda shape: shape.busy and {"KEYS_PER_STEP", "ROUND_S"} <= shape.thresholds.keys(),
     ),
     Mutant(
         "range-is-stale",
         "an etcd range skips the read barrier",
         (Edit(ranges, "_read", "if request.serializable else", "if True else"),),
-        shows_in=story("faults"),
+        exposed_by=scenario("faults"),
     ),
     Mutant(
         "transaction-deletes-part",
@@ -61,20 +62,20 @@ MUTANTS: tuple[Mutant, ...] = (
                 "return DeleteRange(start, end, RANGE_KEYS_MAX)",
             ),
         ),
-        shows_in=lambda shape: shape.thresholds["RANGE_KEYS_MAX"] < 10,
+        exposed_by=lambda shape: shape.thresholds["RANGE_KEYS_MAX"] < 10,
     ),
     Mutant(
         "read-lease-never-responds",
         "with a read lease, the read barrier doesn't call back",
         (Edit(reads.Reads, "read_barrier_soon", "reads_at_once():\n        done(None)", "reads_at_once():"),),
-        shows_in=lambda shape: shape.read_lease,
+        exposed_by=lambda shape: shape.read_lease,
     ),
     # --- watches ---
     Mutant(
         "partitioned-node-reports-progress",
-        "a node without a leader goes on telling its watchers that they are up to date",
+        "a node without a leader keeps sending progress notifications",
         (Edit(watches.Watches, "_barrier_ended", "if error is None:", "if True:"),),
-        shows_in=story("partition"),
+        exposed_by=scenario("partition"),
     ),
     Mutant(
         "large-delete-ends-watches",
@@ -84,19 +85,19 @@ MUTANTS: tuple[Mutant, ...] = (
                 history.History, "_note_overflow", "self.announced is None or floor <= self.announced", "True"
             ),
         ),
-        shows_in=lambda shape: shape.story == "calm" and shape.limits.history_changes_max == 10,
+        exposed_by=lambda shape: shape.scenario == "calm" and shape.limits.history_changes_max == 10,
     ),
     Mutant(
         "watch-crosses-restore",
         "a watch continues from a revision that a restore has discarded",
         (Edit(history.History, "for_watchers", "if self._was_rolled_back(revision):", "if False:"),),
-        shows_in=story("disaster"),
+        exposed_by=scenario("disaster"),
     ),
     Mutant(
         "progress-overtakes-events",
         "an etcd progress request gets its response while events wait",
         (Edit(watching.WatchStream, "_report_progress", "reached(each.feed, each) is not None", "True"),),
-        shows_in=lambda shape: "QUEUED_RESPONSES_MAX" in shape.thresholds,
+        exposed_by=lambda shape: "QUEUED_RESPONSES_MAX" in shape.thresholds,
     ),
     Mutant(
         "progress-below-start",
@@ -121,13 +122,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "keepalives-one-by-one",
         "each keepalive of a stream waits for its own round to a majority",
         (Edit(grpc.EtcdGrpc, "_keep_alive", "if batch and not request.sent_on:", "if False:"),),
-        shows_in=story("distance"),
+        exposed_by=scenario("distance"),
     ),
     Mutant(
         "new-leader-restarts-ttl",
         "a new leader gives every lease its full time again",
         (Edit(lease_deadlines.Deadlines, "_inherited_end", "if machine.level:", "if False:"),),
-        shows_in=story("handovers"),
+        exposed_by=scenario("handovers"),
     ),
     Mutant(
         "failed-waiter-stays-queued",
@@ -142,25 +143,25 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
             Edit(locks._Removal, "_ended", "retries = isinstance", "retries = False and isinstance"),
         ),
-        shows_in=story("queue"),
+        exposed_by=scenario("queue"),
     ),
     Mutant(
         "restore-revives-lock",
         "after a restore, a lock that was released is held by its former owner",
         (Edit(first_commands.FirstCommands, "entries", "self._locked_leases", "()"),),
-        shows_in=story("disaster"),
+        exposed_by=scenario("disaster"),
     ),
     # --- outcomes of writes, members and backups ---
     Mutant(
-        "answers-by-name",
-        "votes and acknowledgements count by the name of the member, whichever disk it has",
+        "votes-by-name",
+        "votes and acknowledgements count by member name instead of by disk",
         (Edit(guards, "is_from_member", "disks.get(peer) == instance", "peer in disks"),),
-        shows_in=story("members"),
+        exposed_by=scenario("members"),
         nodes=5,
     ),
     Mutant(
         "callers-forgotten",
-        "a leader that was deposed and leads again forgets who waits at the indexes that it uses anew",
+        "a re-elected leader drops the callers that wait at the indexes it reuses",
         (
             Edit(
                 proposals.Proposals,
@@ -171,14 +172,14 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
     ),
     Mutant(
-        "forgets-its-doubt",
-        "a follower says that nothing happened, though it never learned what became of an attempt",
+        "unknown-reported-not-applied",
+        "a follower reports a forwarded write as not applied although its outcome is unknown",
         (Edit(forwarding.Forwarder, "tick", "CommitTimeout(", "NoLeader("),),
-        shows_in=story("unheard"),
+        exposed_by=scenario("unheard"),
     ),
     Mutant(
         "known-key-refused",
-        "a repeat of a known idempotency key is refused where the table of outcomes is full",
+        "a repeat of a known idempotency key is rejected when the table of outcomes is full",
         (
             Edit(
                 idempotency.IdempotencyKeys,
@@ -187,21 +188,21 @@ MUTANTS: tuple[Mutant, ...] = (
                 "None",
             ),
         ),
-        shows_in=lambda shape: shape.story == "calm" and shape.keeps_few_outcomes,
+        exposed_by=lambda shape: shape.scenario == "calm" and shape.keeps_few_outcomes,
     ),
     Mutant(
         "expired-not-applied",
-        "whoever asks under a forgotten idempotency key is told that nothing happened",
+        "a retry with an expired idempotency key is reported as not applied",
         (Edit(problems.IdempotencyKeyExpired, "outcome", "unknown", "not_applied"),),
     ),
     Mutant(
         "settings-in-fingerprint",
-        "a transaction that is repeated at a leader with other settings is taken for another one",
+        "a transaction that is retried at a leader with other settings is treated as a new one",
         (Edit(transaction, "_as_requested", "VALUE_BYTES_MAX_BEFORE", "step.value_bytes_max"),),
     ),
     Mutant(
         "absence-unnoticed",
-        "a node that was paused for minutes does what it finds in its sockets",
+        "a node that was paused for minutes executes the stale requests in its sockets",
         (
             Edit(pause_detector.PauseDetector, "stay", "away_s > self.away_s", "False"),
             Edit(
@@ -212,33 +213,33 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
             Edit(http1_connection.Connection, "data_received", "late or ", ""),
         ),
-        shows_in=story("absence"),
+        exposed_by=scenario("absence"),
     ),
     Mutant(
         "member-restored-twice",
         "a member of a restored cluster can be restored again, without its votes and newest entries",
         (Edit(restore_plan, "refuse_if_claimed", "claim.claimant != claimant", "False"),),
-        shows_in=story("disaster"),
+        exposed_by=scenario("disaster"),
     ),
     Mutant(
         "archive-waits-after-an-election",
-        "a new leader sends the log only when it would have looked again as a follower",
+        "a new leader archives the log only after its follower poll interval",
         (Edit(log_shipper.LogShipper, "_note", 'self._due_at = float("-inf")', "pass"),),
-        shows_in=story("disaster"),
+        exposed_by=scenario("disaster"),
     ),
     Mutant(
         "forwarded-twice",
-        "the leader takes a write again that a follower resends after a reconnect",
+        "the leader proposes a write again that a follower resends after a reconnect",
         (
             Edit(
                 forwarding.Receiver, "on_forward", "max(message.first, incoming.next_number)", "message.first"
             ),
         ),
-        shows_in=story("unheard"),
+        exposed_by=scenario("unheard"),
     ),
     Mutant(
         "read-without-round",
-        "a leader answers reads without asking whether it still leads",
+        "a leader serves reads without confirming its leadership",
         (
             Edit(
                 read_index.ReadIndex,
@@ -258,14 +259,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "batch-keys-by-part",
         "the idempotency keys of a batch's lines are numbered within each part of it",
         (Edit(batch.Batch, "_write", "enumerate(lines, self._number + 1)", "enumerate(lines, 1)"),),
-        shows_in=lambda shape: "PART_LINES_MAX" in shape.thresholds,
+        exposed_by=lambda shape: "PART_LINES_MAX" in shape.thresholds,
     ),
     # --- values in the store ---
     Mutant(
         "garbage-ignores-backups",
         "an object is deleted while a moment that can be restored refers to it",
         (Edit(garbage.Collector, "_condemn", "self._restorable()", "Restorable(1 << 62)"),),
-        shows_in=lambda shape: shape.values,
+        exposed_by=lambda shape: shape.values,
     ),
     Mutant(
         "move-overwrites-a-newer-value",
@@ -274,7 +275,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(values, "_movable", "not record.mod_revision(stored) == revision <=", "not revision <="),
             Edit(values, "_movable", "record.value_length(stored) == length > 0", "length > 0"),
         ),
-        shows_in=lambda shape: shape.values,
+        exposed_by=lambda shape: shape.values,
     ),
 )
 read_sources(MUTANTS)

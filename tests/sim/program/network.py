@@ -1,18 +1,17 @@
-"""Hosts, and TCP between them as far as programs can tell.
+"""Hosts, and the TCP behavior between them that a program can observe.
 
-    write ─► what the window has no room for waits in the sender's process
-          ─► on its way: in order, after a delay; where the path is cut, until the kernel's repeats get
-          through ─► at the other host: until the process there runs and reads
+Written data waits in the sender's process until the receive window has room. It then arrives in order after a
+delay, or after a retransmission if the path was cut, and waits at the receiver until its process reads it.
 
-A connection has two ends, and each learns of the other's fate by what arrives, or not at all:
+Each end of a connection learns about the other only from what arrives:
 
-- a process ends: its kernel says farewell (a reset where something was unread);
-- a host loses power: nobody says anything. Once it is up again it resets what it doesn't know;
-- a path is cut, in one direction or both: data waits, and so do acknowledgements. An end that asked for a
-  TCP_USER_TIMEOUT gives up after that time; one that did not waits for ever;
-- a connection is forgotten by something between the hosts: as if its path was cut, for good.
+- When a process exits, its kernel sends a FIN, or a reset if data was unread.
+- When a host loses power, nothing is sent. After it restarts, it resets unknown connections.
+- When a path is cut in one or both directions, data and acknowledgements wait. An end that set
+  TCP_USER_TIMEOUT gives up after that time, and any other waits forever.
+- When a middlebox drops a connection, its path is effectively cut for good.
 
-Everything random comes from one generator, and each arrival goes into `digest`: same digest, same run.
+All randomness comes from one generator. Every arrival is hashed into `digest`, which identifies the run.
 """
 
 from __future__ import annotations
@@ -41,20 +40,20 @@ if TYPE_CHECKING:
 
 Address = tuple[str, int]
 DELAY_S = (0.0001, 0.002)
-WINDOW_BYTES = 256 << 10  # on their way or unread: beyond, the sender keeps the rest
-WRITE_BUFFER_BYTES = 64 << 10  # asyncio's default: beyond, a protocol is asked to pause
-REPEAT_S = (0.05, 0.8)  # from a path's healing to the kernel's next repeat
+WINDOW_BYTES = 256 << 10  # In flight or unread. The sender buffers the rest.
+WRITE_BUFFER_BYTES = 64 << 10  # asyncio's default high-water mark.
+RETRANSMIT_S = (0.05, 0.8)  # From the healing of a path to the next retransmission.
 ACCEPT_AGAIN_S = 0.05  # For a connection to a socket whose worker is starting.
-CONNECT_REPEAT_S = 1.0  # of a SYN, then twice as long each time
+SYN_RETRANSMIT_S = 1.0  # The first SYN retransmission. The delay doubles each time.
 
-AS_USUAL = (1.0, math.inf)  # how slow a path is: a factor of the delay, and bytes a second
+NORMAL_SPEED = (1.0, math.inf)  # (delay factor, bytes per second)
 
-FAREWELL = object()
+FIN = object()
 RESET = object()
 
 
 class Clock:
-    """A host's monotonic clock: it may run at another rate than the world, and jump forward."""
+    """A host's monotonic clock. It may drift from virtual time and jump forward."""
 
     def __init__(self, scheduler: Scheduler, rng: random.Random) -> None:
         self._scheduler = scheduler
@@ -64,8 +63,8 @@ class Clock:
     def __call__(self) -> float:
         return self._scheduler.now * self._rate + self._ahead_s
 
-    def moment_of(self, reading: float) -> float:
-        """The world's time when it shows that."""
+    def virtual_time_of(self, reading: float) -> float:
+        """Returns the virtual time at which this clock shows `reading`."""
         return (reading - self._ahead_s) / self._rate
 
     def jump(self, seconds: float) -> None:
@@ -73,8 +72,11 @@ class Clock:
 
 
 class Host:
-    """A machine: what survives its processes. Its directories are real ones, but for those of the journal and
-    of the snapshots: these stand for a `MemoryDisk`, which knows what a power cut leaves."""
+    """A machine, with the state that survives its processes.
+
+    Its directories are real, except that the journal and the snapshots are on a `MemoryDisk`, which models
+    power cuts.
+    """
 
     def __init__(self, network: Network, name: str, address: str, rng: random.Random) -> None:
         self.network = network
@@ -83,16 +85,18 @@ class Host:
         self.clock = Clock(network.scheduler, rng)
         self.up = True
         self.store_slowness = 1.0
-        self.slowness = 1.0  # of its disks
+        self.slowness = 1.0  # Multiplies the latency of its disks.
         self.busy = False  # Its processes take time for their work.
         self.disk_free = 1 << 36
-        self.kernel_syncs = len(network.hosts) % 2 == 0  # every other machine syncs without a thread
+        self.kernel_syncs = len(network.hosts) % 2 == 0  # Every other host has asynchronous syncs.
         self.disks: dict[str, MemoryDisk] = {}
-        self.files: list[Socket] = []  # By their numbers.
+        self.files: list[Socket] = []  # Indexed by file descriptor.
         self._rng = rng
 
     def disk(self, directory: Path) -> MemoryDisk:
-        """A file in the directory names it. So it goes where the directory goes, and with it."""
+        """Returns the directory's disk. A marker file names it, so it is moved and deleted with the
+        directory.
+        """
         directory.mkdir(parents=True, exist_ok=True)
         for name in os.listdir(directory):
             return self.disks[name]
@@ -103,7 +107,7 @@ class Host:
 
 
 class Listener:
-    """As asyncio's `Server`, for one address; its own socket as well."""
+    """Stands in for an `asyncio.Server` on one address, and for its socket."""
 
     def __init__(self, process: Process, factory: Callable[[], asyncio.Protocol], address: Address) -> None:
         self.process = process
@@ -116,10 +120,10 @@ class Listener:
         return self.address
 
     def setsockopt(self, level: int, name: int, value: Any) -> None:
-        """Only about how much the kernel buffers: `window_bytes` stands for that."""
+        """Ignores buffer sizes, which `window_bytes` models instead."""
 
     def accept(self, end: End) -> None:
-        """In the process, which may be a while after the connection was made."""
+        """Runs in the listening process, possibly some time after the handshake."""
         end.attach(self.factory())
 
     def close(self) -> None:
@@ -134,20 +138,21 @@ class Network:
         self.scheduler = scheduler
         self.hosts: dict[str, Host] = {}  # by address
         self.listeners: dict[Address, Listener] = {}
-        self.shared: dict[Address, dict[Socket, Process]] = {}  # With SO_REUSEPORT, and who opened each.
+        self.shared: dict[Address, dict[Socket, Process]] = {}  # SO_REUSEPORT sockets and their owners.
         self.pids = itertools.count(100_000)
-        self.connections: dict[End, None] = {}  # by the end that dialed, while one of the two is open
+        self.connections: dict[End, None] = {}  # The dialing ends, until both ends are closed.
         self.digest = 0
         self.digesting = True
         self.window_bytes = WINDOW_BYTES
-        self.distance_s: dict[tuple[str, str], float] = {}  # Added to the delay of a path. It is no fault.
+        # Extra latency per path. It does not count as a fault.
+        self.distance_s: dict[tuple[str, str], float] = {}
         self.observe: Callable[[End, bytes], None] | None = None
         self._rng = rng
-        self._cuts: dict[tuple[str, str], int] = {}  # (from, to), by name -> how many faults cut it
+        self._cuts: dict[tuple[str, str], int] = {}  # (source, target) -> number of faults that cut the path
         self._cut_since: dict[tuple[str, str], float] = {}
         self._slow: dict[
             tuple[str, str], tuple[float, float]
-        ] = {}  # -> (factor of the delay, bytes a second)
+        ] = {}  # path -> (delay factor, bytes per second)
         self._ports = 40_000
 
     def add_host(self, name: str, address: str, rng: random.Random) -> Host:
@@ -157,8 +162,7 @@ class Network:
     # --- faults ---------------------------------------------------------------------------------------------
 
     def cut(self, paths: Iterable[tuple[str, str]]) -> None:
-        """Nothing that is sent from the first to the second of a pair arrives, until it is healed as
-        often."""
+        """Blocks each (source, target) path. Cuts nest: a path opens when every cut of it has healed."""
         fresh = []
         for path in paths:
             self._cuts[path] = self._cuts.get(path, 0) + 1
@@ -167,54 +171,54 @@ class Network:
                 fresh.append(path)
         for end in self._ends():
             if (end.host.name, end.peer.host.name) in fresh or (end.peer.host.name, end.host.name) in fresh:
-                end.expect_silence()
+                end.start_user_timeout()
 
     def heal(self, paths: Iterable[tuple[str, str]]) -> None:
         for path in paths:
             self._cuts[path] -= 1
             if self._cuts[path] == 0:
                 del self._cuts[path], self._cut_since[path]
-        self._repeat_soon()
+        self._retransmit_soon()
 
     def power_on(self, host: Host) -> None:
         host.up = True
-        self._repeat_soon()
+        self._retransmit_soon()
 
-    def _repeat_soon(self) -> None:
+    def _retransmit_soon(self) -> None:
         for end in self._ends():
-            if end.delayed and not end.is_out_of_reach:
-                self.scheduler.after(self._rng.uniform(*REPEAT_S), None, end.repeat)
+            if end.delayed and not end.is_unreachable:
+                self.scheduler.after(self._rng.uniform(*RETRANSMIT_S), None, end.retransmit)
 
     def slow_down(self, paths: Iterable[tuple[str, str]], factor: float, bytes_per_second: float) -> None:
         self._slow |= dict.fromkeys(paths, (factor, bytes_per_second))
 
     def speed_up(self, paths: Iterable[tuple[str, str]] | None = None) -> None:
-        """None: all. What was on its way at the slow rate arrives now."""
+        """Restores normal speed on the paths, or on all of them. Data in flight is rescheduled."""
         fast = {path for path in (list(self._slow) if paths is None else paths) if self._slow.pop(path, None)}
         for end in self._ends():
             if (end.host.name, end.peer.host.name) in fast:
-                end.last_arrival, end.journey = self.scheduler.now, end.journey + 1
-                for what in end.under_way:
-                    self._send_on_its_way(end, what)
+                end.last_arrival, end.generation = self.scheduler.now, end.generation + 1
+                for segment in end.in_flight:
+                    self._schedule_delivery(end, segment)
 
     def reset(self, end: End) -> None:
-        """Something between the hosts ends the connection, and tells both."""
-        self.carry(end, RESET)
-        self.carry(end.peer, RESET)
+        """Simulates a middlebox that sends a reset to both ends."""
+        self.transmit(end, RESET)
+        self.transmit(end.peer, RESET)
 
     def forget(self, end: End) -> None:
-        """The same, and tells nobody."""
-        for each in (end, end.peer):
-            each.forgotten_at = self.scheduler.now
-            each.expect_silence()
+        """Simulates a middlebox that drops the connection silently."""
+        for side in (end, end.peer):
+            side.forgotten_at = self.scheduler.now
+            side.start_user_timeout()
 
     def drop_connections_to(self, port: int) -> None:
-        """Both ends learn of it at once, also of a connection that was forgotten."""
+        """Resets both ends at once, even of connections that were dropped silently."""
         for end in [
             end for dialed in self.connections if dialed.names[1][1] == port for end in (dialed, dialed.peer)
         ]:
             end.forgotten_at = None
-            end.repeat()
+            end.retransmit()
             end.arrive(RESET)
 
     def end_process(self, process: Process, *, power_cut: bool) -> None:
@@ -223,12 +227,13 @@ class Network:
         for end in self._ends():
             if end.process is process:
                 end.close_socket(silently=power_cut)
-                # A turn of the API leads back to its connection, and is hidden from the collector.
+                # Queued requests refer back to their connection, in a cycle that the garbage collector can't
+                # see.
                 getattr(end.get_protocol(), "_turns", []).clear()
 
     @property
     def remote_connections(self) -> list[End]:
-        """Those between two hosts, by the end that dialed."""
+        """The dialing ends of the connections between different hosts."""
         return [end for end in self.connections if end.host is not end.peer.host]
 
     def _ends(self) -> list[End]:
@@ -240,7 +245,7 @@ class Network:
         return (source.name, target.name) in self._cuts
 
     def cut_since(self, one: Host, other: Host) -> float | None:
-        """In either direction."""
+        """Returns since when the path has been cut in either direction, or None."""
         pairs = ((one.name, other.name), (other.name, one.name))
         return min((self._cut_since[pair] for pair in pairs if pair in self._cut_since), default=None)
 
@@ -249,29 +254,29 @@ class Network:
         if source is target:
             return delay / 20
         path = source.name, target.name
-        return delay * self._slow.get(path, AS_USUAL)[0] + self.distance_s.get(path, 0.0)
+        return delay * self._slow.get(path, NORMAL_SPEED)[0] + self.distance_s.get(path, 0.0)
 
-    def carry(self, source: End, what: Any) -> None:
-        """To the other end, behind all that went there before."""
+    def transmit(self, source: End, segment: Any) -> None:
+        """Sends the segment to the other end, after all earlier ones."""
         source._sent_at = self.scheduler.now
-        source.under_way.append(what)
-        self._send_on_its_way(source, what)
+        source.in_flight.append(segment)
+        self._schedule_delivery(source, segment)
 
-    def _send_on_its_way(self, source: End, what: Any) -> None:
+    def _schedule_delivery(self, source: End, segment: Any) -> None:
         now, target = self.scheduler.now, source.peer.host
         at = max(now + self.delay_s(source.host, target), source.last_arrival + 1e-7)
-        if self._slow and type(what) is bytes:
-            at += len(what) / self._slow.get((source.host.name, target.name), AS_USUAL)[1]
+        if self._slow and type(segment) is bytes:
+            at += len(segment) / self._slow.get((source.host.name, target.name), NORMAL_SPEED)[1]
         source.last_arrival = at
-        self.scheduler.after(at - now, None, self._deliver, source, source.journey)
+        self.scheduler.after(at - now, None, self._deliver, source, source.generation)
 
-    def _deliver(self, source: End, journey: int) -> None:
-        if journey == source.journey:
-            source.peer.arrive(source.under_way.popleft())
+    def _deliver(self, source: End, generation: int) -> None:
+        if generation == source.generation:
+            source.peer.arrive(source.in_flight.popleft())
 
-    def note(self, end: End, what: Any) -> None:
-        """What arrived somewhere."""
-        data = what if type(what) is bytes else b""
+    def record_arrival(self, end: End, segment: Any) -> None:
+        """Adds an arrival to the digest."""
+        data = segment if type(segment) is bytes else b""
         if self.digesting:
             self.digest = hash((self.digest, self.scheduler.now, end.port, zlib.crc32(data)))
         if self.observe is not None:
@@ -290,24 +295,24 @@ class Network:
         process: Process,
         address: Address,
         connected: asyncio.Future[End],
-        repeat_s: float = CONNECT_REPEAT_S,
+        retransmit_s: float = SYN_RETRANSMIT_S,
     ) -> None:
-        """Sends a SYN, again and again while nobody answers."""
+        """Sends a SYN, and retransmits it while the target is unreachable."""
         if connected.done() or not process.alive:
             return
         target = self.hosts[address[0]]
         if not target.up or self.cut_since(process.host, target) is not None:
-            self.scheduler.after(repeat_s, None, self.dial, process, address, connected, 2 * repeat_s)
+            self.scheduler.after(retransmit_s, None, self.dial, process, address, connected, 2 * retransmit_s)
         else:
             delay_s = self.delay_s(process.host, target)
-            self.scheduler.after(delay_s, None, self._answer, process, address, connected)
+            self.scheduler.after(delay_s, None, self._on_syn, process, address, connected)
 
-    def _answer(self, process: Process, address: Address, connected: asyncio.Future[End]) -> None:
-        """The other kernel answers, whatever its process does."""
+    def _on_syn(self, process: Process, address: Address, connected: asyncio.Future[End]) -> None:
+        """Completes the handshake in the target's kernel, whether or not its process is running."""
         target = self.hosts[address[0]]
         listener = self.listeners.get(address)
         back_s = self.delay_s(target, process.host)
-        if sockets := [each for each, owner in self.shared.get(address, {}).items() if owner.alive]:
+        if sockets := [sock for sock, owner in self.shared.get(address, {}).items() if owner.alive]:
             listener = self._rng.choice(sockets).listener
             if listener is None or listener.closed or not listener.process.alive:
                 self.scheduler.after(ACCEPT_AGAIN_S, None, self.dial, process, address, connected)
@@ -343,12 +348,12 @@ def _settle(future: asyncio.Future[End], outcome: End | Exception) -> None:
 
 
 class End(asyncio.Transport):
-    """One end of a connection: the transport that its protocol sees, and the socket below it."""
+    """One end of a connection: both the transport that its protocol sees, and the underlying socket."""
 
     __slots__ = (
         "_attached",
         "_closing",
-        "_farewell_said",
+        "_fin_sent",
         "_inbox",
         "_lingers",
         "_protocol",
@@ -358,12 +363,13 @@ class End(asyncio.Transport):
         "_unsent",
         "_write_limit",
         "_writing_paused",
+        "closed",
         "delayed",
         "forgotten_at",
-        "gone",
+        "generation",
         "held_bytes",
         "host",
-        "journey",
+        "in_flight",
         "last_arrival",
         "names",
         "peer",
@@ -371,7 +377,6 @@ class End(asyncio.Transport):
         "process",
         "silent",
         "timeout_s",
-        "under_way",
     )
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP
 
@@ -379,16 +384,16 @@ class End(asyncio.Transport):
         super().__init__()
         self.process = process
         self.host = process.host
-        self.port = port  # a number of its own
+        self.port = port  # Unique among all ends.
         self.peer: End
         self.names: tuple[Address, Address]
-        self.gone = False  # the socket is closed
-        self.silent = False  # and nobody was told: its host lost power
-        self.held_bytes = 0  # on their way here, or unread
-        self.delayed: list[Any] = []  # sent, and kept from arriving by a cut
-        self.last_arrival = 0.0  # of what this end sent, at the other
-        self.under_way: deque[Any] = deque()
-        self.journey = 0  # another one where what is under way became quicker
+        self.closed = False  # The socket is closed.
+        self.silent = False  # Its host lost power, so the peer was not notified.
+        self.held_bytes = 0  # In flight to this end, or unread.
+        self.delayed: list[Any] = []  # Held back by a cut.
+        self.last_arrival = 0.0  # When the last segment sent from this end arrives.
+        self.in_flight: deque[Any] = deque()
+        self.generation = 0  # Incremented when the segments in flight are rescheduled.
         self.forgotten_at: float | None = None
         self.timeout_s = 0.0
         self._protocol: Any = None
@@ -397,70 +402,72 @@ class End(asyncio.Transport):
         self._read_is_due = False
         self._reading_paused = False
         self._closing = False
-        self._farewell_said = False
-        self._lingers = True  # else closing is a reset
+        self._fin_sent = False
+        self._lingers = True  # If False, closing sends a reset.
         self._sent_at = process.scheduler.now
-        self._unsent: deque[Any] = deque()  # in the process: the kernel has no room for it
+        self._unsent: deque[Any] = deque()  # Buffered in the process until the window has room.
         self._writing_paused = False
         self._write_limit = WRITE_BUFFER_BYTES
 
     def __repr__(self) -> str:
         return f"{self.host.name}:{self.names[0][1]}-{self.peer.host.name}:{self.names[1][1]}"
 
-    # --- the socket: what happens whether or not its process runs ------------------------------------------
+    # --- the socket: the kernel's side, independent of the process -----------------------------------------
 
     @property
-    def is_out_of_reach(self) -> bool:
+    def is_unreachable(self) -> bool:
         return not self.host.up or self.host.network.is_cut(self.peer.host, self.host)
 
-    def arrive(self, what: Any) -> None:
+    def arrive(self, segment: Any) -> None:
         network = self.host.network
         if self.forgotten_at is not None:
             return
-        if self.delayed or self.is_out_of_reach:
-            self.delayed.append(what)
+        if self.delayed or self.is_unreachable:
+            self.delayed.append(segment)
             return
-        network.note(self, what)
-        if not self.gone:
-            self._inbox.append(what)
+        network.record_arrival(self, segment)
+        if not self.closed:
+            self._inbox.append(segment)
             self._read_soon()
-        elif type(what) is bytes:
-            network.carry(self, RESET)
+        elif type(segment) is bytes:
+            network.transmit(self, RESET)
 
-    def repeat(self) -> None:
-        """What a cut kept back arrives, unless there is another one."""
+    def retransmit(self) -> None:
+        """Delivers the segments that a cut held back, unless the path is cut again."""
         delayed, self.delayed = self.delayed, []
-        for what in delayed:
-            self.arrive(what)
+        for segment in delayed:
+            self.arrive(segment)
 
     def close_socket(self, *, silently: bool = False) -> None:
-        if self.gone:
+        if self.closed:
             return
-        self.gone = True
+        self.closed = True
         self._closing = True
         self._unsent.clear()
         network = self.host.network
-        if self.peer.gone:
+        if self.peer.closed:
             network.connections.pop(self, None)
             network.connections.pop(self.peer, None)
         if silently:
             self.silent = True
-            self.peer.expect_silence()
-        elif not self._lingers or any(type(each) is bytes for each in self._inbox):
-            network.carry(self, RESET)
-        elif not self._farewell_said:
-            network.carry(self, FAREWELL)
+            self.peer.start_user_timeout()
+        elif not self._lingers or any(type(segment) is bytes for segment in self._inbox):
+            network.transmit(self, RESET)
+        elif not self._fin_sent:
+            network.transmit(self, FIN)
 
-    def expect_silence(self) -> None:
-        """The other end may never be heard of again: gives up after a while, if it was asked to."""
-        if self.timeout_s and not self.gone:
+    def start_user_timeout(self) -> None:
+        """Starts the TCP_USER_TIMEOUT timer, if that option is set."""
+        if self.timeout_s and not self.closed:
             network = self.host.network
             seconds = self.timeout_s * network._rng.uniform(1.0, 1.5)
-            network.scheduler.after(seconds, None, self._give_up, self._silent_since())
+            network.scheduler.after(seconds, None, self._time_out, self._silent_since())
 
-    def _give_up(self, since: float | None) -> None:
-        if since is not None and not self.gone and self._silent_since() == since:
-            self.process.wake(self._lose, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+    def _time_out(self, since: float | None) -> None:
+        if since is not None and not self.closed and self._silent_since() == since:
+            self.process.wake(
+                self._connection_lost, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
+            )
 
     def _silent_since(self) -> float | None:
         if self.forgotten_at is not None:
@@ -474,7 +481,7 @@ class End(asyncio.Transport):
             self._lingers = False
 
     def getsockopt(self, level: int, name: int, size: int) -> bytes:
-        """TCP_INFO has one field here: milliseconds since data was sent, or since the connection stands."""
+        """TCP_INFO has only one field here: milliseconds since data was last sent, or since connecting."""
         if (level, name) == (socket.SOL_SOCKET, socket.SO_PEERCRED):
             return struct.pack("3i", self.peer.process.pid, 0, 0)
         if (level, name) != (socket.IPPROTO_TCP, socket.TCP_INFO):
@@ -482,7 +489,7 @@ class End(asyncio.Transport):
         quiet_ms = int((self.host.network.scheduler.now - self._sent_at) * 1000)
         return struct.pack("=44xI", quiet_ms).ljust(size, b"\0")
 
-    # --- the transport: what the process does ---------------------------------------------------------------
+    # --- the transport: the process's side ------------------------------------------------------------------
 
     def attach(self, protocol: Any) -> None:
         self._attached = True
@@ -521,24 +528,24 @@ class End(asyncio.Transport):
             self.process.wake(self._read)
 
     def _read(self) -> None:
-        """All that is there, as one piece where it is data."""
+        """Delivers everything that has arrived, and coalesces consecutive data."""
         self._read_is_due = False
         inbox = self._inbox
         while inbox and not self._reading_paused and not self._closing:
-            what = inbox.popleft()
-            if type(what) is bytes:
+            segment = inbox.popleft()
+            if type(segment) is bytes:
                 if inbox and type(inbox[0]) is bytes:
-                    pieces = [what]
+                    pieces = [segment]
                     while inbox and type(inbox[0]) is bytes:
                         pieces.append(inbox.popleft())
-                    what = b"".join(pieces)
-                self._make_room(len(what))
-                self._protocol.data_received(what)
-            elif what is FAREWELL:
+                    segment = b"".join(pieces)
+                self._make_room(len(segment))
+                self._protocol.data_received(segment)
+            elif segment is FIN:
                 if not self._protocol.eof_received():
                     self.close()
             else:
-                self._lose(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+                self._connection_lost(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
 
     def _make_room(self, size: int) -> None:
         self.held_bytes -= size
@@ -570,18 +577,18 @@ class End(asyncio.Transport):
             self._write()
             return
         peer.held_bytes += len(data)
-        network.carry(self, bytes(data))
+        network.transmit(self, bytes(data))
 
     def writelines(self, pieces: Iterable[Any]) -> None:
         self.write(b"".join(pieces))
 
     def _write(self) -> None:
-        """What the window has room for."""
+        """Sends as much buffered data as the window allows."""
         unsent, peer, network = self._unsent, self.peer, self.host.network
         while unsent:
             room = network.window_bytes - peer.held_bytes
-            if unsent[0] is FAREWELL:
-                network.carry(self, unsent.popleft())
+            if unsent[0] is FIN:
+                network.transmit(self, unsent.popleft())
             elif room <= 0:
                 break
             else:
@@ -590,10 +597,10 @@ class End(asyncio.Transport):
                 if rest:
                     unsent.appendleft(rest)
                 peer.held_bytes += len(piece)
-                network.carry(self, piece)
+                network.transmit(self, piece)
         size = self.get_write_buffer_size()
         if self._closing and not size:
-            self._lose(None)
+            self._connection_lost(None)
         elif size > self._write_limit and not self._writing_paused:
             self._writing_paused = True
             self._protocol.pause_writing()
@@ -602,7 +609,7 @@ class End(asyncio.Transport):
             self._protocol.resume_writing()
 
     def get_write_buffer_size(self) -> int:
-        return sum(len(each) for each in self._unsent if each is not FAREWELL)
+        return sum(len(segment) for segment in self._unsent if segment is not FIN)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._write_limit = WRITE_BUFFER_BYTES if high is None else high
@@ -611,28 +618,28 @@ class End(asyncio.Transport):
         return True
 
     def write_eof(self) -> None:
-        if not self._closing and not self._farewell_said:
-            self._farewell_said = True
-            self._unsent.append(FAREWELL)
+        if not self._closing and not self._fin_sent:
+            self._fin_sent = True
+            self._unsent.append(FIN)
             self._write()
 
-    # the end
+    # closing
 
     def close(self) -> None:
-        """What was written still goes out."""
+        """Closes the connection after flushing the buffered data."""
         if not self._closing:
             self._closing = True
             if not self._unsent:
-                self.process.call_soon(self._lose, None)
+                self.process.call_soon(self._connection_lost, None)
 
     def abort(self) -> None:
-        if not self.gone:
+        if not self.closed:
             self._closing = True
             self._unsent.clear()
-            self.process.call_soon(self._lose, None)
+            self.process.call_soon(self._connection_lost, None)
 
-    def _lose(self, error: Exception | None) -> None:
-        if self.gone:
+    def _connection_lost(self, error: Exception | None) -> None:
+        if self.closed:
             return
         self._closing = True
         self._protocol.connection_lost(error)

@@ -1,7 +1,7 @@
-"""One member of the simulated cluster: `raftkv serve` as it ships, on a simulated host.
+"""One member of the simulated cluster: `raftkv serve` as shipped, on a simulated host.
 
-What is watched, and never changed: each committed entry, what each sync carries, what a node says to others,
-and why one ends. `Node` is what the invariants look at after each of its turns.
+Read-only hooks observe each committed entry, the contents of each sync, outgoing Raft messages and the cause
+of an exit. The invariants inspect the `Node` after each of its turns.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftkv.peers.identity import load_or_create
 from raftkv.raft.messages import AppendReply, Message, RequestVote, SnapshotInstalled, VoteReply
 from raftkv.server import main as server
 from raftkv.server import wiring
-from tests.sim.invariants import Entry, Now
+from tests.sim.invariants import Entry, RaftState
 from tests.sim.node import ObservedWal, fingerprint
 from tests.sim.program import system, thresholds
 from tests.sim.program.network import Host
@@ -48,7 +48,7 @@ STORE_URL = "memory://store"
 
 class Node:
     def __init__(self, world: World, host: Host, *, joining: bool) -> None:
-        """`joining`: it is no founder."""
+        """`joining` is true for a node that is not a founding member."""
         self.name = host.name
         self.host = host
         self.member = Member(host.name, f"{host.address}:{RAFT_PORT}", f"http://{host.address}:{API_PORT}")
@@ -56,23 +56,22 @@ class Node:
         self.process: Process | None = None
         self.raft: ObservedNode | None = None
         self.joining = joining
-        self.disk = ""  # the one that it has, by the identity there
-        self.failure: BaseException | None = None  # why the last life ended, where it ended itself
+        self.disk = ""  # The ID of its current disk.
+        self.failure: BaseException | None = None  # Why the last process exited by itself.
         self.expects_disk_failure = False
         values = world.shape.values
-        self._value_bytes_max = (VALUE_BYTES_MAX if values else 1 << 20) + len(
-            world.nodes
-        )  # It differs by node.
+        # The limit differs from node to node.
+        self._value_bytes_max = (VALUE_BYTES_MAX if values else 1 << 20) + len(world.nodes)
         self._values_in_store = values is not None and len(world.nodes) < values.flagged
         self._world = world
 
-    # --- lives ----------------------------------------------------------------------------------------------
+    # --- process lifecycle ----------------------------------------------------------------------------------
 
     def start(self) -> None:
         if self.process is not None:
             return
         world = self._world
-        world.disturb(self.name)
+        world.record_disruption(self.name)
         self.host.network.power_on(self.host)
         self.failure = None
         self.raft = None
@@ -84,7 +83,7 @@ class Node:
         process.start(self._serve())
 
     async def _serve(self) -> int:
-        """As `server.run`, whose exit codes these are."""
+        """Mirrors `server.run`, including its exit codes."""
         try:
             return await server.serve(self._config())
         except Fatal as error:
@@ -120,7 +119,7 @@ class Node:
         )
 
     def stop(self) -> None:
-        """SIGTERM: it ends in its own time."""
+        """Sends SIGTERM, which starts a graceful shutdown."""
         if self.process is not None:
             self.process.signal(signal.SIGTERM)
 
@@ -139,18 +138,18 @@ class Node:
         for worker in process.children if power_cut else ():
             worker.exit(-9)
         if self.raft is not None:
-            self.raft.engine = None  # whose waiting turns are hidden from the collector as well
+            self.raft.engine = None  # Its queued work is hidden from the garbage collector.
             self.raft = None
 
     def lose_disk(self) -> None:
-        """What starts here next has an empty one, and waits to be added."""
+        """Wipes the disk. The next process starts empty and waits to be added."""
         self.end(power_cut=True)
         shutil.rmtree(self.directory, ignore_errors=True)
         self.joining = True
 
     @contextlib.contextmanager
     def tool(self) -> Iterator[None]:
-        """What runs meanwhile is another program on this host, at once and undisturbed."""
+        """Runs the block as a separate program on this host, instantly and without faults."""
         process = Process(
             self.host,
             self._world.scheduler,
@@ -165,22 +164,22 @@ class Node:
         self.end(power_cut=False)
         self._world.node_ended(self, code, self.failure)
 
-    # --- what the invariants look at ------------------------------------------------------------------------
+    # --- the view for the invariants ------------------------------------------------------------------------
 
     @property
     def formed(self) -> bool:
         return self.raft is not None and self.raft.engine is not None
 
     @property
-    def follows(self) -> bool:
-        """It knows a leader, which may be itself."""
+    def knows_leader(self) -> bool:
+        """Whether the node knows a leader, which may be itself."""
         return self.formed and self.core.leader is not None
 
     def observe(self) -> None:
         if self.formed:
             self._world.invariants.observe(self)
 
-    def formed_now(self) -> None:
+    def on_formed(self) -> None:
         assert self.raft is not None
         self.engine: Any = self.raft.engine
         self.core = self.engine.core
@@ -195,7 +194,7 @@ class Node:
     def is_leader(self) -> bool:
         return self.core.is_leader
 
-    def now(self) -> Now:
+    def now(self) -> RaftState:
         core = self.core
         return self.wal.position, core.term, core.is_leader, core.commit_index, core.last_applied
 
@@ -214,7 +213,7 @@ class Node:
 
 
 class ObservedNode(RaftNode):
-    """The real one, and word to the simulation of what it says and why it ends."""
+    """The real RaftNode, which also reports its messages and fatal errors to the simulation."""
 
     world: World
 
@@ -232,24 +231,24 @@ class ObservedNode(RaftNode):
         before = self.engine
         super()._start_engine(formed)
         if before is None:
-            self.node.formed_now()
+            self.node.on_formed()
 
     def send(self, peer: str, message: Message) -> None:
         invariants, disk = self.world.invariants, self.node.disk
         match message:
             case RequestVote(term):
-                invariants.spoke_of_term(disk, term, self.node.name)
+                invariants.check_term_durable(disk, term, self.node.name)
             case VoteReply(term, True):
-                invariants.spoke_of_term(disk, term, peer)
+                invariants.check_term_durable(disk, term, peer)
             case AppendReply(term, _, True, index) | SnapshotInstalled(term, index):
-                invariants.spoke_of_term(disk, term, None)
-                invariants.spoke_of_log(disk, term, index)
+                invariants.check_term_durable(disk, term, None)
+                invariants.check_log_durable(disk, term, index)
         super().send(peer, message)
 
 
 @contextlib.contextmanager
 def observed(world: World) -> Iterator[None]:
-    """Nodes that are started while this lasts belong to that world."""
+    """Attaches the nodes that are started in this context to the world."""
 
     def open_wal(disk: Disk, keys: DiskKeys, overflow: Overflow | None) -> Wal:
         assert system.running is not None

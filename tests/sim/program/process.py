@@ -1,14 +1,14 @@
-"""One life of one process: an event loop of its own, on the virtual time that all of them share.
+"""One incarnation of a process: its own event loop, running on the shared virtual clock.
 
-asyncio's tasks belong to a loop, so a loop for each process keeps them apart, with nothing to mark or to look
-up. A process that is killed never runs again, whatever its coroutines had planned. One that is paused
-(SIGSTOP) runs nothing, while its sockets fill and its clock goes on; then it finds everything at once.
+Each process has its own loop, which keeps the tasks of different processes apart. A killed process never runs
+again, not even its `finally` blocks. A paused process (SIGSTOP) runs nothing while its sockets fill and its
+clock advances, and handles the backlog when it resumes.
 
-A process runs in turns. In one turn it does everything that is ready, without time going by. On a busy host
-a turn may end after any iteration of the loop, so that messages arrive between the steps of a task.
+A process runs in turns. A turn runs all ready callbacks and takes no virtual time. On a busy host, a turn may
+end after any iteration of the loop, so that messages arrive between the steps of a task.
 
-Threads are jobs: a job happens as a whole at the end of its time, unless its process dies before that; then
-it gets anywhere from nowhere to its end.
+Work on threads is modeled as jobs. A job runs atomically after a random delay. If its process dies first, the
+job is cut off at a random point.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from tests.sim.program.network import End, Host, Listener
 from tests.sim.program.system import Exited
 from tests.sim.scheduler import Scheduler
 
-ROUNDS_MAX = 10_000  # of one turn: more is a loop that never waits
+ROUNDS_MAX = 10_000  # Loop iterations per turn. More means a busy loop.
 
-# The name of a thread -> (least, most) milliseconds of a job on a machine in good health. "": any other.
+# thread name -> (min, max) duration of a job on a healthy host, in milliseconds. "" is the default.
 JOB_MS = {
     "raftkv-journal": (0.2, 3.0),
     "raftkv-snapshot": (0.5, 30.0),
@@ -42,13 +42,13 @@ JOB_MS = {
     "raftkv-values": (0.3, 10.0),
     "": (0.05, 1.0),
 }
-JOB_S_MAX = 3.0  # slower still, and what began before the end of the faults would outlast the settling
+JOB_S_MAX = 3.0  # Slower jobs that began during the faults would outlast the settling period.
 CALLS_BEFORE_CRASH_MAX = 12
 BUSY_S_MAX = 0.001  # How long one iteration of the loop takes on a busy host.
 
 
 class Handle:
-    """As asyncio's, and cheaper."""
+    """A cheaper `asyncio.Handle`."""
 
     __slots__ = ("__weakref__", "_when", "arguments", "callback", "context")
 
@@ -76,10 +76,13 @@ class Handle:
 
 
 class Process(asyncio.BaseEventLoop):
-    """`on_end(process, code)` is called when the process ends by itself, with its exit code;
-    `on_error(process, error)` with what a callback raises, which no program should let happen."""
+    """An event loop that is one simulated process.
 
-    _in_turn = False  # asyncio's constructor asks
+    `on_end(process, code)` is called when the process exits by itself. `on_error(process, error)` is called
+    when a callback raises, which is always a bug.
+    """
+
+    _in_turn = False  # asyncio's constructor calls `is_running`.
 
     def __init__(
         self,
@@ -103,17 +106,17 @@ class Process(asyncio.BaseEventLoop):
         self.entropy = random.Random(rng.getrandbits(64))
         self.exit_code: int | None = None
         self.signals: dict[int, Callable[[], None]] = {}
-        self.on_turn: Callable[[], None] = lambda: None  # after each
+        self.on_turn: Callable[[], None] = lambda: None  # Called after each turn.
         self._rng = rng
         self._on_end = on_end
         self._on_error = on_error
         self._ready: deque[Handle] = deque()
         self._timers: list[tuple[float, int, Handle]] = []
         self._numbers = itertools.count()
-        self._turn_at = math.inf  # of the world's time: when the next turn is due
+        self._turn_at = math.inf  # The virtual time of the next turn.
         self._busy_until = 0.0
         self._jobs: dict[str, deque[Callable[[], None]]] = {}
-        self._stopped_jobs: list[str] = []  # whose time was over while the process was paused
+        self._stopped_jobs: list[str] = []  # Lanes whose job came due while the process was paused.
 
     def start(self, main: Any) -> None:
         """Runs the coroutine; the process ends with it."""
@@ -121,7 +124,7 @@ class Process(asyncio.BaseEventLoop):
         async def run() -> None:
             try:
                 code = await main
-            except Exception as error:  # noqa: BLE001 asyncio would keep it for whoever asks the task
+            except Exception as error:  # noqa: BLE001  # asyncio would store it in the task
                 self._on_error(self, error)
             else:
                 self.exit(code or 0)
@@ -143,16 +146,17 @@ class Process(asyncio.BaseEventLoop):
         finally:
             system.running = before
 
-    # --- the end, and pauses --------------------------------------------------------------------------------
+    # --- exit, kill and pause
+    # --------------------------------------------------------------------------------
 
     def exit(self, code: int) -> None:
-        """The process ends itself."""
+        """Exits the process with this code."""
         if self.alive:
             self.exit_code = code
             self._on_end(self, code)
 
     def kill(self) -> None:
-        """Nothing more of it runs. What its threads were doing on a disk gets some way."""
+        """Stops the process for good. Disk jobs in flight run to a random point."""
         self.alive = False
         self._ready.clear()
         self._timers.clear()
@@ -174,20 +178,20 @@ class Process(asyncio.BaseEventLoop):
         self.paused = True
 
     def resume(self) -> None:
-        """Threads go on where they were, and the loop finds all that came meanwhile."""
+        """Finishes the jobs that came due during the pause, and restarts the loop."""
         self.paused = False
         stopped, self._stopped_jobs = self._stopped_jobs, []
         for lane in stopped:
             self._end_job(lane)
-        self.rouse()
+        self.schedule_turn()
 
     def signal(self, number: int) -> None:
         self.wake(self.signals[number])
 
     # --- turns ----------------------------------------------------------------------------------------------
 
-    def rouse(self) -> None:
-        """Looks again when the next turn is due: now, where something is ready."""
+    def schedule_turn(self) -> None:
+        """Schedules the next turn: now if a callback is ready, or else at the next timer."""
         if self._in_turn or self.paused or not self.alive:
             return
         now = self.scheduler.now
@@ -195,14 +199,14 @@ class Process(asyncio.BaseEventLoop):
         if not self._ready:
             if not self._timers:
                 return
-            at = max(at, self.clock.moment_of(self._timers[0][0]))
+            at = max(at, self.clock.virtual_time_of(self._timers[0][0]))
         if at < self._turn_at:
             self._turn_at = at
             self.scheduler.after(at - now, None, self._turn, at)
 
     def _turn(self, due: float) -> None:
         if due != self._turn_at or not self.alive:
-            return  # an earlier one was needed
+            return  # An earlier turn superseded this one.
         if self.paused:
             self._turn_at = math.inf
             return
@@ -210,7 +214,7 @@ class Process(asyncio.BaseEventLoop):
         before, system.running = system.running, self
         events._set_running_loop(self)
         self._in_turn = True
-        now = self.clock() + 1e-9  # asyncio's own tolerance: a timer must not be a hair late for ever
+        now = self.clock() + 1e-9  # asyncio's own tolerance, without which rounding could starve a timer
         try:
             for _ in range(ROUNDS_MAX):
                 while timers and timers[0][0] <= now:
@@ -227,21 +231,21 @@ class Process(asyncio.BaseEventLoop):
                     self._busy_until = self.scheduler.now + self._rng.uniform(0.0, BUSY_S_MAX)
                     break
             else:
-                raise RuntimeError(f"{self.name} goes round in circles at {self.scheduler.now:.3f} s")
+                raise RuntimeError(f"{self.name} is in a busy loop at {self.scheduler.now:.3f} s")
         finally:
             self._in_turn = False
             self._turn_at = math.inf
             events._set_running_loop(None)
             system.running = before
         self.on_turn()
-        self.rouse()
+        self.schedule_turn()
 
     def _run_handle(self, handle: Handle) -> None:
         try:
             handle.context.run(handle.callback, *handle.arguments)  # type: ignore[arg-type]
         except Exited:
             pass
-        except Exception as error:  # noqa: BLE001 asyncio would log it and go on; no program should need that
+        except Exception as error:  # noqa: BLE001  # asyncio would only log it
             self._on_error(self, error)
 
     # --- asyncio's loop -------------------------------------------------------------------------------------
@@ -256,7 +260,7 @@ class Process(asyncio.BaseEventLoop):
         if self.alive:
             self._ready.append(handle)
             if not self._in_turn:
-                self.rouse()
+                self.schedule_turn()
         return handle
 
     call_soon_threadsafe = wake = call_soon  # type: ignore[assignment]
@@ -272,7 +276,7 @@ class Process(asyncio.BaseEventLoop):
         if self.alive:
             heapq.heappush(self._timers, (when, next(self._numbers), handle))
             if not self._in_turn:
-                self.rouse()
+                self.schedule_turn()
         return handle
 
     def call_later(  # type: ignore[override]
@@ -288,10 +292,10 @@ class Process(asyncio.BaseEventLoop):
         return self._in_turn
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """What asyncio notices when it frees something: at any moment, so it is no part of a run."""
+        """Ignores reports from finalizers, whose timing is not deterministic."""
 
     def __del__(self) -> None:
-        """asyncio would miss a `close`."""
+        """Suppresses asyncio's warning about an unclosed loop."""
 
     def add_signal_handler(self, number: int, callback: Callable[..., Any], *arguments: Any) -> None:
         self.signals[number] = lambda: callback(*arguments)
@@ -299,8 +303,7 @@ class Process(asyncio.BaseEventLoop):
     # --- threads --------------------------------------------------------------------------------------------
 
     def start_job(self, lane: str, job: Callable[[], None]) -> None:
-        """`job` on the thread of that name, after those before it; on one of its own where there is no
-        name."""
+        """Queues `job` on the thread named `lane`, or runs it on a new thread if `lane` is empty."""
         if not self.alive:
             return
         lane = lane or f"thread {next(self._numbers)}"
@@ -322,7 +325,7 @@ class Process(asyncio.BaseEventLoop):
             return
         jobs = self._jobs.get(lane)
         if not jobs:
-            return  # the process is dead, or somebody waited for the thread
+            return  # The process is dead, or the thread was joined.
         self._do(jobs[0])
         if jobs:
             jobs.popleft()
@@ -334,7 +337,7 @@ class Process(asyncio.BaseEventLoop):
             job()
 
     def finish_jobs(self, lane: str) -> None:
-        """As a thread that joins another: what that one still has to do happens now."""
+        """Runs the lane's remaining jobs now, like joining its thread."""
         jobs = self._jobs.get(lane, deque())
         while jobs:
             self._do(jobs.popleft())
@@ -349,7 +352,7 @@ class Process(asyncio.BaseEventLoop):
     # --- connections ----------------------------------------------------------------------------------------
 
     async def dial(self, address: str, port: int) -> End:
-        """As connect(2)."""
+        """Simulates connect(2)."""
         connected: asyncio.Future[End] = self.create_future()
         self.host.network.dial(self, (address, port), connected)
         try:

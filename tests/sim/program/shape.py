@@ -1,7 +1,7 @@
-"""What kind of run a seed is: its story, and the settings of its nodes.
+"""The shape of a run: its scenario and the settings of its nodes.
 
-The shape depends on the seed alone, and not on raftkv's code. So a search for a planted bug can skip the
-seeds that can't show it, however the code has changed.
+The shape depends only on the seed, not on raftkv's code. A search for a mutant can therefore skip the seeds
+that cannot expose it, however the code has changed.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ OUTCOMES_FEW_BYTES = 4_000
 TOKEN = f"rkv_administrator_{'0' * 64}"
 ABSENCE_PACE = 50.0  # At this pace, a pause that outlasts idempotency keys is cheap to simulate.
 
-# What a run is about -> how often it is drawn.
-STORIES = {
+# scenario -> relative weight
+SCENARIOS = {
     "faults": 9,  # Random faults of all kinds.
-    "members": 4,  # The same, while members come and go.
-    "disaster": 1.5,  # The same, and half way the cluster is restored from its backups.
+    "members": 4,  # Random faults and membership changes.
+    "disaster": 1.5,  # Random faults, and a restore from backup halfway through.
     "absence": 0.5,  # A follower is paused for minutes.
-    "calm": 1.5,  # Nothing goes wrong, so the checker's strict rules apply.
-    "distance": 0.5,  # The same, with distant members and many leases.
-    "handovers": 0.5,  # The same, while the leadership moves more often than a lease lasts.
-    "queue": 0.5,  # The leader is lost again and again while etcd's clients wait for a lock.
-    "unheard": 0.5,  # A follower forwards writes, and does not hear what became of them.
-    "partition": 0.5,  # A node is cut off from its peers for long, while clients watch there.
+    "calm": 1.5,  # No faults, so the checker's strict rules apply.
+    "distance": 0.5,  # No faults, high latency between members, and many leases.
+    "handovers": 0.5,  # No faults, and leadership transfers more often than a lease's TTL.
+    "queue": 0.5,  # The leader fails repeatedly while etcd clients wait for a lock.
+    "unheard": 0.5,  # A follower forwards writes and never learns their outcome.
+    "partition": 0.5,  # A node with watchers is partitioned from its peers for a long time.
 }
 WITHOUT_FAULTS = ("calm", "distance", "handovers")
-# The share of the runs of each story that have `--values-in-store`.
+# The share of the runs of each scenario that have `--values-in-store`.
 WITH_VALUES = {"faults": 0.2, "members": 0.2, "disaster": 0.5, "calm": 0.3}
 
 
@@ -39,7 +39,7 @@ WITH_VALUES = {"faults": 0.2, "members": 0.2, "disaster": 0.5, "calm": 0.3}
 class Shape:
     """The limits are small, so that a few requests reach them."""
 
-    story: str
+    scenario: str
     archive_interval_s: float
     token: str  # The administrator's, or "" if the cluster needs none.
     election_timeout_ms: int
@@ -57,30 +57,30 @@ class Shape:
     @property
     def pace(self) -> float:
         """How many times longer than usual everything takes."""
-        return ABSENCE_PACE if self.story == "absence" else 1.0
+        return ABSENCE_PACE if self.scenario == "absence" else 1.0
 
     @property
     def duration_s(self) -> float:
-        return {"handovers": 7.0, "partition": 10.0}.get(self.story, 4.0) * self.pace
+        return {"handovers": 7.0, "partition": 10.0}.get(self.scenario, 4.0) * self.pace
 
     @property
     def has_store(self) -> bool:
-        return self.story == "disaster" or self.values is not None
+        return self.scenario == "disaster" or self.values is not None
 
     @property
     def keeps_few_outcomes(self) -> bool:
-        """Then most writes with an idempotency key are rejected for as long as the run lasts."""
+        """If true, most writes with an idempotency key are rejected for the whole run."""
         return self.limits.idempotency_bytes_max == OUTCOMES_FEW_BYTES
 
     @classmethod
     def of(cls, seed: int) -> Shape:
         rng = random.Random(f"{seed} shape")
-        story = rng.choices(list(STORIES), list(STORIES.values()))[0]
-        pace = ABSENCE_PACE if story == "absence" else 1.0
+        scenario = rng.choices(list(SCENARIOS), list(SCENARIOS.values()))[0]
+        pace = ABSENCE_PACE if scenario == "absence" else 1.0
         election_timeout_ms, heartbeat_ms = rng.choice(((200, 40), (200, 40), (500, 100)))
-        if story == "distance":
+        if scenario == "distance":
             election_timeout_ms, heartbeat_ms = 500, 100
-        roomy = story in ("distance", "handovers")
+        roomy = scenario in ("distance", "handovers")
         limits = Limits(
             writes_in_flight_max=10_000 if roomy else rng.choice((2, 5, 10_000, 10_000)),
             batch_in_flight_max=rng.choice((2, 5, 256)),
@@ -89,13 +89,13 @@ class Shape:
             history_changes_max=rng.choice((10, 50, 100_000)),
             delete_keys_max=rng.choice((5, 10_000)),
         )
-        dice = random.Random(f"{seed} values")
-        values = ValueShape.of(dice) if dice.random() < WITH_VALUES.get(story, 0) else None
+        stream = random.Random(f"{seed} values")
+        values = ValueShape.of(stream) if stream.random() < WITH_VALUES.get(scenario, 0) else None
         if values is not None:  # Only values that have left the history can move.
-            changes = min(limits.history_changes_max, dice.choice((10, 50, 200)))
+            changes = min(limits.history_changes_max, stream.choice((10, 50, 200)))
             limits = replace(limits, history_changes_max=changes, value_cache_bytes_max=values.cache_bytes)
         return cls(
-            story=story,
+            scenario=scenario,
             archive_interval_s=rng.choice((0.1, 0.5)),
             token=TOKEN if rng.random() < 0.15 else "",
             election_timeout_ms=int(election_timeout_ms * pace),

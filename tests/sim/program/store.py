@@ -1,4 +1,4 @@
-"""The store that all nodes share, and that outlives them. It can be away, slow, or lose objects."""
+"""The object store that all nodes share. It outlives them, and can be unavailable, slow or lossy."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ class Store:
 
     def __init__(self, url: str) -> None:
         self.intact = MemoryBucket(url)
-        self.hears = True
-        self.answers = True  # If False, a request takes effect, but its caller gets an error.
+        self.reachable = True
+        self.responds = True  # If False, a request takes effect, but its caller gets an error.
         self.lost: set[str] = set()  # These are missing until an operator copies them back.
         self.damaged: set[str] = set()  # These have a wrong byte in every read until then.
         self.before_write: Callable[[str], None] = lambda name: None
         self.before_removal: Callable[[str], None] = lambda name: None
 
     @property
-    def is_well(self) -> bool:
-        return self.hears and self.answers and not (self.lost or self.damaged)
+    def is_healthy(self) -> bool:
+        return self.reachable and self.responds and not (self.lost or self.damaged)
 
     def heal(self) -> None:
-        self.hears = self.answers = True
+        self.reachable = self.responds = True
         self.lost.clear()
         self.damaged.clear()
 
@@ -54,17 +54,17 @@ class Store:
         self._call(remove)
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self.intact, name)
-        if not callable(found) or name == "close":
-            return found
-        return lambda *arguments, **named: self._call(found, *arguments, **named)
+        attribute = getattr(self.intact, name)
+        if not callable(attribute) or name == "close":
+            return attribute
+        return lambda *arguments, **kwargs: self._call(attribute, *arguments, **kwargs)
 
-    def _call(self, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        self._fail_unless(self.hears)
-        result = method(*arguments, **named)
-        self._fail_unless(self.answers)
+    def _call(self, method: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
+        self._fail_unless(self.reachable)
+        result = method(*arguments, **kwargs)
+        self._fail_unless(self.responds)
         return result
 
-    def _fail_unless(self, well: bool) -> None:
-        if not well:
-            raise StoreUnavailable("the store is away", reason="timed_out")
+    def _fail_unless(self, healthy: bool) -> None:
+        if not healthy:
+            raise StoreUnavailable("the store is unavailable", reason="timed_out")

@@ -1,11 +1,11 @@
 """The operating system as a simulated process sees it: clocks, randomness, threads, directories, exit.
 
-raftkv and the libraries below it ask for these through a few names of the standard library, and for the disk
-through `OsDisk`. `install` puts others in their place. Those ask the simulated process that is running now,
-and the real system where none is. The line is drawn there, and not inside raftkv, so that the simulated
-program is the one that ships, and so that what is written tomorrow is simulated as well.
+raftkv and its libraries reach these through a few standard library functions, and the disk through `OsDisk`.
+`install` replaces them with versions that dispatch to the running simulated process, or to the real system if
+there is none. Patching at this boundary means that the simulated program is the one that ships, and that new
+code is simulated automatically.
 
-Modules take names like `time.monotonic` at their import. So `install` comes first, then raftkv.
+Modules bind names like `time.monotonic` on import, so `install` must run before raftkv is imported.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from tests.sim.disk import sync_at_once
 if TYPE_CHECKING:
     from tests.sim.program.process import Process
 
-running: Process | None = None  # the simulated process whose code runs now, on whichever of its threads
+running: Process | None = None  # The simulated process that is executing, on any of its threads.
 
 
 class Exited(BaseException):
-    """`os._exit` was called: nothing more of the process runs."""
+    """Raised by `os._exit`, so that no more of the process runs."""
 
 
 def install() -> None:
-    """Once, before raftkv is imported."""
+    """Installs the patches. Call this before importing raftkv."""
     if time.monotonic is _monotonic:
         return
-    assert not any(name.startswith("raftkv") for name in sys.modules), "raftkv has taken the real clock"
+    assert not any(name.startswith("raftkv") for name in sys.modules), "raftkv was imported too early"
     time.monotonic = time.perf_counter = _monotonic
     time.process_time = lambda real=time.process_time: real() if running is None else 0.0
     time.time = _time
@@ -54,7 +54,7 @@ def install() -> None:
     hashlib.scrypt = _scrypt  # type: ignore[assignment]
     threading.Thread.start = _start_thread  # type: ignore[method-assign]
     concurrent.futures.ThreadPoolExecutor = Executor  # type: ignore[assignment,misc]
-    asyncio.set_event_loop(None)  # or what is freed with a dead process would find itself a real one
+    asyncio.set_event_loop(None)  # Otherwise finalizers of a dead process would create a real loop.
     _install_in_libraries()
 
 
@@ -75,30 +75,28 @@ def _install_in_libraries() -> None:
     from raftkv.workers import following, lending
     from tests.sim.program.workers import Child, Socket
 
-    def open_socket(kind: type, *arguments: Any, **named: Any) -> Any:
-        return _socket.socket.__new__(kind) if running is None else Socket.open(*arguments, **named)
+    def open_socket(kind: type, *arguments: Any, **kwargs: Any) -> Any:
+        return _socket.socket.__new__(kind) if running is None else Socket.open(*arguments, **kwargs)
 
     socket.socket.__new__ = open_socket
     asyncio.create_subprocess_exec = Child.start
     for module in (taskgroups, connector, app, transport, following, lending):
-        module.set = Ordered  # type: ignore[attr-defined]
+        module.set = OrderedSet  # type: ignore[attr-defined]
     aiohappyeyeballs.start_connection = _start_connection  # type: ignore[assignment]
     OsDisk.__new__ = _open_disk  # type: ignore[assignment,method-assign]
     KernelSync.open = _open_kernel_sync  # type: ignore[assignment,method-assign]
     collector.freeze_startup_objects = lambda: None
-    watched_files.Watcher.start = lambda self: (
-        None
-    )  # Its thread would wait forever, and no file changes here.
-    threads.ExecutorThread = ExecutorThread  # type: ignore[assignment,misc]  # it has no thread
+    # Its thread would block forever, and no file changes here.
+    watched_files.Watcher.start = lambda self: None
+    threads.ExecutorThread = ExecutorThread  # type: ignore[assignment,misc]  # runs without a real thread
     resources.disk_free = lambda path: _running().host.disk_free
     resources.memory_available = lambda root=None: 1 << 33
     resources.memory_resident = lambda root=None: 1 << 27
     measures.disk_room = lambda path: (_running().host.disk_free, 1 << 40)
 
 
-class Ordered(dict[Any, None]):
-    """In place of a set of objects, which iterates in the order of their addresses: another one in each
-    run."""
+class OrderedSet(dict[Any, None]):
+    """A deterministic replacement for `set`, whose order depends on the addresses of its objects."""
 
     def add(self, each: Any) -> None:
         self[each] = None
@@ -119,7 +117,7 @@ def _running() -> Process:
 
 @contextlib.contextmanager
 def closed_generators() -> Iterator[None]:
-    """Generators that a process leaves unfinished are closed in its next turn, as asyncio does it."""
+    """Closes abandoned async generators in their process's next turn, as asyncio does."""
 
     def close(generator: Any) -> None:
         if running is not None and running.alive:
@@ -136,7 +134,7 @@ def closed_generators() -> Iterator[None]:
 # --- clocks ------------------------------------------------------------------------------------------------
 
 real_monotonic, _real_time = time.monotonic, time.time
-EPOCH_S = 1_800_000_000.0  # when every simulation begins
+EPOCH_S = 1_800_000_000.0  # The wall clock at the start of every run.
 
 
 def _monotonic() -> float:
@@ -163,11 +161,11 @@ def _seed(self: random.Random, a: Any = None, version: int = 2) -> None:
 
 
 def _scrypt(password: bytes, *, salt: bytes, dklen: int, **_: int) -> bytes:
-    """It is made to be slow."""
+    """A cheap stand-in for scrypt, which is slow by design."""
     return hashlib.blake2b(password, salt=salt[:16], digest_size=dklen).digest()
 
 
-# --- the end of a process ----------------------------------------------------------------------------------
+# --- process exit ------------------------------------------------------------------------------------------
 
 _real_exit = os._exit
 
@@ -185,8 +183,7 @@ _real_start = threading.Thread.start
 
 
 def _start_thread(thread: threading.Thread) -> None:
-    """Whatever a thread does is one job. One that waits for others needs a class here: see
-    `ExecutorThread`."""
+    """Runs the thread as a single job. A thread that blocks needs a stand-in like `ExecutorThread`."""
     if running is None:
         _real_start(thread)
     else:
@@ -194,14 +191,14 @@ def _start_thread(thread: threading.Thread) -> None:
 
 
 class Executor(concurrent.futures.Executor):
-    """One thread: its jobs take virtual time, one after another."""
+    """A single-threaded executor whose jobs run one after another in virtual time."""
 
     def __init__(self, max_workers: int | None = None, thread_name_prefix: str = "", **_: object) -> None:
         self._process = _running()
         self._name = thread_name_prefix or "pool"
 
     def submit(
-        self, job: Callable[..., Any], /, *arguments: Any, **named: Any
+        self, job: Callable[..., Any], /, *arguments: Any, **kwargs: Any
     ) -> concurrent.futures.Future[Any]:
         future: concurrent.futures.Future[Any] = concurrent.futures.Future()
 
@@ -209,8 +206,8 @@ class Executor(concurrent.futures.Executor):
             if not future.set_running_or_notify_cancel():
                 return
             try:
-                result = job(*arguments, **named)
-            except Exception as error:  # noqa: BLE001 that is how a job's failure comes back
+                result = job(*arguments, **kwargs)
+            except Exception as error:  # noqa: BLE001  # the error is the job's result
                 future.set_exception(error)
             else:
                 future.set_result(result)
@@ -228,7 +225,7 @@ class Executor(concurrent.futures.Executor):
 
 
 class ExecutorThread:
-    """As `raftkv.node.threads.ExecutorThread`, whose own thread would wait for jobs for ever."""
+    """Replaces `raftkv.node.threads.ExecutorThread`, whose thread would block forever on its queue."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -252,25 +249,25 @@ def _open_disk(_: type, directory: Path, kernel_sync: SimulatedKernelSync | None
 
 
 class SimulatedKernelSync:
-    """It takes as long as a sync on the journal's thread."""
+    """An asynchronous sync that takes as long as one on the journal's thread."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
 
     def sync_later(self, sync: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        tell = functools.partial(self._process.call_soon, done)
-        self._process.start_job("raftkv-journal", lambda: sync_at_once(sync, tell))
+        notify = functools.partial(self._process.call_soon, done)
+        self._process.start_job("raftkv-journal", lambda: sync_at_once(sync, notify))
 
     def close(self) -> None:
         self._process.finish_jobs("raftkv-journal")
 
 
 def _open_kernel_sync(_: object) -> SimulatedKernelSync | None:
-    """Every other node's kernel has none."""
+    """Returns None on the hosts whose kernel has no asynchronous sync."""
     process = _running()
     return SimulatedKernelSync(process) if process.host.kernel_syncs else None
 
 
 async def _start_connection(addr_infos: list[Any], **_: object) -> Any:
-    """What aiohttp's client dials with. The connection itself stands in for the socket."""
+    """Replaces the function that aiohttp dials with. The connection stands in for the socket."""
     return await _running().dial(*addr_infos[0][4][:2])

@@ -1,6 +1,6 @@
-"""Shrinks raftkv's internal thresholds, so that 20 keys cross the borders that real data crosses at 10,000.
+"""Shrinks raftkv's internal thresholds, so that 20 keys reach the code paths that normally need 10,000.
 
-A threshold is found by its name in every module of raftkv, since modules import such constants by value.
+A threshold is patched by name in every raftkv module, since modules import such constants by value.
 """
 
 from __future__ import annotations
@@ -44,16 +44,18 @@ SMALL: dict[str, tuple[float, ...]] = {
     "BUFFERED_PARTS_MAX": (1,),  # A longer etcd range is encoded while it is sent.
     "RENEWALS_PER_COMMAND": (2,),
     "_PARTS_AT_ONCE": (3,),  # Of the state hash.
-    "READS_PER_TICK": (1,),  # Leases that a new leader looks at in one tick.
+    "READS_PER_TICK": (1,),  # Leases that a new leader scans in one tick.
     "EXPIRIES_PER_TICK_MAX": (2,),
 }
 
 
 def draw(rng: random.Random) -> dict[str, float]:
-    """A stream of its own for each name, so that a new threshold doesn't change the others."""
+    """Gives each name its own random stream, so that adding a threshold doesn't change the others."""
     salt = rng.getrandbits(64)
-    dice = {name: random.Random(f"{salt} {name}") for name in SMALL}
-    return {name: dice[name].choice(values) for name, values in SMALL.items() if dice[name].random() < 0.5}
+    stream = {name: random.Random(f"{salt} {name}") for name in SMALL}
+    return {
+        name: stream[name].choice(values) for name, values in SMALL.items() if stream[name].random() < 0.5
+    }
 
 
 @contextlib.contextmanager

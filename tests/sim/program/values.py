@@ -77,7 +77,7 @@ class ValueShape:
 
     @contextlib.contextmanager
     def applied(self) -> Iterator[None]:
-        parts = [each for each in thresholds.modules_with("PART_BYTES") if "values" in each.__name__]
+        parts = [module for module in thresholds.modules_with("PART_BYTES") if "values" in module.__name__]
         assert object_format in parts
         with contextlib.ExitStack() as stack:
             for target, name, value in (
@@ -125,14 +125,14 @@ class Uploader(Writer):
         self.protocols = [self.rest]
         while not self.cluster.stopping:
             await self.pause(0.2)
-            key, dice = rng.choice(LARGE_KEYS), rng.random()
-            if dice < 0.4:
+            key, roll = rng.choice(LARGE_KEYS), rng.random()
+            if roll < 0.4:
                 value = (self.value()[:20] * VALUE_BYTES_MAX)[: VALUE_BYTES_MAX + rng.randint(100, 20_000)]
                 self.cluster.uploads[hashlib.sha256(value.encode()).digest()] = value.encode()
                 name = rng.choice((None, f"{self.name} {next(self.workload.numbers)}"))
                 await self.call(Put(key, value), attempts=3, idempotency_key=name)
             else:
-                await self.call((Get if dice < 0.85 else Delete)(Range.key(key)))
+                await self.call((Get if roll < 0.85 else Delete)(Range.key(key)))
 
 
 class Switcher(Role):
@@ -194,13 +194,13 @@ class StoredValues:
             return
         records = machine.items.read(b"", None, machine.keys)[1]
         for segment in machine.history.after(machine.history.floor):
-            records += (each for each in (*segment.olds, *segment.news) if each and not is_gone(each))
+            records += (stored for stored in (*segment.olds, *segment.news) if stored and not is_gone(stored))
         references = set(filter(None, map(record.reference, records)))
         for reference in references - self._verified:
             self._verify(reference)
             self._world.counts["large value" if reference.large else "moved value"] += 1
         self._verified |= references
-        self._current = {each.object for each in references}
+        self._current = {reference.object for reference in references}
         for number in self._current:
             first, _ = self._referenced.get(number, (machine.applied_index, 0))
             self._referenced[number] = first, machine.applied_index
@@ -215,11 +215,11 @@ class StoredValues:
         self._world.counts["collected part"] += 1
         first, last = self._referenced.get(number, (0, -1))
         catalogue = BackupStore(self._world.store.intact).catalogue(self._objects.cluster)
-        snapshots = [each.snapshot for each in catalogue.snapshots if first <= each.index <= last]
+        snapshots = [snapshot.snapshot for snapshot in catalogue.snapshots if first <= snapshot.index <= last]
         if number in self._current:
-            self._world.found = Violation("dangling reference", f"{name} is deleted while it is in use")
+            self._world.violation = Violation("dangling reference", f"{name} is deleted while it is in use")
         elif snapshots or last >= catalogue.values_floor:
-            self._world.found = Violation(
+            self._world.violation = Violation(
                 "dangling reference",
                 f"{name} is deleted, and was in use from index {first} to {last}; the store offers every "
                 f"moment from {catalogue.values_floor} on, and {snapshots}",
@@ -229,19 +229,19 @@ class StoredValues:
         """A fault can delay a write for longer than the grace period, which is minutes in a real cluster."""
         if (number := self._own_object(name)) is None:
             return
-        found, now = self._machine.objects.get(number), self._world.scheduler.now
-        deleted = number < self._machine.objects.next_number and (found is None or found.state == "condemned")
+        entry, now = self._machine.objects.get(number), self._world.scheduler.now
+        deleted = number < self._machine.objects.next_number and (entry is None or entry.state == "condemned")
         if deleted and not self._world.history.is_calm(now, now):
             self._late.add(name)
 
     def is_collected(self) -> bool:
         """Whether every object is needed by a key or the history."""
-        return {each.number for each in self._machine.objects.scan()} == self._current
+        return {entry.number for entry in self._machine.objects.scan()} == self._current
 
     def check_end(self) -> None:
         machine, objects, history = self._machine, self._objects, self._world.history
         expected = {
-            name for each in machine.objects.scan() for name in objects.part_names(each.number, each.size)
+            name for entry in machine.objects.scan() for name in objects.part_names(entry.number, entry.size)
         }
         stored = set(filter(self._own_object, objects.bucket.names("values.")))
         if orphans := stored - expected - self._late:
@@ -251,7 +251,7 @@ class StoredValues:
         live: Counter[int] = Counter()
         for reference in filter(None, map(record.reference, machine.items.read(b"", None, machine.keys)[1])):
             live[reference.object] += reference.length
-        counted = {each.number: each.live for each in machine.objects.scan() if each.live}
+        counted = {entry.number: entry.live for entry in machine.objects.scan() if entry.live}
         if counted != live or machine.objects.live_bytes != live.total():
             raise Violation("live bytes", f"the table has {counted}, and keys refer to {dict(live)}")
         for call in history.calls:

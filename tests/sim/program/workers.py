@@ -64,7 +64,7 @@ class Socket:
 
 
 class Child:
-    """As `asyncio.subprocess.Process`, for a worker."""
+    """Stands in for a worker's `asyncio.subprocess.Process`."""
 
     def __init__(self, parent: Process) -> None:
         self.process = parent.fork(on_end=self._ended)

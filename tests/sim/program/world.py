@@ -1,10 +1,11 @@
-"""One run: a cluster of whole nodes, its clients, its administrator and its faults, all from one seed.
+"""One simulation run: a cluster of whole nodes, its clients, its administrator and its faults.
 
-First everything goes on at once for a few seconds. Then it heals, and within `SETTLE_S` the cluster must
-elect a leader, finish all requests, agree, and free what it held for clients. Then `tests.model.checker`
-holds all that the clients saw against the reference model.
+Clients and faults run concurrently for a few seconds. Then all faults heal, and the cluster has `SETTLE_S` to
+elect a leader, finish all requests, converge, and release the resources that it held for clients. Finally,
+`tests.model.checker` checks the clients' history against the reference model.
 
-In a disaster all disks are lost half way. The store gives a new cluster, which goes on in the same way.
+In the disaster scenario, all disks are lost halfway. A new cluster is restored from the store, and the run
+continues on it.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ from raftkv.raft.membership import decode_membership
 from raftkv.raft.quorum import majority
 from tests.model.checker import check
 from tests.model.history import History, Violation
-from tests.model.workload import Accountant, Auditor, KeyClient, Session, Watcher, Workload
+from tests.model.workload import Auditor, KeyClient, LeakChecker, Session, Watcher, Workload
 from tests.sim.invariants import Invariants
 from tests.sim.invariants import Violation as RaftViolation
 from tests.sim.program import system
 from tests.sim.program.administrator import Administrator
-from tests.sim.program.clients import Fleet, FormerHolder, Guest, Holder, Tenant, Waiter
+from tests.sim.program.clients import Fleet, FormerHolder, Holder, LeasedWriter, ScopedClient, Waiter
 from tests.sim.program.faults import Faults, schedule
 from tests.sim.program.library import LibraryClient
 from tests.sim.program.log import CommittedLog
@@ -59,16 +60,16 @@ from tests.sim.program.values import Switcher, Uploader
 from tests.sim.scheduler import Scheduler
 from tests.sim.world import Result
 
-FORMED_S = 1.0  # until then nothing goes wrong
+FORMED_S = 1.0  # No faults are injected before this time.
 QUIET_S = 3.0  # After this time, the effects of a fault are over.
-DISTANCE_S = 0.04  # Between members, one way, in the story of that name.
-SETTLE_S = 40.0  # a bound, far above the few elections that it may take
-SPARES = 2  # nodes beside the founders, where members come and go
-STORE_LAG_S = 1.0  # how much of the newest writes the store may lack, beside the archive's interval
+DISTANCE_S = 0.04  # One-way latency between members in the "distance" scenario.
+SETTLE_S = 40.0  # Far longer than the few elections that recovery may take.
+SPARES = 2  # Extra nodes for membership changes.
+STORE_LAG_S = 1.0  # How far the store may lag, on top of the archive interval.
 
 
 class World:
-    """To the model's clients this is a `tests.model.protocol.Cluster`."""
+    """Implements `tests.model.protocol.Cluster` for the model's clients."""
 
     def __init__(
         self, seed: int, nodes: int, directory: Path, transcript: Callable[[str], None] | None
@@ -76,7 +77,7 @@ class World:
         self.seed = seed
         self.directory = directory
         self.counts: Counter[str] = Counter()
-        self.found: Violation | None = None
+        self.violation: Violation | None = None
         self.stopping = False
         self.restored = False
         self._transcript = transcript
@@ -86,34 +87,35 @@ class World:
         self.shape = Shape.of(seed)
         self.token, self.pace = self.shape.token, self.shape.pace
         # A relayed request may need six round trips: a connection, the relay, read barriers and the write.
-        self.timeout_s_min = 12 * DISTANCE_S if self.shape.story == "distance" else 0.0
+        self.timeout_s_min = 12 * DISTANCE_S if self.shape.scenario == "distance" else 0.0
         self.store = Store(STORE_URL)
         self.uploads: dict[bytes, bytes] = {}  # The large values that clients have sent, by digest.
         self.workload = Workload(self)
         self._begin_history()
         self.nodes: dict[str, Node] = {}
-        for number in range(1, nodes + 1 + (SPARES if self.shape.story == "members" else 0)):
+        for number in range(1, nodes + 1 + (SPARES if self.shape.scenario == "members" else 0)):
             host = self.network.add_host(f"n{number}", f"10.0.0.{number}", self.rng_of(f"host {number}"))
             host.busy = self.shape.busy
             self.nodes[host.name] = Node(self, host, joining=number > nodes)
-        if self.shape.story == "distance":
+        if self.shape.scenario == "distance":
             self.network.distance_s = dict.fromkeys(itertools.permutations(self.nodes, 2), DISTANCE_S)
         self.founders = tuple(node.member for node in self.nodes.values() if not node.joining)
         self.invariants = Invariants(self._apply)
-        self.committed: Membership | None = None  # the newest that is
+        self.committed: Membership | None = None  # The newest committed membership.
         self.faults = Faults(self)
         self.budgets: list[tuple[Process, Budget]] = []
-        self.clients: dict[str, Process] = {}  # those that are not done yet
-        self._known: dict[str, list[str]] = {}  # what a client was told of the cluster, which may be outdated
-        self.forgotten: set[tuple[str, str]] = set()  # (client, node) that had a connection which died unseen
-        self._disturbed_at: dict[str, float] = {}
+        self.clients: dict[str, Process] = {}  # Clients that are still running.
+        self._known: dict[str, list[str]] = {}  # The endpoints that each client knows, which may be outdated.
+        # (client, node) pairs with a silently dropped connection.
+        self.forgotten: set[tuple[str, str]] = set()
+        self._disrupted_at: dict[str, float] = {}
 
     def _begin_history(self) -> None:
         self.history = History(lambda: self.scheduler.now, self.shape.limits.history_changes_max)
         self.committed_log = CommittedLog(self, self.history)
 
     def rng_of(self, purpose: str) -> random.Random:
-        """A stream of its own for each purpose, so that one more draw here shifts nothing there."""
+        """Returns an independent random stream, so that a new draw for one purpose doesn't affect others."""
         if purpose not in self._streams:
             self._streams[purpose] = random.Random(f"{self.seed} {purpose}")
         return self._streams[purpose]
@@ -130,11 +132,11 @@ class World:
         for node in self.nodes.values():
             if not node.joining:
                 node.start()
-        self._go_on(FORMED_S)
-        if self.shape.story == "disaster":
-            if not self._lose_everything():
+        self._run_workload(FORMED_S)
+        if self.shape.scenario == "disaster":
+            if not self._lose_all_disks():
                 return
-            self._go_on(0.5)
+            self._run_workload(0.5)
         self._heal()
         self.start_client("auditor", Auditor)
         self._await(self._settled)
@@ -144,25 +146,25 @@ class World:
         self._check_conservation()
         check(self.history)
 
-    def _go_on(self, calm_s: float) -> None:
-        """Clients and faults together; the latter after `calm_s`."""
-        story, now, rng = self.shape.story, self.scheduler.now, self.rng_of("clients")
-        # These stories bring their own clients, and fewer random ones keep them cheap.
-        lean = story in ("partition", "handovers", "distance", "queue")
+    def _run_workload(self, calm_s: float) -> None:
+        """Runs clients and faults. The faults start after `calm_s`."""
+        scenario, now, rng = self.shape.scenario, self.scheduler.now, self.rng_of("clients")
+        # These scenarios bring their own clients, and fewer random ones keep them cheap.
+        lean = scenario in ("partition", "handovers", "distance", "queue")
         values = self.shape.values
         roles: dict[str, tuple[Any, int]] = {
-            "admin": (Administrator, story in ("members", "disaster", "handovers")),
+            "admin": (Administrator, scenario in ("members", "disaster", "handovers")),
             "c": (KeyClient, 1 if lean else rng.randint(2, 3)),
-            "watcher": (Watcher, 0 if lean else rng.randint(1, 2) + (story == "calm")),
+            "watcher": (Watcher, 0 if lean else rng.randint(1, 2) + (scenario == "calm")),
             "session": (Session, 0 if lean else rng.choice((0, 2, 3))),
             "library": (LibraryClient, not lean and rng.random() < 0.5),
-            "guest": (Guest, bool(self.token)),
-            "fleet": (Fleet, story == "distance"),
-            "waiter": (Waiter, 4 * (story == "queue")),
-            "tenant": (Tenant, story == "handovers"),
+            "guest": (ScopedClient, bool(self.token)),
+            "fleet": (Fleet, scenario == "distance"),
+            "waiter": (Waiter, 4 * (scenario == "queue")),
+            "tenant": (LeasedWriter, scenario == "handovers"),
             "uploader": (Uploader, bool(values and values.large)),
             "switcher": (Switcher, bool(values and values.switches)),
-            "holder": (Holder, story == "disaster"),
+            "holder": (Holder, scenario == "disaster"),
         }
         for kind, (role, count) in roles.items():
             for _ in range(count):
@@ -174,24 +176,26 @@ class World:
     def _until(self, moment: float) -> None:
         while self.scheduler.now < moment:
             self.scheduler.run(min(moment, self.scheduler.now + 0.1 * self.pace))
-            if self.found is not None:
-                raise self.found
+            if self.violation is not None:
+                raise self.violation
 
     def _await(self, condition: Callable[[], bool]) -> None:
         deadline = self.scheduler.now + SETTLE_S * self.pace
         while not condition():
             if self.scheduler.now >= deadline:
-                check(self.history)  # It may know the cause.
+                check(self.history)  # A violation in the history may explain the lack of progress.
                 raise Violation("no progress", f"{SETTLE_S} s after everything healed: {self._describe()}")
             self._until(self.scheduler.now + 0.1 * self.pace)
 
     def _check_conservation(self) -> None:
-        """A node can't know of a connection that died unseen, so all that are left are reset first."""
+        """Checks for leaked resources. A node can't detect a silently dropped connection, so all remaining
+        connections are reset first.
+        """
         for process in list(self.clients.values()):
             self._client_ended(process, 0)
         self.network.drop_connections_to(API_PORT)
         self.network.digesting = False  # The metrics include those of the real process.
-        self.start_client("accountant", Accountant)
+        self.start_client("accountant", LeakChecker)
         self._await(lambda: not self.clients)
         self.network.drop_connections_to(API_PORT)
         self._until(self.scheduler.now + 0.1 * self.pace)
@@ -207,15 +211,18 @@ class World:
             node.start()
 
     def _settled(self) -> bool:
-        """Every member is there with its disk and has all of the log; whoever can know that it is none has
-        ended. Clients are done, but for those whose nodes were all replaced."""
+        """Returns whether the cluster has converged.
+
+        Every member has applied the whole log, and every removed node that can detect its removal has exited.
+        All clients have finished, except those whose endpoints were all replaced.
+        """
         committed = self.committed
         if committed is None or any(map(self._knows_a_member, self.clients)):
             return False
         nodes = [node for node in self.nodes.values() if self.is_member(node)]
-        strangers = [node for node in self.nodes.values() if node not in nodes]
+        non_members = [node for node in self.nodes.values() if node not in nodes]
         leaders = [node for node in nodes if node.is_leader]
-        if len(leaders) != 1 or any(node.formed and self._is_refused(node) for node in strangers):
+        if len(leaders) != 1 or any(node.formed and self._is_refused(node) for node in non_members):
             return False
         last = leaders[0].core.last_index
         cores = [node.core for node in nodes]
@@ -228,8 +235,7 @@ class World:
         )
 
     def _is_refused(self, node: Node) -> bool:
-        """By most of the other voters that it knows to be some. If they are gone themselves, it waits for
-        them."""
+        """Returns whether a majority of the node's known peers are members, and so can reject it."""
         voters = node.core.committed_membership.voters
         others = [self.nodes[name] for name in voters if name != node.name]
         return sum(map(self.is_member, others)) >= majority(len(others))
@@ -243,7 +249,7 @@ class World:
             parts.append(
                 f"{node.name} {'leads' if node.is_leader else 'follows'} term {node.term} commit "
                 f"{node.core.commit_index} last {node.core.last_index}"
-                f"{'' if self.is_member(node) else ', no member'}"
+                f"{'' if self.is_member(node) else ', not a member'}"
             )
         return ", ".join(parts)
 
@@ -256,16 +262,16 @@ class World:
     # --- clients --------------------------------------------------------------------------------------------
 
     def start_client(self, kind: str, make: Callable[..., Any]) -> None:
-        """On a host of its own."""
+        """Starts a client on a host of its own."""
         number = len(self.network.hosts)
         name = f"{kind}{number}"
         rng = self.rng_of(name)
         host = self.network.add_host(name, f"10.0.1.{number}", rng)
         process = Process(host, self.scheduler, rng, on_end=self._client_ended, on_error=self.failed)
         self.clients[name] = process
-        process.start(self._live(process, lambda: make(self.workload, name, rng)))
+        process.start(self._run_client(process, lambda: make(self.workload, name, rng)))
 
-    async def _live(self, process: Process, make: Callable[[], Any]) -> None:
+    async def _run_client(self, process: Process, make: Callable[[], Any]) -> None:
         try:
             machine = self.committed_log.machine
             while not machine.revision or (self.token and not machine.tokens.count):
@@ -273,8 +279,8 @@ class World:
             try:
                 await make().run()
             except* Violation as group:
-                self.found = _first(group)
-        except Exception as error:  # noqa: BLE001 a bug of the simulation
+                self.violation = _first(group)
+        except Exception as error:  # noqa: BLE001  # a bug in the simulation itself
             self.failed(process, error)
 
     def _client_ended(self, process: Process, code: int) -> None:
@@ -283,7 +289,7 @@ class World:
         del self.clients[process.name]
 
     def client(self, *, timeout_s: float) -> Client:
-        """The project's own. It asks the members of now, for as long as it lives."""
+        """Returns raftkv's Python client, configured with the current members' endpoints."""
         assert system.running is not None
         self._known[system.running.name] = self.endpoints
         return Client(self.endpoints, timeout_s=timeout_s, token=self.shape.token or None)
@@ -293,16 +299,16 @@ class World:
 
     @property
     def endpoints(self) -> list[str]:
-        """Of the members. After the faults, a member whose lost disk was never replaced is left out."""
+        """The members' URLs. After the faults, a member whose lost disk was never replaced is left out."""
         members = self.founders if self.committed is None else self.committed.members
         if self.stopping:
-            members = [each for each in members if self.is_member(self.nodes[each.name])] or members
-        return [each.client_url for each in members]
+            members = [member for member in members if self.is_member(self.nodes[member.name])] or members
+        return [member.client_url for member in members]
 
-    # --- what nodes tell ------------------------------------------------------------------------------------
+    # --- callbacks from nodes -------------------------------------------------------------------------------
 
     def _apply(self, index: int, payload: bytes) -> Hashable:
-        """An entry was committed."""
+        """Handles a newly committed entry."""
         if payload[:1] == MEMBERSHIP:
             self.committed = decode_membership(payload)
             self.invariants.voters = self._disks_of_voters(self.committed)
@@ -319,63 +325,65 @@ class World:
         self.invariants.process_started(node)
 
     def node_ended(self, node: Node, code: int, failure: BaseException | None) -> None:
-        """By itself. That is right where it was told to, where its disk failed, and where the cluster goes on
-        without that disk."""
+        """Handles a node that exited by itself.
+
+        That is expected only after SIGTERM, a disk failure, or the removal of its disk from the cluster.
+        """
         self.log("ended", node.name, code, failure)
-        self.disturb(node.name)
+        self.record_disruption(node.name)
         replaced = self.committed is not None and self.committed.instance(node.name) != node.disk
         if isinstance(failure, IdentityRefused) and replaced:
             return
         if isinstance(failure, JournalFailed) and node.expects_disk_failure:
             node.expects_disk_failure = False
         elif failure is not None or code != 0:
-            self.found = Violation("fatal", f"{node.name} ends with code {code}: {failure}")
+            self.violation = Violation("fatal", f"{node.name} exited with code {code}: {failure}")
         seconds = self.rng_of("restarts").uniform(0.0, self.shape.pace)
-        self.trouble(seconds + 2 * self.shape.election_timeout_ms / 1000)
+        self.record_fault(seconds + 2 * self.shape.election_timeout_ms / 1000)
         self.start_later(node, seconds)
 
     def start_later(self, node: Node, seconds: float) -> None:
         self.scheduler.after(0.0 if self.stopping else seconds, None, node.start)
 
     def failed(self, process: Process, error: BaseException) -> None:
-        """Something was raised that nobody caught, or that was only logged."""
+        """Records an exception that was uncaught, or only logged."""
         if not process.alive:
             return  # The garbage collector is closing its coroutines.
         if self._transcript is not None:
             traceback.print_exception(error)
-        self.found = Violation("exception", f"{process.name}: {type(error).__name__}: {error}")
+        self.violation = Violation("exception", f"{process.name}: {type(error).__name__}: {error}")
 
     def is_member(self, node: Node) -> bool:
-        """With the disk that it has."""
+        """Returns whether the node is a member with its current disk."""
         committed = self.committed
         return committed is not None and node.formed and committed.instance(node.name) == node.disk
 
     @property
     def leader(self) -> Node | None:
-        """Of the newest term."""
+        """The leader with the highest term."""
         leaders = [node for node in self.nodes.values() if node.formed and node.is_leader]
         return max(leaders, key=lambda node: node.term, default=None)
 
-    # --- what may be told -----------------------------------------------------------------------------------
+    # --- fault bookkeeping ----------------------------------------------------------------------------------
 
-    def trouble(self, lasts_s: float) -> None:
-        """Something goes wrong for that long: writes may end in doubt."""
+    def record_fault(self, lasts_s: float) -> None:
+        """Records a fault window, in which writes may have an unknown outcome."""
         now = self.scheduler.now
         self.history.faults.append((now, now + lasts_s + QUIET_S * self.pace))
 
-    def disturb(self, name: str, lasts_s: float = 0.0) -> None:
-        """Whoever waits for that node's response meanwhile may have to wait longer, or forever."""
-        self._disturbed_at[name] = max(self._disturbed_at.get(name, 0.0), self.scheduler.now + lasts_s)
+    def record_disruption(self, name: str, lasts_s: float = 0.0) -> None:
+        """Records that the node's responses may be delayed or lost for that long."""
+        self._disrupted_at[name] = max(self._disrupted_at.get(name, 0.0), self.scheduler.now + lasts_s)
 
     def may_be_late(self, client: str, origin: str, since: float) -> bool:
-        """Whether an answer of that node to what it was asked then may have been lost or held back."""
+        """Returns whether the response to a request sent at `since` may have been lost or delayed."""
         host = self.network.hosts[urlsplit(origin).hostname or ""]
         process = self.nodes[host.name].process
         if process is None or process.paused:
             return True
-        apart = self.network.cut_since(self.clients[client].host, host) is not None
-        disturbed = self._disturbed_at.get(host.name, -1.0) >= since
-        return apart or disturbed or (client, host.name) in self.forgotten
+        partitioned = self.network.cut_since(self.clients[client].host, host) is not None
+        disrupted = self._disrupted_at.get(host.name, -1.0) >= since
+        return partitioned or disrupted or (client, host.name) in self.forgotten
 
     # --- lost disks -----------------------------------------------------------------------------------------
 
@@ -384,8 +392,10 @@ class World:
         node.lose_disk()
 
     def restore(self, node: Node) -> int | None:
-        """`raftkv restore --only` on that node's machine: the index that its log begins with; None where the
-        store says that another disk is that member already."""
+        """Runs `raftkv restore --only` on the node's host, and returns the first index of its log.
+
+        Returns None if the store records another disk for that member.
+        """
         directories = {node.name: node.directory}
         with node.tool():
             try:
@@ -405,9 +415,8 @@ class World:
             self.committed = restored.membership
         return restored.manifest.index
 
-    def _lose_everything(self) -> bool:
-        """All disks at once; and then a new cluster, with other clients, of what the store has. False where
-        nothing had come that far."""
+    def _lose_all_disks(self) -> bool:
+        """Destroys all disks and restores a new cluster from the store. Returns False if it has no backup."""
         self.log("disaster")
         self.counts["disaster"] += 1
         check(self.history)
@@ -429,18 +438,18 @@ class World:
         return True
 
     def _continue_from(self, index: int) -> None:
-        """What is judged from here on begins with what was restored."""
+        """Starts a new history and new invariants from the restored state."""
         before, lost = self.invariants, self.history
         self.workload = Workload(self, self.workload.numbers)
         self._begin_history()
         self.history.clock_jumps_s = lost.clock_jumps_s
-        self.trouble(0.0)
+        self.record_fault(0.0)
         self.invariants = Invariants(self._apply)
         assert self.committed is not None
         self.invariants.voters = self._disks_of_voters(self.committed)
         if index > before.last_committed:
             raise Violation(
-                "restore", f"entry {index} came back, {before.last_committed} was the last committed"
+                "restore", f"entry {index} was restored, but only {before.last_committed} were committed"
             )
         self.committed_log.is_replaying = True
         for at, entry in enumerate(before.committed[:index], 1):
@@ -471,7 +480,7 @@ def _first(error: Any) -> Violation:
 
 
 class NodeLogs(logging.Handler):
-    """What nodes log goes into the transcript, at its moment."""
+    """Copies the nodes' log records into the transcript."""
 
     def __init__(self, world: World) -> None:
         super().__init__()
@@ -496,20 +505,22 @@ def node_logs(world: World) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def unburied() -> Iterator[None]:
-    """What killed processes leave is freed afterwards. At any other moment their coroutines would say their
-    last words in the midst of a run, and in another one at another moment."""
+def deferred_gc() -> Iterator[None]:
+    """Disables garbage collection during a run, and collects afterwards.
+
+    Otherwise the coroutines of killed processes would be finalized at unpredictable points in the run.
+    """
     hook = sys.unraisablehook
-    sys.unraisablehook = lambda _: None  # "coroutine ignored GeneratorExit", and its like
+    sys.unraisablehook = lambda _: None  # such as "coroutine ignored GeneratorExit"
     gc.disable()
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             yield
-            gc.callbacks.clear()  # a node's own, for its metrics
+            gc.callbacks.clear()  # A node registers one for its metrics.
             _close_coroutines()
             gc.collect()
-            gc.freeze()  # all that is left is the program itself: the next time need not look at it
+            gc.freeze()  # Only the program itself is left, so later collections can skip it.
     finally:
         gc.enable()
         sys.unraisablehook = hook
@@ -517,14 +528,14 @@ def unburied() -> Iterator[None]:
 
 def _close_coroutines() -> None:
     """Closes the coroutines of killed processes. CPython 3.11 can crash if the garbage collector does it."""
-    for each in gc.get_objects():
-        if type(each) is types.CoroutineType:
+    for object in gc.get_objects():
+        if type(object) is types.CoroutineType:
             with contextlib.suppress(BaseException):  # A task group wraps GeneratorExit.
-                each.close()
+                object.close()
 
 
 def run_program(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
-    with unburied():
+    with deferred_gc():
         return _run_program(seed, nodes, transcript)
 
 
@@ -539,8 +550,8 @@ def _run_program(seed: int, nodes: int, transcript: Callable[[str], None] | None
                 stack.enter_context(node_logs(world))
             stack.callback(world.end)
             world.run()
-    except (Violation, RaftViolation) as found:
-        violation, message = found.kind, str(found)
+    except (Violation, RaftViolation) as broken:
+        violation, message = broken.kind, str(broken)
     except Exception as error:  # noqa: BLE001  # one seed must not end a campaign
         violation, message = "crash", "".join(traceback.format_exception(error))
     finally:
