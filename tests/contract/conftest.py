@@ -24,10 +24,10 @@ from raftkv.service.kv_service import KVService
 from raftkv.values.store import ValueStore
 from tests.contract.front import Fronted
 from tests.contract.local import LocalConsensus
-from tests.contract.places import place
+from tests.contract.places import backend
 from tests.contract.plain import Http
 
-__all__ = ["place"]
+__all__ = ["backend"]
 
 EXTERNAL_URL = os.environ.get("CONTRACT_URL")
 # With `--workers`, a worker process serves HTTP, so these modules also run in that mode.

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def leaves_nothing_of(value: bytes) -> Iterator[None]:
+def assert_freed(value: bytes) -> Iterator[None]:
     """Asserts that no reference cycle created in the block retains a copy of `value`."""
     gc.collect()
     gc.disable()

@@ -106,7 +106,7 @@ class Client:
                     return event
             await self.receive()
 
-    async def answer(self, stream: int) -> Response:
+    async def response(self, stream: int) -> Response:
         """Returns the complete response. Raises ConnectionResetError if the stream is reset."""
         response = Response()
         while True:
@@ -124,16 +124,16 @@ class Client:
             else:
                 return response
 
-    async def ask(self, headers: Headers, body: bytes = b"") -> Response:
+    async def request(self, headers: Headers, body: bytes = b"") -> Response:
         """Returns the complete response, which may arrive before the whole body is sent."""
         stream = self.open(headers, ends=not body)
         if body:
             with suppress(ConnectionError, ProtocolError):
                 await self.send(stream, body, ends=True)
-        return await self.answer(stream)
+        return await self.response(stream)
 
     async def grpc(self, path: str, body: bytes = b"") -> Response:
-        return await self.ask(grpc_headers(path), body)
+        return await self.request(grpc_headers(path), body)
 
     async def closed(self) -> int | None:
         """Waits until the server closes the connection, and returns its error code."""
@@ -171,16 +171,16 @@ class Http2(Http):
     """Sends the requests of `Http`, which are HTTP/1.1, over HTTP/2."""
 
     async def raw(self, data: bytes, *, method: str = "GET", half_close: bool = False) -> Reply:
-        request = translated(data)
+        request = to_http2(data)
         if request is None or half_close:
             pytest.skip("the request cannot be expressed in HTTP/2")
         async with Client(self.host, self.port, self.tls) as client:
-            response = await client.ask(*request)
+            response = await client.request(*request)
         headers = {name: value for name, value in response.headers.items() if name != ":status"}
         return Reply(response.status, headers, response.body, response.continued)
 
 
-def translated(data: bytes) -> tuple[Headers, bytes] | None:
+def to_http2(data: bytes) -> tuple[Headers, bytes] | None:
     """Converts an HTTP/1.1 request to HTTP/2 headers and a body, or returns None if that is impossible."""
     head, separator, body = data.partition(b"\r\n\r\n")
     try:

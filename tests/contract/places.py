@@ -1,4 +1,4 @@
-"""Stores of every kind, for the contract tests."""
+"""The storage backends on which the contract tests run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv.backup.s3 import S3Bucket
 from tests.ceph import Ceph
 
 
-class Place:
+class Backend:
     """A location on which tests can open buckets, and whose objects they can inspect directly."""
 
     def bucket(self) -> Bucket:
@@ -29,7 +29,7 @@ class Place:
         self.bucket().write([(name, data)])
 
 
-class Directory(Place):
+class DirectoryBackend(Backend):
     def __init__(self, path: Path) -> None:
         self.path = path
 
@@ -41,53 +41,53 @@ class Directory(Place):
         return {path.name for path in objects.iterdir()} if objects.is_dir() else set()
 
 
-class Rados(Place):
+class RadosBackend(Backend):
     def __init__(self, ceph: Ceph, location: Location) -> None:
         self.ceph = ceph
         self.location = location
-        self.opened = RadosBucket(location)
+        self._bucket = RadosBucket(location)
 
     def bucket(self) -> Bucket:
-        return self.opened
+        return self._bucket
 
     def names(self) -> set[str]:
         return self.ceph.object_names(self.location)
 
 
-class EncryptedDirectory(Directory):
+class EncryptedBackend(DirectoryBackend):
     def bucket(self) -> Bucket:
         return EncryptedBucket(super().bucket(), [b"k" * 32])
 
 
-class TriedS3Bucket(S3Bucket):
+class UnprobedS3Bucket(S3Bucket):
     def prepare(self) -> None:
         """Skips the probe of conditional writes, which is slow on SeaweedFS. See `tests/fault/test_s3.py`."""
 
 
-class S3(Place):
+class S3Backend(Backend):
     def __init__(self, url: str) -> None:
-        self.opened = TriedS3Bucket.at(url)
+        self._bucket = UnprobedS3Bucket.at(url)
 
     def bucket(self) -> Bucket:
-        return self.opened
+        return self._bucket
 
     def names(self) -> set[str]:
-        return set(self.opened.names(""))
+        return set(self._bucket.names(""))
 
 
 @pytest.fixture(params=["directory", "encrypted directory", "rados", "s3"])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
-    place: Place
+def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Backend]:
+    backend: Backend
     match request.param:
         case "directory":
-            place = Directory(tmp_path / "shared")
+            backend = DirectoryBackend(tmp_path / "shared")
         case "encrypted directory":
-            place = EncryptedDirectory(tmp_path / "shared")
+            backend = EncryptedBackend(tmp_path / "shared")
         case "rados":
             ceph = request.getfixturevalue("ceph")
-            place = Rados(ceph, ceph.new_location())
+            backend = RadosBackend(ceph, ceph.new_location())
         case _:
-            place = S3(request.getfixturevalue("s3").new_url())
-    place.bucket().prepare()
-    yield place
-    place.bucket().close()
+            backend = S3Backend(request.getfixturevalue("s3").new_url())
+    backend.bucket().prepare()
+    yield backend
+    backend.bucket().close()

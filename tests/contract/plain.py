@@ -134,7 +134,7 @@ def request(
     return b"\r\n".join(lines) + b"\r\n\r\n" + (body or b"")
 
 
-def read_together(keys: Sequence[str], headers: Sequence[tuple[str, str]] = ()) -> bytes:
+def multi_get_request(keys: Sequence[str], headers: Sequence[tuple[str, str]] = ()) -> bytes:
     """Returns a request that reads all of the keys in one buffered response."""
     body = json.dumps({"success": [{"get": {"key": key}} for key in keys]}).encode()
     return request("POST", "/v1/txn", headers, body)

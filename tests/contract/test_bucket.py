@@ -11,11 +11,11 @@ import pytest
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.errors import SnapshotMissing, StoreUnavailable
-from tests.contract.places import Place
+from tests.contract.places import Backend
 
 
-def test_a_name_is_created_once(place: Place) -> None:
-    bucket = place.bucket()
+def test_a_name_is_created_once(backend: Backend) -> None:
+    bucket = backend.bucket()
     bucket.create("a", b"first")
     with pytest.raises(FileExistsError):
         bucket.create("a", b"second")
@@ -25,8 +25,8 @@ def test_a_name_is_created_once(place: Place) -> None:
         bucket.read("a")
 
 
-def test_objects_are_read_in_parts_and_listed_in_order(place: Place) -> None:
-    bucket = place.bucket()
+def test_objects_are_read_in_parts_and_listed_in_order(backend: Backend) -> None:
+    bucket = backend.bucket()
     data = bytes(range(256)) * 5_000
     bucket.write([("b/2".replace("/", "."), data), ("b.10", b""), ("c", b"x")])
     assert bucket.read("b.2") == data
@@ -38,8 +38,8 @@ def test_objects_are_read_in_parts_and_listed_in_order(place: Place) -> None:
     assert set(bucket.names("")) == {"b.10", "b.2", "c"}
 
 
-def test_a_register_update_is_a_compare_and_swap(place: Place) -> None:
-    bucket = place.bucket()
+def test_a_register_update_is_a_compare_and_swap(backend: Backend) -> None:
+    bucket = backend.bucket()
     assert bucket.load("r") is None
     assert bucket.swap("r", b"1", "no such version") is None
     first = bucket.swap("r", b"1", None)
@@ -53,10 +53,10 @@ def test_a_register_update_is_a_compare_and_swap(place: Place) -> None:
     assert (register.version, register.data) == (second, b"2")
 
 
-def test_a_damaged_register_can_be_replaced(place: Place) -> None:
-    bucket = place.bucket()
+def test_a_damaged_register_can_be_replaced(backend: Backend) -> None:
+    bucket = backend.bucket()
     bucket.swap("r", b"sound", None)
-    place.overwrite("r", b"rot")
+    backend.overwrite("r", b"rot")
     register = bucket.load("r")
     assert register is not None
     assert register.data == b"rot"
@@ -81,17 +81,17 @@ def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
     assert {(path.stat().st_uid, path.stat().st_gid) for path in paths} == {(nodes, nodes)}
 
 
-def test_a_bucket_can_be_reencrypted_with_a_new_key(place: Place) -> None:
+def test_a_bucket_can_be_reencrypted_with_a_new_key(backend: Backend) -> None:
     """This includes objects, which are otherwise write-once."""
     old, new = b"o" * 32, b"n" * 32
-    encrypted = EncryptedBucket(place.bucket(), [old])
+    encrypted = EncryptedBucket(backend.bucket(), [old])
     encrypted.write([("a", b"written")])
     encrypted.create("b", b"created")
     encrypted.swap("r", b"register", None)
-    rotating = EncryptedBucket(place.bucket(), [new, old])
+    rotating = EncryptedBucket(backend.bucket(), [new, old])
     assert [rotating.rekey(name) for name in ("a", "b", "r", "never there")] == [True, True, True, False]
     assert [rotating.rekey(name) for name in ("a", "b", "r")] == [False, False, False]
-    encrypted = EncryptedBucket(place.bucket(), [new])
+    encrypted = EncryptedBucket(backend.bucket(), [new])
     assert (encrypted.read("a"), encrypted.read("b"), encrypted.read("r")) == (
         b"written",
         b"created",
@@ -102,13 +102,13 @@ def test_a_bucket_can_be_reencrypted_with_a_new_key(place: Place) -> None:
     assert encrypted.swap("r", b"next", register.version) is not None
 
 
-def test_concurrent_changes_all_take_effect(place: Place) -> None:
+def test_concurrent_changes_all_take_effect(backend: Backend) -> None:
     """Each thread appends a letter and retries on a conflict, and no letter is lost. If a busy server does
     not respond, the thread checks whether its letter was written."""
-    place.bucket().swap("r", b".", None)
+    backend.bucket().swap("r", b".", None)
 
     def append_letter(letter: bytes) -> None:
-        bucket, in_doubt = place.bucket(), False
+        bucket, in_doubt = backend.bucket(), False
         while True:
             register = bucket.load("r")
             assert register is not None
@@ -126,6 +126,6 @@ def test_concurrent_changes_all_take_effect(place: Place) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    final = place.bucket().load("r")
+    final = backend.bucket().load("r")
     assert final is not None
     assert sorted(final.data) == sorted(b"." + b"".join(letters))

@@ -68,6 +68,6 @@ async def test_rejected_http2_bodies_do_not_exhaust_the_connection_window(node):
             stream = client.h2.get_next_available_stream_id()
             client.h2.send_headers(stream, [*head, ("content-length", str(1 << 30))])
             await client.send(stream, bytes(60_000))
-            assert (await client.answer(stream)).status == 413
+            assert (await client.response(stream)).status == 413
             client.h2.reset_stream(stream)
-        assert (await client.ask(head, bytes(200_000))).status == 201
+        assert (await client.request(head, bytes(200_000))).status == 201

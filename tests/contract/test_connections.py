@@ -36,8 +36,8 @@ from raftkv.wire.pause_detector import reset
 from raftkv.wire.responses import Response
 from tests.contract import test_bad_requests
 from tests.contract.conftest import Node, start_node
-from tests.contract.garbage import leaves_nothing_of
-from tests.contract.plain import DEADLINE_S, Connection, read_together, request
+from tests.contract.garbage import assert_freed
+from tests.contract.plain import DEADLINE_S, Connection, multi_get_request, request
 from tests.fuzz.http import Wire
 from tests.waiting import until
 
@@ -626,7 +626,7 @@ async def test_an_unread_response_holds_its_slot_until_disconnect() -> None:
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"v" * 1_000_000))
     async with node.http.connect() as connection:
         connection.writer.transport.pause_reading()  # type: ignore[attr-defined]
-        connection.send(read_together([str(number) for number in range(8)], [("Connection", "close")]))
+        connection.send(multi_get_request([str(number) for number in range(8)], [("Connection", "close")]))
         await until(lambda: node.api.bytes_sent > 7_000_000)
         assert (len(node.api.connections), node.api.connections_open) == (1, 1)
         await until(lambda: not node.api.connections)
@@ -801,7 +801,7 @@ async def test_a_large_body_is_freed_with_its_request(
 ) -> None:
     """Waiting for the collector would let a few large bodies fill a container's memory."""
     caplog.set_level(logging.CRITICAL, "raftkv")  # caplog retains logged errors
-    with leaves_nothing_of(data[-LARGE:]):
+    with assert_freed(data[-LARGE:]):
         assert (await node.http.raw(data, half_close=True)).status >= 200
         await until(lambda: not node.api.connections_open and not node.api._tasks)
 

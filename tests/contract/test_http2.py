@@ -23,8 +23,8 @@ from raftkv.wire.http2.streams import Grpc, Stream
 from raftkv.wire.problems import PROBLEM
 from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
-from tests.contract.garbage import leaves_nothing_of
-from tests.contract.http2 import Client, Headers, Http2, grpc_headers, translated
+from tests.contract.garbage import assert_freed
+from tests.contract.http2 import Client, Headers, Http2, grpc_headers, to_http2
 from tests.contract.plain import DEADLINE_S
 from tests.contract.test_connections import BROKEN, SAME, both, until
 from tests.contract.test_http import *  # noqa: F403
@@ -70,13 +70,13 @@ async def test_both_versions_return_the_same_response(both: tuple[Node, Node]) -
     http1_node, http2_node = both
     compared, mismatches = 0, {}
     for case in [*SAME, *BROKEN]:
-        request = translated(case.data)
+        request = to_http2(case.data)
         if request is None or case.half_close:
             continue
         expected = await http1_node.http.raw(case.data, method=case.method)
         async with Client("127.0.0.1", http2_node.api.port) as client:
             try:
-                response = await client.ask(*request)
+                response = await client.request(*request)
             except ConnectionResetError:  # HTTP/2 protocol errors get no response
                 if expected.status not in (400, 413):
                     mismatches[case.name] = expected, None
@@ -99,13 +99,13 @@ async def test_a_watch_delivers_changes_alongside_other_streams(node: Node, clie
     assert dict((await client.event(ResponseReceived, watch)).headers)[":status"] == "200"
     assert len(node.api.followers) == 1
     for value in (b"1", b"2"):
-        assert (await client.ask(request_headers("PUT", "/v1/kv/a"), value)).status in (200, 201)
+        assert (await client.request(request_headers("PUT", "/v1/kv/a"), value)).status in (200, 201)
         message = json.loads((await client.event(DataReceived, watch)).data)
         assert message["changes"][0]["value"] == value.decode()
     client.h2.reset_stream(watch)
     client.flush()
     await until(lambda: not node.api.followers)
-    assert (await client.ask(request_headers("GET", "/v1/kv/a"))).body == b"2"
+    assert (await client.request(request_headers("GET", "/v1/kv/a"))).body == b"2"
 
 
 async def test_an_unread_watch_does_not_block_other_streams(node: Node, client: Client) -> None:
@@ -116,7 +116,7 @@ async def test_an_unread_watch_does_not_block_other_streams(node: Node, client: 
     client.flush()
     written = [(await node.http("PUT", "/v1/kv/a", b"v" * 30_000)).json["revision"] for _ in range(5)]
     await until(lambda: any(follower._paused for follower in node.api.followers))
-    assert (await client.ask(request_headers("GET", "/v1/kv/absent"))).status == 404
+    assert (await client.request(request_headers("GET", "/v1/kv/absent"))).status == 404
     client.reads_bodies = True
     client.h2.increment_flow_control_window(1 << 20, watch)
     client.flush()
@@ -313,7 +313,7 @@ async def test_a_unary_call_whose_body_does_not_end_is_reset(node: Node, client:
     await until(lambda: node.api.memory.taken == 10_000)
     (await server_connection(node)).check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     with pytest.raises(ConnectionResetError):
-        await client.answer(stream)
+        await client.response(stream)
     assert (node.api.memory.taken, node.api.requests_in_flight) == (0, 0)
 
 
@@ -327,15 +327,15 @@ async def test_a_response_blocked_by_flow_control_is_reset(node: Node, client: C
     assert len(server_side._streams) == 1
     server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     with pytest.raises(ConnectionResetError):
-        await client.answer(stream)
+        await client.response(stream)
 
 
 async def test_an_early_response_is_delivered_in_full(client: Client) -> None:
     """The rest of the body is drained for a while, because a reset could destroy the response."""
     stream = client.open(request_headers("PUT", "/nothing"))
-    assert (await client.answer(stream)).status == 404
+    assert (await client.response(stream)).status == 404
     await client.send(stream, b"v" * 2_000_000, ends=True)
-    assert (await client.ask(request_headers("GET", "/v1/kv/absent"))).status == 404
+    assert (await client.request(request_headers("GET", "/v1/kv/absent"))).status == 404
 
 
 # --- Closing a connection --------------------------------------------------------------------------------
@@ -360,7 +360,7 @@ async def test_in_flight_requests_complete_before_shutdown(node: Node, client: C
     closing = asyncio.create_task(node.api.close(timeout_s=60))
     await asyncio.sleep(0)
     node.consensus.release()
-    assert (await client.answer(stream)).status == 201
+    assert (await client.response(stream)).status == 201
     assert await client.closed() == 0
     await closing
 
@@ -376,10 +376,10 @@ async def test_an_endless_stream_is_notified_of_shutdown(node: Node, client: Cli
 
 
 async def test_requests_buffered_during_a_pause_are_dropped(node: Node, client: Client) -> None:
-    assert (await client.ask(request_headers("GET", "/v1/kv/a"))).status == 404
+    assert (await client.request(request_headers("GET", "/v1/kv/a"))).status == 404
     node.api.presence.seen_at -= 30
     with pytest.raises(ConnectionError):
-        await client.ask(request_headers("PUT", "/v1/kv/a"), b"late")
+        await client.request(request_headers("PUT", "/v1/kv/a"), b"late")
     assert node.consensus.proposed == []
 
 
@@ -408,7 +408,7 @@ async def test_a_unary_call_responds_immediately_or_later(node: Node, client: Cl
         assert response.headers == {":status": "200", "content-type": "application/grpc"}
         assert response.trailers == {"grpc-status": "0"}
     waiting[0].respond(b"x", (("grpc-status", "5"), ("grpc-message", "m" * 300)))
-    response = await client.answer(later)
+    response = await client.response(later)
     assert (response.body, response.trailers) == (b"x", {"grpc-status": "5", "grpc-message": "m" * 300})
     assert (await client.grpc("/t/Never", b"")).trailers["grpc-status"] == "13"
     assert node.api.requests_in_flight == 0
@@ -426,7 +426,7 @@ async def test_a_stream_is_full_duplex(node: Node, client: Client) -> None:
     stream = client.open(grpc_headers("/t/Echo"))
     large = b"xyz" * 200_000
     await client.send(stream, large, ends=True)
-    response = await client.answer(stream)
+    response = await client.response(stream)
     assert (response.headers["x"], response.body, response.trailers) == ("y", large, {"grpc-status": "0"})
 
 
@@ -452,6 +452,6 @@ async def test_a_handler_ends_when_its_client_resets_the_stream(node: Node, clie
 async def test_a_large_value_is_freed_with_its_stream(node: Node, http: Http2) -> None:
     """`test_connections.py` checks the same for HTTP/1.1."""
     value = bytes(100_000)
-    with leaves_nothing_of(value):
+    with assert_freed(value):
         assert (await http("PUT", "/v1/kv/a", value)).status == 201
         await until(lambda: not node.api.connections_open and not node.api._tasks)

@@ -24,7 +24,7 @@ from raftkv.net.tls.port import SecurePort
 from raftkv.system.watched_files import Watcher
 from tests.certificates import Certificates, old_tls
 from tests.contract.conftest import Node, start_node
-from tests.contract.plain import DEADLINE_S, Http, read_together, request
+from tests.contract.plain import DEADLINE_S, Http, multi_get_request, request
 from tests.contract.test_http import *  # noqa: F403
 from tests.waiting import until
 
@@ -246,7 +246,7 @@ async def test_a_slow_reader_gets_the_complete_response(node: Node, ending: str)
         return bytes(received)
 
     with link:
-        link.sendall(read_together([f"large/{number}" for number in range(8)], headers))
+        link.sendall(multi_get_request([f"large/{number}" for number in range(8)], headers))
         head, _, body = (await asyncio.to_thread(receive, 4096)).partition(b"\r\n\r\n")
         assert b"200 OK" in head
         (length,) = re.findall(rb"Content-Length: (\d+)", head)

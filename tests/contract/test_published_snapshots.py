@@ -26,7 +26,7 @@ from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, load_machine, verify
 from tests.ceph import Ceph
-from tests.contract.places import S3, Directory, Place, Rados
+from tests.contract.places import Backend, DirectoryBackend, RadosBackend, S3Backend
 from tests.unit.backup_samples import manifests, opened
 from tests.unit.snapshot_samples import CLUSTER, a_machine, dump, publish
 
@@ -55,13 +55,13 @@ def local(tmp_path: Path) -> DirectoryStore:
 
 
 @pytest.fixture
-def remote(place: Place, clock: Clock) -> PublishedSnapshots:
-    return opened(place.bucket(), clock)
+def remote(backend: Backend, clock: Clock) -> PublishedSnapshots:
+    return opened(backend.bucket(), clock)
 
 
-def expected_objects(place: Place) -> set[str]:
+def expected_objects(backend: Backend) -> set[str]:
     """Returns the object names of the catalogue's snapshots and of the registers."""
-    catalogue = BackupStore(place.bucket()).catalogue(CLUSTER)
+    catalogue = BackupStore(backend.bucket()).catalogue(CLUSTER)
     names = {name for entry in catalogue.snapshots for name in entry.objects() if name != entry.pin_object}
     return names | {"store", f"{CLUSTER}.catalogue"}
 
@@ -70,19 +70,19 @@ def expected_objects(place: Place) -> set[str]:
 
 
 def test_a_published_snapshot_restores_the_original_machine(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     machine = a_machine(1)
     manifest = publish(local, machine)
     assert len(manifest.chunks) > 3
     assert remote.publish(local, manifest.id, term=3, publisher="n1").snapshot == manifest.id
-    for store in (remote, opened(place.bucket())):
+    for store in (remote, opened(backend.bucket())):
         assert manifests(store) == [manifest]
         assert encode_manifest(store.manifest(manifest.id)) == encode_manifest(manifest)
         assert dump(load_machine(store, manifest.id)) == dump(machine)
         assert verify(store, manifest.id) == manifest
         check(store, manifest)
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 def test_an_empty_machine_is_published_too(remote: PublishedSnapshots, local: DirectoryStore) -> None:
@@ -91,7 +91,9 @@ def test_an_empty_machine_is_published_too(remote: PublishedSnapshots, local: Di
     assert dump(load_machine(remote, manifest.id)) == b""
 
 
-def test_publishing_is_idempotent(remote: PublishedSnapshots, local: DirectoryStore, place: Place) -> None:
+def test_publishing_is_idempotent(
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
+) -> None:
     manifest = publish(local, a_machine(1, 5))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     before = remote.catalogue()
@@ -108,7 +110,7 @@ def test_list_is_oldest_first(remote: PublishedSnapshots, local: DirectoryStore)
 
 
 def test_a_chunk_is_read_in_parts_in_any_storage_format(
-    remote: PublishedSnapshots, local: DirectoryStore, monkeypatch: pytest.MonkeyPatch, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, monkeypatch: pytest.MonkeyPatch, backend: Backend
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
     monkeypatch.setattr(backup_store, "OBJECT_BYTES_MAX", 300)
@@ -116,7 +118,7 @@ def test_a_chunk_is_read_in_parts_in_any_storage_format(
     manifest = publish(local, machine)
     assert max(chunk.bytes for chunk in manifest.chunks) > 600
     remote.publish(local, manifest.id, term=3, publisher="n1")
-    assert len(place.names()) > len(manifest.chunks) + 4
+    assert len(backend.names()) > len(manifest.chunks) + 4
     for number in range(len(manifest.chunks)):
         expected = local.read_chunk(manifest.id, number)
         parts = [remote.read_chunk(manifest.id, number, offset, 70) for offset in range(0, len(expected), 70)]
@@ -135,7 +137,7 @@ def test_an_untrusted_id_cannot_name_other_objects(remote: PublishedSnapshots, n
 
 
 def test_local_corruption_is_never_published(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place, tmp_path: Path
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, tmp_path: Path
 ) -> None:
     manifest = publish(local, a_machine(1))
     path = tmp_path / "local" / manifest.chunks[2].name
@@ -145,13 +147,13 @@ def test_local_corruption_is_never_published(
         with pytest.raises(SnapshotDamaged, match=str(path)):
             remote.publish(local, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == []
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
     path.write_bytes(intact)
     remote.publish(local, manifest.id, term=3, publisher="n1")
 
 
 def test_a_local_read_error_is_not_blamed_on_the_store(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place, tmp_path: Path
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, tmp_path: Path
 ) -> None:
     manifest = publish(local, a_machine(1))
     path = tmp_path / "local" / manifest.chunks[1].name
@@ -159,14 +161,14 @@ def test_a_local_read_error_is_not_blamed_on_the_store(
     path.mkdir()  # reading it raises an OSError, even for root
     with pytest.raises(SnapshotDamaged, match=f"{path}: it can't be read"):
         remote.publish(local, manifest.id, term=3, publisher="n1")
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 # --- deleting and retention ------------------------------------------------------------------------------
 
 
 def test_delete_removes_the_entire_snapshot(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     kept, deleted = publish(local, a_machine(1, 5)), publish(local, a_machine(1, 9))
     for manifest in (kept, deleted):
@@ -176,7 +178,7 @@ def test_delete_removes_the_entire_snapshot(
         with pytest.raises(SnapshotMissing, match=deleted.id):
             method(deleted.id)
     assert manifests(remote) == [kept]
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
     assert [upload.snapshot for upload in remote.catalogue().uploads] == [kept.id]
     # It can be published again under the same id.
     remote.publish(local, deleted.id, term=3, publisher="n1")
@@ -190,7 +192,7 @@ def snapshot_at(local: DirectoryStore, log_time_s: float, keys: int) -> Manifest
 
 
 def test_retention_keeps_the_newest_snapshots(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in range(3, 10)]
     for manifest in published:
@@ -198,11 +200,11 @@ def test_retention_keeps_the_newest_snapshots(
     deleted = remote.prune(Newest(5), term=3)
     assert deleted.snapshots == tuple(manifest.id for manifest in published[:2])
     assert manifests(remote) == published[2:]
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 def test_retention_uses_log_time_not_wall_clocks(
-    remote: PublishedSnapshots, local: DirectoryStore, clock: Clock, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, clock: Clock, backend: Backend
 ) -> None:
     """A clock that is a year ahead must not make all backups old."""
     published = [snapshot_at(local, 10 * keys, keys) for keys in range(3, 10)]
@@ -213,11 +215,11 @@ def test_retention_uses_log_time_not_wall_clocks(
     assert manifests(remote) == published
     remote.prune(Window(20), term=3, now_log_ms=95_000)
     assert manifests(remote) == published[-3:]  # the first is the state at the start of the window
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 def test_a_pinned_snapshot_is_not_pruned(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in (3, 4, 5)]
     for manifest in published:
@@ -230,17 +232,17 @@ def test_a_pinned_snapshot_is_not_pruned(
     remote.pin(published[0].id, "")
     remote.prune(Newest(1))
     assert manifests(remote) == published[-1:]
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 def test_a_damaged_snapshot_does_not_justify_pruning_others(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in (20, 30, 40, 50)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     for upload in remote.catalogue().snapshots[2:]:
-        place.overwrite(upload.chunk_objects(1)[0], b"rot")
+        backend.overwrite(upload.chunk_objects(1)[0], b"rot")
     remote.prune(Newest(1))
     listed = remote.list()
     assert [entry.manifest.id for entry in listed] == [manifest.id for manifest in published[1:]]
@@ -295,10 +297,10 @@ class HookedStore:
 
 
 def test_a_deposed_leader_cannot_publish_or_prune(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     old, new = publish(local, a_machine(1, 30)), publish(local, a_machine(1, 40), term=4)
-    successor = opened(place.bucket())
+    successor = opened(backend.bucket())
     source = HookedStore(local, 3, lambda: successor.publish(local, new.id, term=4, publisher="n2"))
     with pytest.raises(StoreFenced):
         remote.publish(source, old.id, term=3, publisher="n1")
@@ -309,18 +311,18 @@ def test_a_deposed_leader_cannot_publish_or_prune(
         remote.prune(Newest(1), term=3)
     assert manifests(remote) == [new]
     successor.prune(term=4)
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 def test_an_aborted_publication_leaves_nothing(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     manifest = publish(local, a_machine(1))
     keep_going = [True, True, True, False]
     with pytest.raises(StoreFenced, match="was interrupted"):
         remote.publish(local, manifest.id, term=3, publisher="n1", should_continue=lambda: keep_going.pop(0))
     assert manifests(remote) == []
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 # --- A failure or crash at every operation ---------------------------------------------------------------
@@ -423,7 +425,7 @@ def test_a_failure_at_any_operation_leaves_no_partial_snapshot_or_lasting_orphan
     assert any(upload.lent for upload in opened(counting.inner, clock).catalogue().uploads)
     for position in range(1, counting.operations + 1):
         _check_failure_at(
-            Directory(tmp_path / f"at{position}"), local, published, clock, position, after, error
+            DirectoryBackend(tmp_path / f"at{position}"), local, published, clock, position, after, error
         )
 
 
@@ -436,13 +438,13 @@ def test_a_failure_at_any_operation_is_safe_on_real_ceph(
     counting = FaultyBucket(DirectoryBucket(tmp_path / "count"), 0, False, error)
     workload(counting, local, published, clock)
     for position in range(1, counting.operations + 1, 2):
-        place = Rados(ceph, ceph.new_location())
-        _check_failure_at(place, local, published, clock, position, bool(position & 2), error)
-        place.opened.close()
+        backend = RadosBackend(ceph, ceph.new_location())
+        _check_failure_at(backend, local, published, clock, position, bool(position & 2), error)
+        backend.opened.close()
 
 
 def _check_failure_at(
-    place: Place,
+    backend: Backend,
     local: DirectoryStore,
     snapshots: list[Manifest],
     clock: Clock,
@@ -450,18 +452,18 @@ def _check_failure_at(
     after: bool,
     error: Callable[[], BaseException],
 ) -> None:
-    faulty = FaultyBucket(place.bucket(), position, after, error)
+    faulty = FaultyBucket(backend.bucket(), position, after, error)
     with contextlib.suppress(Killed, StoreUnavailable):
         workload(faulty, local, snapshots, clock)
     assert faulty.operations >= position
     # The next term's leader lists, prunes and publishes.
-    successor = opened(place.bucket(), clock)
+    successor = opened(backend.bucket(), clock)
     listed = manifests(successor)
     for entry in listed:
         assert verify(successor, entry.id) == entry
         assert entry in snapshots
     successor.prune(Newest(2), term=4)
-    assert place.names() == expected_objects(place), f"operation {position}"
+    assert backend.names() == expected_objects(backend), f"operation {position}"
     successor.publish(local, snapshots[-1].id, term=4, publisher="n2")
     assert manifests(successor)[-1] == snapshots[-1]
     # A timed-out write may still take effect within the hour. After that it is forgotten too.
@@ -471,42 +473,42 @@ def _check_failure_at(
         upload for upload in successor.catalogue().uploads if upload.state != "whole" and not upload.lent
     ]
     assert not unfinished, f"operation {position}"
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 def test_a_late_write_of_an_abandoned_attempt_is_swept(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, clock: Clock
 ) -> None:
     manifest = publish(local, a_machine(1))
-    late = FaultyBucket(place.bucket(), 4, False, unavailable)
+    late = FaultyBucket(backend.bucket(), 4, False, unavailable)
     with pytest.raises(StoreUnavailable):
         opened(late, clock).publish(local, manifest.id, term=3, publisher="n1")
     remote.prune(term=3)
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
     (attempt,) = remote.catalogue().uploads
-    place.overwrite(attempt.chunk_objects(2)[0], b"what a paused OSD still had")
+    backend.overwrite(attempt.chunk_objects(2)[0], b"what a paused OSD still had")
     remote.prune(term=3)
     clock.now_s += GRACE_MS / 1000 + 1
     remote.prune(term=3)
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 def test_a_manual_prune_keeps_a_possibly_live_attempt(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, clock: Clock
 ) -> None:
     manifest = publish(local, a_machine(1))
-    bystander = opened(place.bucket(), clock)
+    bystander = opened(backend.bucket(), clock)
     source = HookedStore(local, 3, lambda: bystander.prune(Newest(1)))
     remote.publish(source, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == [manifest]
-    killed = FaultyBucket(place.bucket(), 4, False, Killed)
+    killed = FaultyBucket(backend.bucket(), 4, False, Killed)
     other = publish(local, a_machine(1, 50))
     with pytest.raises(Killed):
         opened(killed, clock).publish(local, other.id, term=3, publisher="n1")
     assert bystander.prune().unfinished == ()
     clock.now_s += ABANDONED_MS / 1000 + 1
     assert len(bystander.prune().unfinished) == 1
-    assert place.names() == expected_objects(place)
+    assert backend.names() == expected_objects(backend)
 
 
 # --- damage ----------------------------------------------------------------------------------------------
@@ -524,19 +526,19 @@ def corrupt_randomly(rng: random.Random, intact: bytes) -> bytes:
 
 
 def test_every_flip_and_truncation_is_found_before_data_is_served(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     manifest = publish(local, a_machine(1))
     remote.publish(local, manifest.id, term=3, publisher="n1")
-    rounds = 1_000 if isinstance(place, Directory) else 30 if isinstance(place, S3) else 150
+    rounds = 1_000 if isinstance(backend, DirectoryBackend) else 30 if isinstance(backend, S3Backend) else 150
     rng = random.Random(11)
     (attempt,) = remote.catalogue().snapshots
     names = [name for name in attempt.objects() if name != attempt.pin_object]
     for number in range(rounds):
         name = names[0] if number % 4 == 0 else rng.choice(names)
-        intact = place.bucket().read(name)
-        place.overwrite(name, corrupt_randomly(rng, intact))
-        fresh = opened(place.bucket())
+        intact = backend.bucket().read(name)
+        backend.overwrite(name, corrupt_randomly(rng, intact))
+        fresh = opened(backend.bucket())
         with pytest.raises(SnapshotDamaged):
             load_machine(fresh, manifest.id)
         with pytest.raises(SnapshotDamaged):
@@ -544,18 +546,18 @@ def test_every_flip_and_truncation_is_found_before_data_is_served(
         if name == names[0]:
             (listed,) = fresh.list()
             assert (listed.manifest.id, bool(listed.damage)) == (manifest.id, True)
-        place.overwrite(name, intact)
-    verify(opened(place.bucket()), manifest.id)
+        backend.overwrite(name, intact)
+    verify(opened(backend.bucket()), manifest.id)
 
 
 def test_a_swapped_manifest_is_reported_as_damage(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     """The replacement is self-consistent, and has the same id and number of chunks."""
     manifest = publish(local, a_machine(1))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     (attempt,) = remote.catalogue().snapshots
-    place.overwrite(
+    backend.overwrite(
         attempt.manifest_object, encode_manifest(msgspec.structs.replace(manifest, log_time_ms=1))
     )
     for method in (remote.manifest, lambda name: load_machine(remote, name)):
@@ -564,15 +566,15 @@ def test_a_swapped_manifest_is_reported_as_damage(
 
 
 def test_a_lost_object_is_reported_as_damage_instead_of_omitted(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     manifest = publish(local, a_machine(1))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     (attempt,) = remote.catalogue().snapshots
-    place.bucket().remove(attempt.chunk_objects(1))
+    backend.bucket().remove(attempt.chunk_objects(1))
     with pytest.raises(SnapshotDamaged, match="chunk 1 is gone"):
         load_machine(remote, manifest.id)
-    place.bucket().remove([attempt.manifest_object])
+    backend.bucket().remove([attempt.manifest_object])
     assert "it is gone" in remote.list()[0].damage
     with pytest.raises(SnapshotDamaged, match="it is gone"):
         remote.manifest(manifest.id)
@@ -581,17 +583,17 @@ def test_a_lost_object_is_reported_as_damage_instead_of_omitted(
 
 
 def test_a_lost_or_damaged_catalogue_is_rebuilt(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, clock: Clock
 ) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in (20, 30)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "a reason")
-    killed = FaultyBucket(place.bucket(), 4, False, Killed)
+    killed = FaultyBucket(backend.bucket(), 4, False, Killed)
     with pytest.raises(Killed):
         opened(killed, clock).publish(local, publish(local, a_machine(1, 40)).id, term=3, publisher="n1")
     name = f"{CLUSTER}.catalogue"
-    for damage in (lambda: place.bucket().remove([name]), lambda: place.overwrite(name, b"rot")):
+    for damage in (lambda: backend.bucket().remove([name]), lambda: backend.overwrite(name, b"rot")):
         damage()
         assert manifests(remote) == published
         assert [upload.pinned for upload in remote.catalogue().snapshots] == ["a reason", ""]
@@ -599,19 +601,19 @@ def test_a_lost_or_damaged_catalogue_is_rebuilt(
         clock.now_s += ABANDONED_MS / 1000 + 1
         remote.prune(term=4)
         assert [upload.state for upload in remote.catalogue().uploads][:2] == ["whole", "whole"]
-        expected = {remote.catalogue().snapshots[0].pin_object, *expected_objects(place)}
-        assert place.names() == expected
+        expected = {remote.catalogue().snapshots[0].pin_object, *expected_objects(backend)}
+        assert backend.names() == expected
 
 
 def test_a_lost_record_is_rebuilt_and_another_store_is_rejected(
-    remote: PublishedSnapshots, local: DirectoryStore, place: Place, tmp_path: Path
+    remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, tmp_path: Path
 ) -> None:
-    store = BackupStore(place.bucket())
+    store = BackupStore(backend.bucket())
     identity = store.identify(CLUSTER, None)
     assert store.identify(CLUSTER, identity) == identity
     manifest = publish(local, a_machine(1, 5))
     remote.publish(local, manifest.id, term=3, publisher="n1")
-    place.bucket().remove(["store"])
+    backend.bucket().remove(["store"])
     assert store.clusters() == [CLUSTER]
     assert store.identify(CLUSTER, identity) == identity
     assert manifests(remote) == [manifest]

@@ -299,6 +299,6 @@ async def test_a_malformed_request_gets_an_error(path: str, header: tuple[str, s
     node = await start_node(Limits(), other=etcd_api())
     body = b"\0" + len(message).to_bytes(4, "big") + message
     async with Client("127.0.0.1", node.api.port) as client:
-        response = await client.ask([*grpc_headers(path), header], body)
+        response = await client.request([*grpc_headers(path), header], body)
     assert response.trailers["grpc-status"] == str(int(Code.INVALID_ARGUMENT))
     await node.api.close()

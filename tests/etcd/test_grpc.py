@@ -67,7 +67,7 @@ async def test_a_message_that_cannot_be_decompressed_is_rejected(
 ) -> None:
     async with Client("127.0.0.1", node.api.port) as client:
         headers = [*grpc_headers(PUT), ("grpc-encoding", encoding)]
-        response = await client.ask(headers, PREFIX.pack(1, len(message)) + message)
+        response = await client.request(headers, PREFIX.pack(1, len(message)) + message)
     assert response.trailers["grpc-status"] == str(int(code))
     assert text in response.trailers["grpc-message"]
     assert node.consensus.proposed == []
@@ -79,7 +79,7 @@ async def test_any_authority_is_served(node: Node, authority: str, range_end: by
     headers = [(name, authority if name == ":authority" else value) for name, value in grpc_headers(RANGE)]
     request = etcd.RangeRequest(key=b"a", range_end=range_end)
     async with Client("127.0.0.1", node.api.port) as client:
-        response = await client.ask(headers, framed(request.SerializeToString()))
+        response = await client.request(headers, framed(request.SerializeToString()))
     assert response.trailers == {"grpc-status": "0"}
 
 
@@ -120,7 +120,7 @@ async def test_a_streamed_response_is_made_only_as_fast_as_it_is_read(
         await client.send(stream, framed(b""), ends=True)
         await until(lambda: node.api.memory.taken)  # the client's window of 64 KiB is full
         assert made == 2
-        response = await client.answer(stream)
+        response = await client.response(stream)
     messages, rest = split_messages(response.body, 1 << 20)
     assert [message for message, _ in messages] == ([CHUNK * 20] if single else [CHUNK] * 20)
     assert (rest, response.trailers) == (b"", {"grpc-status": "0"})
