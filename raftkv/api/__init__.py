@@ -14,7 +14,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     scheduler.py   keeps expensive requests from delaying cheap ones
     reads.py       freshness parameters and long polls
     writes.py      fencing, authorization and the idempotency key of a write
-    leases.py      lists the leases and keys that the caller may see
+    leases.py      grants, revokes and lists leases
     forwarding/    relays whole requests that need the leader, such as membership changes
     telemetry/     metrics, the request log, traces and alarms
 

@@ -1,15 +1,58 @@
-"""Lists the leases and lease keys that the caller may see. Both APIs use it, and it works in steps."""
+"""The steps of lease and lock requests that both APIs share."""
 
 from __future__ import annotations
 
+import secrets
 from contextlib import closing
+from functools import partial
 from typing import Final
 
+from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
+from raftkv.api.writes import permit_lease, write
 from raftkv.kv.leases import Lease
+from raftkv.kv.operations import EndLease, Fenced, GrantLease, Put
+from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.record import Key
+from raftkv.service.locks import Client
 
 PER_STEP: Final = 1_000  # leases or keys
+
+
+def random_lease_id() -> int:
+    """Ids are random, because anyone who guesses the id of an empty lease could revoke it."""
+    return secrets.randbits(63) or 1
+
+
+async def grant(request: Request, ttl_ms: int, requested_id: int) -> LeaseGranted:
+    """Grants a lease, with a random id if `requested_id` is 0."""
+    command = GrantLease(ttl_ms, requested_id or random_lease_id())
+    result = await write(request, command, requested=GrantLease(ttl_ms, requested_id))
+    assert isinstance(result, LeaseGranted)
+    return result
+
+
+async def revoke(request: Request, lease: int) -> LeaseEnded:
+    """With authentication, the leader serves this, since it must authorize and audit the lease's current
+    keys. Without, it is a write like any other."""
+    if request.admission.guard is not None:
+        request.permit(EndLease(lease))
+        await leader_read(request)
+        permit_lease(request, lease, ends=True)
+    result = await write(request, EndLease(lease))
+    assert isinstance(result, LeaseEnded)
+    return result
+
+
+async def lock_turn(request: Request, prefix: bytes) -> None:
+    """Waits for a turn to scan all keys under a lock's prefix, as a fenced write does."""
+    request.wrote(0, await request.range_turn(Fenced(prefix, 0, Put(prefix, b""))))
+
+
+def lock_client(request: Request) -> Client:
+    return Client(
+        request.body.abandoned, partial(request.admission.recheck_token, request.caller), request.waited
+    )
 
 
 async def visible_leases(request: Request, after: int, count: int) -> list[Lease]:

@@ -6,15 +6,16 @@ from time import monotonic
 
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest
+from raftkv.kv.machine import Machine
 from raftkv.service.past import check_after
-from raftkv.service.reads import Freshness
+from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.responses import Response
 
 
 async def read_barrier(request: Request, *, is_long: bool = True) -> None:
     """Waits until this node's state is as fresh as the request requires. If the response may be large
     (`is_long`), also waits for the caller's turn."""
-    freshness: Freshness = request.freshness()
+    freshness = request.parsed.freshness
     stale = freshness.consistency == "stale"
     if freshness.max_staleness_ms is not None and not stale:
         raise BadRequest(
@@ -30,6 +31,20 @@ async def read_barrier(request: Request, *, is_long: bool = True) -> None:
         request.add_header("Raftkv-Applied-Revision", str(request.service.machine.revision))
 
 
+async def linearizable_read(request: Request) -> Machine:
+    """Returns the state after a read barrier, whatever the query says. Raises Unauthenticated if the caller's
+    token was revoked meanwhile."""
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    request.admission.recheck_token(request.caller)
+    return request.service.machine
+
+
+async def leader_read(request: Request) -> Machine:
+    """Like `linearizable_read`, on the leader. A follower raises NotLeader, which relays the request."""
+    request.service.check_leads()
+    return await linearizable_read(request)
+
+
 async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool:
     """Waits for a change if the request is a long poll (`after`). Returns False if the wait times out."""
     after = request.query.get("after")
@@ -37,7 +52,7 @@ async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool
         return True
     service = request.service
     after = check_after(
-        service.machine, after, linearizable=request.freshness().consistency == "linearizable"
+        service.machine, after, linearizable=request.parsed.freshness.consistency == "linearizable"
     )
     began = monotonic()
     changed = await service.watches.changed(((start, end),), after, timeout_s=request.timeout_s)

@@ -29,6 +29,5 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
 **Concepts.**
 
 - A **range** is `key` and `range_end`: one key, an interval, or all keys from `key` on (`ranges.bounds`).
-- etcd's **compacted** revision is the one after the floor of raftkv's history
-  (`responses.compacted`).
+- etcd's **compacted** revision is the one after the floor of raftkv's history (`conversions.compacted`).
 """

@@ -15,6 +15,7 @@ from urllib.parse import quote
 from raftkv.access.caller import ANYONE, roles_of
 from raftkv.access.guard import unknown_token
 from raftkv.access.secret import RANDOM_SECRET_COST, TOKEN, new_token, with_bcrypt, with_password
+from raftkv.api.reads import linearizable_read
 from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, RaftkvError, TooManyRoles, TooManyTokens, Unauthenticated
@@ -24,7 +25,7 @@ from raftkv.etcd.conversions import header
 from raftkv.etcd.errors import Refused
 from raftkv.etcd.stored_auth import PERMISSION_TYPES, role_permissions
 from raftkv.kv.operations import users
-from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, TokenTable, User
+from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, User
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import NODE_OWNER
 from raftkv.wire.parsing import check_key
@@ -164,7 +165,7 @@ async def revoke_role(
 
 async def get_user(context: Request, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Users may look themselves up."""
-    tokens, own_token = await _newest(context), context.caller.token
+    tokens, own_token = (await linearizable_read(context)).tokens, context.caller.token
     if not (isinstance(own_token, User) and own_token.name == request.name):
         context.caller.check_cluster()
     user = tokens.users.get(request.name)
@@ -174,7 +175,7 @@ async def get_user(context: Request, request: pb.AuthUserGetRequest) -> pb.AuthU
 
 
 async def list_users(context: Request, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
-    tokens = await _newest(context)
+    tokens = (await linearizable_read(context)).tokens
     return pb.AuthUserListResponse(header=header(context.service), users=sorted(tokens.users))
 
 
@@ -240,7 +241,7 @@ async def revoke_permission(
 
 async def get_role(context: Request, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Callers may look up their own roles. A grant for a prefix is shown as its range."""
-    roles = (await _newest(context)).roles
+    roles = (await linearizable_read(context)).tokens.roles
     role = roles.get(request.role)
     if role not in roles_of(context.caller.token, roles):
         context.caller.check_cluster()
@@ -252,7 +253,7 @@ async def get_role(context: Request, request: pb.AuthRoleGetRequest) -> pb.AuthR
 
 
 async def list_roles(context: Request, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
-    tokens = await _newest(context)
+    tokens = (await linearizable_read(context)).tokens
     return pb.AuthRoleListResponse(header=header(context.service), roles=list(tokens.roles))
 
 
@@ -268,12 +269,6 @@ def _check_name(name: str, if_empty: str) -> None:
 
 def _anonymous(request: Request) -> bool:
     return request.caller is ANYONE
-
-
-async def _newest(request: Request) -> TokenTable:
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    request.admission.recheck_token(request.caller)
-    return request.service.machine.tokens
 
 
 async def _change(request: Request, command: users.UserCommand, *names: str) -> pb.ResponseHeader:

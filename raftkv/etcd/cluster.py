@@ -7,54 +7,27 @@ from contextlib import closing
 from typing import Final
 from zlib import crc32
 
+from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
 from raftkv.errors import Compacted
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import compacted, header, member_id
-from raftkv.etcd.errors import (
-    FUTURE_REVISION,
-    NO_LEADER,
-    NO_SERVICE,
-    Refused,
-)
-from raftkv.etcd.messages_pb2 import (
-    CORRUPT,
-    NONE,
-    NOSPACE,
-    AlarmMember,
-    AlarmRequest,
-    AlarmResponse,
-    AlarmType,
-    DefragmentRequest,
-    DefragmentResponse,
-    DowngradeInfo,
-    HashKVRequest,
-    HashKVResponse,
-    HashRequest,
-    HashResponse,
-    HealthCheckRequest,
-    HealthCheckResponse,
-    StatusRequest,
-    StatusResponse,
-)
+from raftkv.etcd.errors import FUTURE_REVISION, NO_LEADER, NO_SERVICE, Refused
+from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import table_at
-from raftkv.service.reads import LINEARIZABLE
 from raftkv.values.resolver import BATCH_BYTES, STREAM_FETCH_S
 
 # The etcd release that raftkv reports. Clients use it to decide which features to request.
 VERSION: Final = "3.6.5"
 SERIES: Final = "3.6.0"  # etcd's versions of the cluster and the storage have no patch level
-ALL: Final = 1 << 62
-KEYS_PER_HASH_STEP: Final = 1_000  # keys
+KEYS_PER_HASH_STEP: Final = 1_000
 
 
-# --- the node --------------------------------------------------------------------------------------------
-
-
-async def status(context: Request, request: StatusRequest) -> StatusResponse:
+async def status(context: Request, request: pb.StatusRequest) -> pb.StatusResponse:
     service = context.service
     node_status, machine = service.consensus.status(), service.machine
-    return StatusResponse(
+    return pb.StatusResponse(
         header=header(service),
         version=VERSION,
         dbSize=node_status.journal.bytes + node_status.snapshot.bytes,
@@ -68,28 +41,28 @@ async def status(context: Request, request: StatusRequest) -> StatusResponse:
         isLearner=node_status.role == "learner",
         storageVersion=SERIES,
         dbSizeQuota=service.capacity.quota_bytes,
-        downgradeInfo=DowngradeInfo(),
+        downgradeInfo=pb.DowngradeInfo(),
     )
 
 
-async def check_health(context: Request, request: HealthCheckRequest) -> HealthCheckResponse:
+async def check_health(context: Request, request: pb.HealthCheckRequest) -> pb.HealthCheckResponse:
     """A liveness check. As in etcd, it needs no leader, since a restart would not bring one back."""
     if request.service:
         raise Refused(NO_SERVICE)
-    return HealthCheckResponse(status=HealthCheckResponse.SERVING)
+    return pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 
 
-async def defragment(context: Request, request: DefragmentRequest) -> DefragmentResponse:
+async def defragment(context: Request, request: pb.DefragmentRequest) -> pb.DefragmentResponse:
     """Does nothing: the data is in memory, and snapshots truncate the journal."""
-    return DefragmentResponse()  # etcd's has no header either
+    return pb.DefragmentResponse()  # etcd's has no header either
 
 
-async def hash_store(context: Request, request: HashRequest) -> HashResponse:
+async def hash_store(context: Request, request: pb.HashRequest) -> pb.HashResponse:
     _, checksum = await _hash(context.service, 0)
-    return HashResponse(header=header(context.service), hash=checksum)
+    return pb.HashResponse(header=header(context.service), hash=checksum)
 
 
-async def hash_keys(context: Request, request: HashKVRequest) -> HashKVResponse:
+async def hash_keys(context: Request, request: pb.HashKVRequest) -> pb.HashKVResponse:
     """Nodes whose keys are equal at a revision have the same hash for it."""
     service = context.service
     if request.revision > service.machine.revision:
@@ -98,7 +71,7 @@ async def hash_keys(context: Request, request: HashKVRequest) -> HashKVResponse:
     if 0 < request.revision < oldest:
         raise Compacted(request.revision, oldest_revision=oldest)
     revision, checksum = await _hash(service, request.revision)
-    return HashKVResponse(
+    return pb.HashKVResponse(
         header=header(service, revision), hash=checksum, compact_revision=oldest or -1, hash_revision=revision
     )
 
@@ -107,7 +80,7 @@ async def _hash(service: KVService, revision: int) -> tuple[int, int]:
     """Returns the revision and the hash of all items at it. A `revision` of 0 means the current one."""
     items = service.machine.items
     if 0 < revision < service.machine.revision:
-        items = await table_at(lambda: service.machine, revision, b"", None, ALL)
+        items = await table_at(lambda: service.machine, revision, b"", None, ALL_KEYS)
     else:
         revision = service.machine.revision
     checksum = 0
@@ -129,26 +102,24 @@ class Alarms:
     are listed with them."""
 
     def __init__(self) -> None:
-        self._raised: dict[tuple[int, AlarmType], None] = {}
+        self._raised: dict[tuple[int, pb.AlarmType], None] = {}
 
-    async def alarm(self, context: Request, request: AlarmRequest) -> AlarmResponse:
+    async def alarm(self, context: Request, request: pb.AlarmRequest) -> pb.AlarmResponse:
         """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
-        changes = request.action != AlarmRequest.GET
+        changes = request.action != pb.AlarmRequest.GET
         if changes:
             context.caller.check_operator()
-        context.service.check_leads()
-        await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
-        context.admission.recheck_token(context.caller)
+        await leader_read(context)
         if changes:
             audit, revision = context.admission.audit, context.service.machine.revision
             audit.check()
             audit.done(
                 context.caller.who, context.what, status=200, revision=revision, request_id=context.request_id
             )
-        if request.action == AlarmRequest.ACTIVATE:
+        if request.action == pb.AlarmRequest.ACTIVATE:
             self._raised[request.memberID, request.alarm] = None
             reported = [(request.memberID, request.alarm)]
-        elif request.action == AlarmRequest.DEACTIVATE:
+        elif request.action == pb.AlarmRequest.DEACTIVATE:
             reported = [entry for entry in self._raised if entry == (request.memberID, request.alarm)]
             for entry in reported:
                 del self._raised[entry]
@@ -156,18 +127,18 @@ class Alarms:
             reported = [
                 entry
                 for entry in (*self._raised, *local_alarms(context.service))
-                if request.alarm in (NONE, entry[1])
+                if request.alarm in (pb.NONE, entry[1])
             ]
-        alarms = [AlarmMember(memberID=member, alarm=kind) for member, kind in dict.fromkeys(reported)]
-        return AlarmResponse(header=header(context.service), alarms=alarms)
+        alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in dict.fromkeys(reported)]
+        return pb.AlarmResponse(header=header(context.service), alarms=alarms)
 
 
-def local_alarms(service: KVService) -> list[tuple[int, AlarmType]]:
+def local_alarms(service: KVService) -> list[tuple[int, pb.AlarmType]]:
     machine = service.machine
     member = member_id(service, service.name)
-    checksum = []
+    alarms = []
     if service.capacity.refusing(machine.bytes):
-        checksum.append((member, NOSPACE))
+        alarms.append((member, pb.NOSPACE))
     if service.consensus.status().agreement.divergence is not None:
-        checksum.append((member, CORRUPT))
-    return checksum
+        alarms.append((member, pb.CORRUPT))
+    return alarms

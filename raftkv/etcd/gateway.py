@@ -22,7 +22,7 @@ from raftkv.api.request import Handler, Plan, Planned, Request, Streamed
 from raftkv.api.routes import Route
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.etcd import locks
-from raftkv.etcd import messages_pb2 as messages
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.cluster import SERIES, VERSION
 from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, grpc_status
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
@@ -76,6 +76,10 @@ def _decode(method: Method, context: Request) -> Plan:
         request = method.request.FromString(context.value)
     except DecodeError as error:
         raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
+    return _plan(method, context, request)
+
+
+def _plan(method: Method, context: Request, request: Message) -> Plan:
     if method.keeps_history:
         context.service.make_history_last()
     return (method.plan and method.plan(context, request)) or partial(_respond, method, context, request)
@@ -109,10 +113,7 @@ async def _encode_stream(
 
 
 async def _respond_in_json(method: Method, context: Request) -> Response | Streamed:
-    request = await _read_json(context, method.request)
-    if method.keeps_history:
-        context.service.make_history_last()
-    plan = (method.plan and method.plan(context, request)) or partial(_respond, method, context, request)
+    plan = _plan(method, context, await _read_json(context, method.request))
     response = await context.pipeline.execute(context, plan)
     if isinstance(response, Streamed):
         return Streamed(
@@ -142,9 +143,8 @@ def _anonymous_body_too_large(size: int | None) -> RaftkvError:
 async def _read_json(request: Request, kind: type[Message]) -> Any:
     """Parses the body as JSON whatever its Content-Type, since etcd's clients send all kinds."""
     body = await request_body(request)
-    parts_max = (
-        3 * request.limits.transaction_operations_max * PARTS_PER_OPERATION
-    )  # a transaction has three lists
+    # A transaction has three lists.
+    parts_max = 3 * request.limits.transaction_operations_max * PARTS_PER_OPERATION
     if sum(map(body.count, (b"{", b"[", b","))) > parts_max:
         raise BadRequest(f"body: too many parts; the limit is {parts_max} braces and commas")
     try:
@@ -166,10 +166,10 @@ async def _in_json(kind: type[Message], encoded: bytes, *, wrapped: bool = False
 async def _range_in_json(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Converts a large `RangeResponse` chunk by chunk. The first has everything but the keys."""
     async with aclosing(cast(AsyncGenerator[bytes, None], chunks)):
-        yield (await _in_json(messages.RangeResponse, await anext(chunks))).removesuffix(b"}") + b',"kvs":['
+        yield (await _in_json(pb.RangeResponse, await anext(chunks))).removesuffix(b"}") + b',"kvs":['
         separator = b""
         async for chunk in chunks:
-            kvs = await _in_json(messages.RangeResponse, chunk)
+            kvs = await _in_json(pb.RangeResponse, chunk)
             yield separator + kvs.removeprefix(b'{"kvs":[').removesuffix(b"]}")
             separator = b","
     yield b"]}"
@@ -189,24 +189,24 @@ async def opened(request: Request) -> Response:
 
 async def watch(context: Request) -> Streamed:
     """Serves one watch, whose request is the whole body."""
-    request = await _read_json(context, messages.WatchRequest)
+    request = await _read_json(context, pb.WatchRequest)
     wants_leader = context.headers.get("Grpc-Metadata-Hasleader") == "true"
     watching = WatchStream(
-        context.service, context.permit, partial(_check_listens, context), wants_leader=wants_leader
+        context.service, context.permit, partial(_check_client, context), wants_leader=wants_leader
     )
     watching.handle(request)
-    return Streamed(Response(200, content_type=JSON), _lines(messages.WatchResponse, watching.responses()))
+    return Streamed(Response(200, content_type=JSON), _lines(pb.WatchResponse, watching.responses()))
 
 
-def _check_listens(request: Request) -> None:
+def _check_client(request: Request) -> None:
     if request.body.abandoned():
         raise ConnectionResetError("the client is gone")
     request.admission.recheck_token(request.caller)
 
 
 async def observe(request: Request) -> Streamed:
-    leaders = locks.observe(request, await _read_json(request, messages.LeaderRequest))
-    return Streamed(Response(200, content_type=JSON), _lines(messages.LeaderResponse, leaders))
+    leaders = locks.observe(request, await _read_json(request, pb.LeaderRequest))
+    return Streamed(Response(200, content_type=JSON), _lines(pb.LeaderResponse, leaders))
 
 
 async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> AsyncIterator[bytes]:

@@ -1,106 +1,74 @@
-"""etcd's `Lease` service. Its TTLs are in seconds."""
+"""etcd's `Lease` service. Its TTLs are in seconds, and only the leader knows how much of one is left."""
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Sequence
 from typing import Final
 
-from raftkv.api.leases import visible_keys, visible_leases
+from raftkv.api import leases
+from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
-from raftkv.api.writes import permit_lease, permit_renewal, write
+from raftkv.api.writes import permit_renewal
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, signed, unsigned
 from raftkv.etcd.errors import TTL_TOO_LARGE, Refused
-from raftkv.etcd.messages_pb2 import (
-    LeaseGrantRequest,
-    LeaseGrantResponse,
-    LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse,
-    LeaseLeasesRequest,
-    LeaseLeasesResponse,
-    LeaseRevokeRequest,
-    LeaseRevokeResponse,
-    LeaseStatus,
-    LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse,
-)
 from raftkv.kv.leases import LEASES_MAX
-from raftkv.kv.operations import EndLease, GrantLease
-from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
-from raftkv.service.reads import LINEARIZABLE
 
 TTL_NOT_FOUND: Final = -1  # the TTL of a lease that does not exist
 TTL_S_MAX: Final = 9_000_000_000
 
 
-async def grant(context: Request, request: LeaseGrantRequest) -> LeaseGrantResponse:
+async def grant(context: Request, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     if request.TTL > TTL_S_MAX:
         raise Refused(TTL_TOO_LARGE)
-    ttl_ms = max(request.TTL, 1) * 1000
-    # The ID is random, because anyone who guesses the ID of an empty lease could revoke it.
-    requested_id = unsigned(request.ID)
-    lease = requested_id or secrets.randbits(63) or 1
-    result = await write(context, GrantLease(ttl_ms, lease), requested=GrantLease(ttl_ms, requested_id))
-    assert isinstance(result, LeaseGranted)
-    return LeaseGrantResponse(
+    result = await leases.grant(context, max(request.TTL, 1) * 1000, unsigned(request.ID))
+    return pb.LeaseGrantResponse(
         header=header(context.service), ID=signed(result.lease), TTL=result.ttl_ms // 1000
     )
 
 
-async def revoke(context: Request, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
-    await _barrier_as_leader(context)
-    lease = unsigned(request.ID)
-    permit_lease(context, lease, ends=True)
-    result = await write(context, EndLease(lease))
-    assert isinstance(result, LeaseEnded)
-    return LeaseRevokeResponse(header=header(context.service, result.revision))
+async def revoke(context: Request, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
+    result = await leases.revoke(context, unsigned(request.ID))
+    return pb.LeaseRevokeResponse(header=header(context.service, result.revision))
 
 
-async def keep_alive(context: Request, request: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
+async def keep_alive(context: Request, request: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
     (response,) = await keep_alive_batch(context, (request,))
     return response
 
 
 async def keep_alive_batch(
-    context: Request, requests: Sequence[LeaseKeepAliveRequest]
-) -> list[LeaseKeepAliveResponse]:
+    context: Request, requests: Sequence[pb.LeaseKeepAliveRequest]
+) -> list[pb.LeaseKeepAliveResponse]:
     """Renews the leases together. The response for a lease that does not exist has no TTL."""
     ids = [unsigned(request.ID) for request in requests]
     permit_renewal(context, ids)
     ttls_ms = await context.service.leases.renew_all(ids, timeout_s=context.timeout_s)
-    now = header(context.service)
+    response_header = header(context.service)
     return [
-        LeaseKeepAliveResponse(header=now, ID=request.ID, TTL=ttl_ms // 1000)
+        pb.LeaseKeepAliveResponse(header=response_header, ID=request.ID, TTL=ttl_ms // 1000)
         for request, ttl_ms in zip(requests, ttls_ms, strict=True)
     ]
 
 
-async def time_to_live(context: Request, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
+async def time_to_live(context: Request, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
     """Shows only those keys that the caller may read."""
-    await _barrier_as_leader(context)
-    leases, lease = context.service.machine.leases, unsigned(request.ID)
-    entry = leases.get(lease)
+    lease = unsigned(request.ID)
+    entry = (await leader_read(context)).leases.get(lease)
     if entry is None:
-        return LeaseTimeToLiveResponse(header=header(context.service), ID=request.ID, TTL=TTL_NOT_FOUND)
+        return pb.LeaseTimeToLiveResponse(header=header(context.service), ID=request.ID, TTL=TTL_NOT_FOUND)
     remaining_ms = context.service.consensus.lease_left_ms(lease) or 0
-    return LeaseTimeToLiveResponse(
+    return pb.LeaseTimeToLiveResponse(
         header=header(context.service),
         ID=request.ID,
         TTL=remaining_ms // 1000,
         grantedTTL=entry.ttl_ms // 1000,
-        keys=await visible_keys(context, lease) if request.keys else (),
+        keys=await leases.visible_keys(context, lease) if request.keys else (),
     )
 
 
-async def list_leases(context: Request, request: LeaseLeasesRequest) -> LeaseLeasesResponse:
-    await _barrier_as_leader(context)
-    visible = await visible_leases(context, 0, LEASES_MAX)
-    leases = [LeaseStatus(ID=signed(lease.id)) for lease in visible]
-    return LeaseLeasesResponse(header=header(context.service), leases=leases)
-
-
-async def _barrier_as_leader(context: Request) -> None:
-    """A read barrier on the leader, which alone knows the remaining TTLs. NotLeader relays the request."""
-    context.service.check_leads()
-    await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
-    context.admission.recheck_token(context.caller)
+async def list_leases(context: Request, request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
+    await leader_read(context)
+    visible = await leases.visible_leases(context, 0, LEASES_MAX)
+    statuses = [pb.LeaseStatus(ID=signed(lease.id)) for lease in visible]
+    return pb.LeaseLeasesResponse(header=header(context.service), leases=statuses)

@@ -5,35 +5,20 @@ The keys use the layout of etcd's own clients, so their locks, these and those o
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
+from raftkv.api.leases import lock_client, lock_turn, random_lease_id
 from raftkv.api.request import Request
 from raftkv.api.writes import check_history_and_leases, write
 from raftkv.errors import Compacted, NoLeader, NotLeader
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, key_value, signed, unsigned
 from raftkv.etcd.errors import ELECTION_NO_LEADER, ELECTION_NOT_LEADER, NO_KEY, STALE_MEMBER, Refused
-from raftkv.etcd.messages_pb2 import (
-    CampaignRequest,
-    CampaignResponse,
-    LeaderKey,
-    LeaderRequest,
-    LeaderResponse,
-    LockRequest,
-    LockResponse,
-    ProclaimRequest,
-    ProclaimResponse,
-    ResignRequest,
-    ResignResponse,
-    UnlockRequest,
-    UnlockResponse,
-)
 from raftkv.kv import operations
 from raftkv.kv.machine import prefix_end
-from raftkv.kv.operations import Delete, Fenced, GetRange, LeasedPut, Step, Transaction
+from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import DEFAULT_CONTENT_TYPE
@@ -47,29 +32,29 @@ TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
 
 
-async def lock(context: Request, request: LockRequest) -> LockResponse:
+async def lock(context: Request, request: pb.LockRequest) -> pb.LockResponse:
     acquired = await _acquire(context, request.name, request.lease, None)
-    return LockResponse(header=header(context.service), key=acquired.item.key)
+    return pb.LockResponse(header=header(context.service), key=acquired.item.key)
 
 
-async def unlock(context: Request, request: UnlockRequest) -> UnlockResponse:
+async def unlock(context: Request, request: pb.UnlockRequest) -> pb.UnlockResponse:
     if not request.key:
         raise Refused(NO_KEY)
     result = await write(context, Delete(request.key))
     assert isinstance(result, Deleted)
-    return UnlockResponse(header=header(context.service, result.revision))
+    return pb.UnlockResponse(header=header(context.service, result.revision))
 
 
-async def campaign(context: Request, request: CampaignRequest) -> CampaignResponse:
+async def campaign(context: Request, request: pb.CampaignRequest) -> pb.CampaignResponse:
     item, claimed, _ = await _acquire(context, request.name, request.lease, request.value)
-    leader = LeaderKey(name=request.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
-    return CampaignResponse(header=header(context.service, claimed), leader=leader)
+    leader = pb.LeaderKey(name=request.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
+    return pb.CampaignResponse(header=header(context.service, claimed), leader=leader)
 
 
 async def _acquire(context: Request, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
     """Waits until the client holds the lock. A client that supplies a lease renews it itself. If its key
     exists already, it is set to `value`, unless that is None."""
-    prefix, lease_id = lock_prefix(name), lease or secrets.randbits(63) or 1
+    prefix, lease_id = lock_prefix(name), lease or random_lease_id()
     request = locks.LockRequest(
         prefix,
         check_key(prefix + b"%x" % lease_id, "name", context.limits),
@@ -83,20 +68,17 @@ async def _acquire(context: Request, name: bytes, lease: int, value: bytes | Non
     )
     claim = LeasedPut(request.key, request.value, lease=request.lease)
     context.permit(Transaction((), (claim, GetRange(prefix, prefix_end(prefix), 1, 1)), ()))
-    client = locks.Client(
-        context.body.abandoned, partial(context.admission.recheck_token, context.caller), context.waited
-    )
     try:
         if context.service.leadership.leader is not None:  # otherwise the request waits for one
             check_history_and_leases(context, claim)
-        context.wrote(0, await context.range_turn(Fenced(prefix, 0, claim)))
-        return await locks.acquire(context.service, request, client)
+        await lock_turn(context, prefix)
+        return await locks.acquire(context.service, request, lock_client(context))
     except NotLeader:
         context.timeout_s = RELAYED_WAIT_S
         raise
 
 
-async def leader(context: Request, request: LeaderRequest) -> LeaderResponse:
+async def leader(context: Request, request: pb.LeaderRequest) -> pb.LeaderResponse:
     prefix = lock_prefix(request.name)
     context.permit(GetRange(prefix, prefix_end(prefix), 1, 1))
     await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
@@ -106,17 +88,17 @@ async def leader(context: Request, request: LeaderRequest) -> LeaderResponse:
     if claim is None:
         raise Refused(ELECTION_NO_LEADER)
     at, item = header(context.service), await context.service.resolver.items(claim.item, context.timeout_s)
-    return LeaderResponse(header=at, kv=key_value(item))
+    return pb.LeaderResponse(header=at, kv=key_value(item))
 
 
-def observe(context: Request, request: LeaderRequest) -> AsyncGenerator[LeaderResponse, None]:
+def observe(context: Request, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
     """Yields the leader and each successor, for as long as the client listens. Raises Forbidden at once."""
     prefix = lock_prefix(request.name)
     context.permit(GetRange(prefix, prefix_end(prefix), 1, 1))
     return _leaders(context, prefix)
 
 
-async def _leaders(context: Request, prefix: bytes) -> AsyncGenerator[LeaderResponse, None]:
+async def _leaders(context: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
     service, sent = context.service, None
     await service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
     while not (context.body.abandoned() or service.watches.closing):
@@ -126,7 +108,7 @@ async def _leaders(context: Request, prefix: bytes) -> AsyncGenerator[LeaderResp
         if claim is not None and (claim.item.key, claim.item.mod_revision) != sent:
             sent = claim.item.key, claim.item.mod_revision
             item = await service.resolver.items(claim.item, STREAM_FETCH_S)
-            yield LeaderResponse(header=header(service, revision), kv=key_value(item))
+            yield pb.LeaderResponse(header=header(service, revision), kv=key_value(item))
         try:
             with suppress(Compacted):  # the next round reads the state, and needs no history
                 await service.watches.changed(
@@ -136,7 +118,7 @@ async def _leaders(context: Request, prefix: bytes) -> AsyncGenerator[LeaderResp
             raise Refused(STALE_MEMBER) from error
 
 
-async def proclaim(context: Request, request: ProclaimRequest) -> ProclaimResponse:
+async def proclaim(context: Request, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
     """Updates the leader's value without a new election."""
     put = LeasedPut(
         request.leader.key, request.value, DEFAULT_CONTENT_TYPE, lease=unsigned(request.leader.lease)
@@ -144,16 +126,16 @@ async def proclaim(context: Request, request: ProclaimRequest) -> ProclaimRespon
     result = await _as_leader(context, request.leader, put)
     if not result.succeeded:
         raise Refused(ELECTION_NOT_LEADER)
-    return ProclaimResponse(header=header(context.service, result.revision))
+    return pb.ProclaimResponse(header=header(context.service, result.revision))
 
 
-async def resign(context: Request, request: ResignRequest) -> ResignResponse:
+async def resign(context: Request, request: pb.ResignRequest) -> pb.ResignResponse:
     """Does nothing if the client no longer leads."""
     result = await _as_leader(context, request.leader, Delete(request.leader.key))
-    return ResignResponse(header=header(context.service, result.revision))
+    return pb.ResignResponse(header=header(context.service, result.revision))
 
 
-async def _as_leader(context: Request, leader: LeaderKey, step: Step) -> TransactionDone:
+async def _as_leader(context: Request, leader: pb.LeaderKey, step: Step) -> TransactionDone:
     """Runs the step if the leader's key is still the one that it was elected with."""
     if not leader.key:
         raise Refused(NO_KEY)

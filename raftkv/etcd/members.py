@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from raftkv.api.request import Request
 from raftkv.errors import NotCaughtUp, QuorumAtRisk
 from raftkv.etcd import errors
-from raftkv.etcd import messages_pb2 as messages
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, member_id
 from raftkv.etcd.errors import Refused
 from raftkv.net.addresses import parse_peer
@@ -21,13 +21,13 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 
 
-async def list_members(context: Request, request: messages.MemberListRequest) -> messages.MemberListResponse:
+async def list_members(context: Request, request: pb.MemberListRequest) -> pb.MemberListResponse:
     if request.linearizable:
         await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
-    return messages.MemberListResponse(header=header(context.service), members=_members(context.service))
+    return pb.MemberListResponse(header=header(context.service), members=_members(context.service))
 
 
-async def add(context: Request, request: messages.MemberAddRequest) -> messages.MemberAddResponse:
+async def add(context: Request, request: pb.MemberAddRequest) -> pb.MemberAddResponse:
     service = context.service
     service.check_leads()
     peer = _free_address(service, request.peerURLs)
@@ -35,12 +35,12 @@ async def add(context: Request, request: messages.MemberAddRequest) -> messages.
     added = next((entry for entry in service.consensus.status().peers if entry.peer == peer), None)
     if added is None:  # another request has removed it already
         raise Refused(errors.NO_MEMBER)
-    return messages.MemberAddResponse(
+    return pb.MemberAddResponse(
         header=header(service), member=_member(service, added), members=_members(service)
     )
 
 
-async def update(context: Request, request: messages.MemberUpdateRequest) -> messages.MemberUpdateResponse:
+async def update(context: Request, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
     service = context.service
     member = _find_at_leader(service, request.ID)
     peer = _free_address(service, request.peerURLs, owner=member.name)
@@ -51,28 +51,28 @@ async def update(context: Request, request: messages.MemberUpdateRequest) -> mes
             await _change(context, change, dry_run=True)
             await service.transfer_leadership(None)  # followers could not respond at its new address
         await _change(context, change)
-    return messages.MemberUpdateResponse(header=header(service), members=_members(service))
+    return pb.MemberUpdateResponse(header=header(service), members=_members(service))
 
 
-async def remove(context: Request, request: messages.MemberRemoveRequest) -> messages.MemberRemoveResponse:
+async def remove(context: Request, request: pb.MemberRemoveRequest) -> pb.MemberRemoveResponse:
     await _change(context, Remove(_find_at_leader(context.service, request.ID).name))
-    return messages.MemberRemoveResponse(header=header(context.service), members=_members(context.service))
+    return pb.MemberRemoveResponse(header=header(context.service), members=_members(context.service))
 
 
-async def promote(context: Request, request: messages.MemberPromoteRequest) -> messages.MemberPromoteResponse:
+async def promote(context: Request, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
     member = _find_at_leader(context.service, request.ID)
     if member.role != "learner":
         raise Refused(errors.NOT_A_LEARNER)
     await _change(context, Promote(member.name))
-    return messages.MemberPromoteResponse(header=header(context.service), members=_members(context.service))
+    return pb.MemberPromoteResponse(header=header(context.service), members=_members(context.service))
 
 
-async def move_leader(context: Request, request: messages.MoveLeaderRequest) -> messages.MoveLeaderResponse:
+async def move_leader(context: Request, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
     member = _find_at_leader(context.service, request.targetID, errors.BAD_TRANSFEREE)
     if member.role == "learner":
         raise Refused(errors.BAD_TRANSFEREE)
     await context.service.transfer_leadership(member.name)
-    return messages.MoveLeaderResponse(header=header(context.service))
+    return pb.MoveLeaderResponse(header=header(context.service))
 
 
 async def _change(context: Request, change: Change, *, dry_run: bool = False) -> None:
@@ -84,13 +84,13 @@ async def _change(context: Request, change: Change, *, dry_run: bool = False) ->
         raise Refused(errors.TOO_FEW_STARTED) from error
 
 
-def _members(service: KVService) -> list[messages.Member]:
+def _members(service: KVService) -> list[pb.Member]:
     return sorted((_member(service, entry) for entry in service.consensus.status().peers), key=lambda m: m.ID)
 
 
-def _member(service: KVService, peer: PeerStatus) -> messages.Member:
+def _member(service: KVService, peer: PeerStatus) -> pb.Member:
     """As in etcd, a member that has not started has neither a name nor a client URL."""
-    return messages.Member(
+    return pb.Member(
         ID=member_id(service, peer.name),
         name=peer.name if peer.client_url else "",
         peerURLs=[f"http://{peer.peer}"],

@@ -27,7 +27,7 @@ _encoded_ids: list[tuple[object, str, bytes]] = [(None, "", b"")]
 
 
 def header_field(service: KVService, revision: int) -> bytes:
-    """Returns `responses.header`, encoded as the first field of any response."""
+    """Returns `conversions.header`, encoded as the first field of any response."""
     consensus = service.consensus
     leadership, cluster, ids = _encoded_ids[0]
     if leadership is not consensus.leadership or cluster != consensus.machine.open_history.cluster:

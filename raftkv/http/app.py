@@ -21,7 +21,7 @@ from raftkv.api.request import OtherApi
 from raftkv.api.router import Router
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import RequestLog
-from raftkv.api.telemetry.samples import access_samples, http_samples, tls_samples
+from raftkv.api.telemetry.samples import access_samples, http_samples, samples, tls_samples
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
@@ -32,13 +32,13 @@ from raftkv.http.listeners import Listeners, explain_bind_errors
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.metrics import Metrics
 from raftkv.net.tls.credentials import Security
-from raftkv.rest import (
-    node,
-)
+from raftkv.rest.node import VERSION, NodeHandlers
+from raftkv.rest.snapshots import Operations
 from raftkv.rest.table import handlers
-from raftkv.rest.watch import Watching, WatchStream
+from raftkv.rest.watch import WatchStream
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.values.status import values_samples
 from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.origins import AllowedSites
 from raftkv.wire.pause_detector import AWAY_S, PauseDetector
@@ -121,26 +121,21 @@ class ApiServer:
             self._guard(issuers, notes), service, sites, audit, notes, required=required
         )
         self.heads = Heads(limits, sites)
-        self._operations = node.Operations()
+        self._operations = Operations()
         self.pipeline = self._make_pipeline(route, other)
         self.planned = {} if tasks_only else self.pipeline.router.planned()
         self.grpc = Grpc() if other is None else other.grpc(self)
 
         self.metrics.derive = None if other is None else other.derive_metrics
+        self.metrics.source(lambda: samples(service, VERSION, self.security, self.admission.audit))
+        self.metrics.source(lambda: values_samples(service.machine, service.resolver.cache))
         self.metrics.source(lambda: http_samples(self))
         self.metrics.source(self.pipeline.causes.samples)
         self.metrics.source(lambda: tls_samples(self.security))
         self.metrics.source(lambda: access_samples(self.admission.audit, service.machine.tokens.count))
 
     def _make_pipeline(self, route: str, other: OtherApi | None) -> Pipeline:
-        node_handlers = node.NodeHandlers(
-            self.service,
-            self.metrics,
-            self._operations,
-            self.security,
-            self.admission.audit,
-            lambda: self.workers(),
-        )
+        node_handlers = NodeHandlers(self.metrics, self.security, lambda: self.workers())
         turns = Scheduler(
             lambda: self.slots.is_shared,
             self._take_last_client,
@@ -151,7 +146,7 @@ class ApiServer:
         return self.pipeline_class(
             self.service,
             self.admission,
-            Router(handlers(node_handlers, Watching(self), self.hasher), other, self.limits, self.metrics),
+            Router(handlers(node_handlers, self._operations, self), other, self.limits, self.metrics),
             limits=self.limits,
             route=route,
             turns=turns,

@@ -44,7 +44,7 @@ from raftkv.wire.responses import JSON, NDJSON, Response, encode_json, envelope,
 log = logging.getLogger("raftkv.http")
 
 BYTES_IN_FLIGHT_MAX = 8 << 20  # lines and responses of one batch; the line count has its own limit
-OUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
+OUTPUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
 # Limits on the lines that are proposed together: enough to amortize their shared cost, but few enough that
 # other work can run and several parts are in flight at once.
 PART_LINES_MAX = 256
@@ -100,12 +100,12 @@ class Batch:
         self._lines = 0  # in all parts
         self._bytes = 0
         self._unfinished = 0  # bytes of an incomplete line
-        self._unanswered = 0  # parts that await their responses
+        self._parts_pending = 0  # parts that await their responses
         self._ended = False  # no more lines will arrive
         self._response_ended = False  # the response has ended, though writes may still be in flight
         self._failure: RaftkvError | None = None
         self._output_ready = asyncio.Event()  # there may be responses to send
-        self._to_go_on = asyncio.Event()  # there may be room again, or a response has arrived
+        self._progressed = asyncio.Event()  # there may be room again, or a response has arrived
 
     async def responses(self) -> AsyncIterator[bytes]:
         """Yields the responses. An error in a line becomes that line's response. An error in the body is
@@ -126,20 +126,20 @@ class Batch:
         finally:
             self._response_ended = True
         if self._failure is not None and not disconnected:
-            yield self._refused(self._failure)
+            yield self._error_line(self._failure)
             raise self._failure
 
     def _ready(self) -> bytes:
         """Takes the responses that are ready, in order, up to the first missing one."""
         parts, size = self._parts, 0
         out: list[bytes] = []
-        while parts and (responses := parts[0].responses) is not None and size < OUT_BYTES:
+        while parts and (responses := parts[0].responses) is not None and size < OUTPUT_BYTES:
             part = parts.popleft()
             self._lines -= len(part.lines)
             self._bytes -= part.size
             out.append(responses)
             size += len(responses)
-        self._to_go_on.set()
+        self._progressed.set()
         return b"".join(out)
 
     # --- reading lines -----------------------------------------------------------------------------
@@ -149,7 +149,7 @@ class Batch:
         try:
             async for lines in lines_of(self._pieces(), limits.batch_line_bytes_max):
                 await self._take_all(lines)
-                del lines  # no longer counted, so not kept while the client is idle
+                del lines  # They are no longer charged to the budget, so don't keep them for an idle client.
         except RaftkvError as error:
             self._failure = error.bare()
         except ConnectionError:
@@ -192,17 +192,17 @@ class Batch:
                     self._write(together)
                     together = []
                     self._write([line], pipelined=False)
-                    await self._until(lambda: not self._unanswered)
+                    await self._until(lambda: not self._parts_pending)
                     continue
                 together.append(line)
                 if isinstance(line.operation, Fenced) and await self._is_long(line.operation):
                     self._write(together)
                     together = []
-                    await self._until(lambda: not self._unanswered)
+                    await self._until(lambda: not self._parts_pending)
                 continue
             self._write(together)
             together = []
-            await self._take_alone(line)
+            await self._take_non_write(line)
         self._write(together)
 
     async def _is_long(self, operation: Fenced) -> bool:
@@ -243,19 +243,19 @@ class Batch:
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
-            self._to_go_on.clear()
-            await self._to_go_on.wait()
+            self._progressed.clear()
+            await self._progressed.wait()
 
-    async def _take_alone(self, line: Line | RaftkvError) -> None:
+    async def _take_non_write(self, line: Line | RaftkvError) -> None:
         """Handles a line that is not a write."""
         part = self._part((Line(None),))
         if isinstance(line, RaftkvError):
-            self._settle(part, self._refused(line))
+            self._complete(part, self._error_line(line))
         elif isinstance(line.operation, Get):
-            await self._until(lambda: self._unanswered == 1)
-            self._settle(part, await self._get(line.operation.key, part.first))
+            await self._until(lambda: self._parts_pending == 1)
+            self._complete(part, await self._get(line.operation.key, part.first))
         else:
-            self._settle(part, _line({"status": 200}))
+            self._complete(part, _line({"status": 200}))
 
     async def _get(self, key: bytes, number: int) -> bytes:
         service = self._service
@@ -268,9 +268,9 @@ class Batch:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")
             return _line({"status": 200, **envelope(record.item(key, stored))})
         except RaftkvError as error:
-            return self._refused(error)
-        except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
-            return self._internal(bug, number)
+            return self._error_line(error)
+        except Exception as bug:  # noqa: BLE001  # a bug must not end the other lines
+            return self._bug_line(bug, number)
 
     # --- writing -----------------------------------------------------------------------------------
 
@@ -316,14 +316,14 @@ class Batch:
                 self._record(line.operation, 200 if error is None else status_of(error).status)
         try:
             if isinstance(outcome, RaftkvError):
-                part.groups[start] = self._refused(outcome) * count
+                part.groups[start] = self._error_line(outcome) * count
             else:
                 part.groups[start] = b"".join(map(self._respond, lines, outcome))
-        except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
-            part.groups[start] = self._internal(bug, part.first + start) * count
+        except Exception as bug:  # noqa: BLE001  # a bug must not end the other lines
+            part.groups[start] = self._bug_line(bug, part.first + start) * count
         part.pending -= count
         if not part.pending:
-            self._settle(part, b"".join([part.groups.pop(index) for index in sorted(part.groups)]))
+            self._complete(part, b"".join([part.groups.pop(index) for index in sorted(part.groups)]))
 
     def _respond(self, line: Line, applied: Applied) -> bytes:
         result = applied.result
@@ -332,7 +332,7 @@ class Batch:
         replayed = {"replayed": True} if applied.replayed else {}
         error = refusal(result)
         if error is not None:
-            return self._refused(error, **replayed)
+            return self._error_line(error, **replayed)
         status = 201 if isinstance(result, Written) and result.created else 200
         body = result_body(result, prev=line.prev)
         assert body is not None
@@ -353,29 +353,29 @@ class Batch:
         self._number += len(lines)
         self._lines += len(lines)
         self._bytes += size
-        self._unanswered += 1
+        self._parts_pending += 1
         self._parts.append(part)
         return part
 
-    def _settle(self, part: Part, responses: bytes) -> None:
+    def _complete(self, part: Part, responses: bytes) -> None:
         part.responses = responses
         self._bytes += len(responses) - part.size
         part.size = len(responses)
         self._account_memory()
-        self._unanswered -= 1
+        self._parts_pending -= 1
         self._output_ready.set()
-        self._to_go_on.set()
+        self._progressed.set()
 
     # --- errors ------------------------------------------------------------------------------------
 
-    def _internal(self, bug: Exception, number: int) -> bytes:
+    def _bug_line(self, bug: Exception, number: int) -> bytes:
         request_id = self._request.request_id
         log.error("internal_error request_id=%s route=/v1/batch line=%d", request_id, number, exc_info=bug)
-        return self._refused(
+        return self._error_line(
             InternalErrorOnWrite(f"internal error; see request id {request_id} in this node's log")
         )
 
-    def _refused(self, error: RaftkvError, **more: Any) -> bytes:
+    def _error_line(self, error: RaftkvError, **more: Any) -> bytes:
         body = problem(
             error,
             request_id=self._request.request_id,

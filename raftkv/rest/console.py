@@ -47,8 +47,10 @@ async def console_file(request: Request) -> Response:
 
 async def _respond(request: Request, name: str) -> Response:
     await no_body(request)
-    packed = "gzip" in request.headers.get("Accept-Encoding", "")
-    body, tag = _file(name, packed=packed)
+    gzipped = "gzip" in request.headers.get("Accept-Encoding", "")
+    if name not in _names():
+        raise NoSuchRoute(f"the console has no file {quoted(name)}; the page is at /")
+    body, tag = _read(name, gzipped)
     headers = (
         ("ETag", tag),
         ("Vary", "Accept-Encoding"),
@@ -58,15 +60,8 @@ async def _respond(request: Request, name: str) -> Response:
     )
     if tag in request.headers.get("If-None-Match", ""):
         return Response(304, headers=headers)
-    encoding = (("Content-Encoding", "gzip"),) if packed else ()
+    encoding = (("Content-Encoding", "gzip"),) if gzipped else ()
     return Response(200, body, TYPES[name.rpartition(".")[2]], headers + encoding)
-
-
-def _file(name: str, *, packed: bool) -> tuple[bytes, str]:
-    """Returns the file's bytes and ETag. Raises NoSuchRoute."""
-    if name not in _names():
-        raise NoSuchRoute(f"the console has no file {quoted(name)}; the page is at /")
-    return _read(name, packed)
 
 
 @cache
@@ -77,8 +72,9 @@ def _names() -> frozenset[str]:
 
 
 @cache
-def _read(name: str, packed: bool) -> tuple[bytes, str]:
+def _read(name: str, gzipped: bool) -> tuple[bytes, str]:
+    """Returns the file's bytes and ETag."""
     body = (resources.files("raftkv") / "console" / name).read_bytes()
-    if packed:
+    if gzipped:
         body = gzip.compress(body, mtime=0)
     return body, f'"{hashlib.sha256(body).hexdigest()[:16]}"'

@@ -14,7 +14,8 @@ from raftkv.raft.quorum import Quorum
 from raftkv.raft.status import NodeStatus, PeerStatus
 from raftkv.rest import schemas
 from raftkv.rest.bodies import LINE_BODIES, TransactionBody
-from raftkv.rest.leases import LeaseBody, LockBody
+from raftkv.rest.leases import LeaseBody
+from raftkv.rest.locks import LockBody
 from raftkv.rest.members import MemberBody, TransferBody
 from raftkv.rest.roles import RoleBody
 from raftkv.rest.tokens import CreateBody
@@ -191,7 +192,7 @@ PROBLEM_DETAILS: dict[str, str] = {
     "body_too_large": "body: it has 5242880 bytes; at most 4194304 are allowed (--body-bytes-max)",
     "draining": "this node is shutting down and accepts no more writes; try another node",
     "forbidden": "token 5f0d4c7a91b2e836:ci has no read for the key or prefix 'secrets/db'; it has read for "
-    "the prefixes nothing",
+    "the prefixes 'builds/'",
     "foreign_origin": "a web page from http://example.com sent this request; only this node's own origin "
     "and those given with --allow-origin are allowed. Behind a proxy that changes the Host header, "
     "give its name with --allow-host",

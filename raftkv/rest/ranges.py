@@ -1,4 +1,4 @@
-"""Handlers for many keys: lists, prefix and range deletes, and exports."""
+"""Lists, deletes and exports ranges of keys."""
 
 from __future__ import annotations
 
@@ -62,31 +62,34 @@ async def list_keys(request: Request) -> Response | Streamed:
         page = await page.resolved(service.resolver, request.timeout_s)
     if wants_ndjson(request.headers):
         headers = () if cursor is None else (("Raftkv-Next-Cursor", cursor),)
-        head, parts = Response(200, content_type=NDJSON, headers=headers), _lines(page, cursor, keys_only)
+        head, parts = (
+            Response(200, content_type=NDJSON, headers=headers),
+            _ndjson_parts(page, cursor, keys_only),
+        )
     else:
-        head, parts = Response(200), _object(page, cursor, keys_only, folds=bool(key_range.delimiter))
+        head, parts = Response(200), _json_parts(page, cursor, keys_only, folds=bool(key_range.delimiter))
     size_bytes = sum(page.sizes())
     if size_bytes >= STREAMED_BYTES_MIN:
-        return Streamed(head, _in_turns(request, parts), holds=size_bytes)
+        return Streamed(head, _scheduled(request, parts), holds=size_bytes)
     return msgspec.structs.replace(head, body=b"".join(parts))
 
 
-def _object(page: Selection, cursor: str | None, keys_only: bool, *, folds: bool) -> Iterator[bytes]:
+def _json_parts(page: Selection, cursor: str | None, keys_only: bool, *, folds: bool) -> Iterator[bytes]:
     yield b'{"revision":%d,"items":[' % page.revision
     prefixes: list[bytes] = []
-    between = b""
+    separator = b""
     for part in page.parts(PART_BYTES, keys_only=False):
         rows = list(zip(page.keys[part], page.records[part], strict=True))
         items = [_item(key, data, keys_only) for key, data in rows if data != FOLDED]
         prefixes += [key for key, data in rows if data == FOLDED]
         if items:
-            yield between + encode_json(items)[1:-1]
-            between = b","
+            yield separator + encode_json(items)[1:-1]
+            separator = b","
     folded: dict[str, Any] = key_lists(prefixes, "prefixes") if folds else {}
     yield b"]," + encode_json({**folded, "next_cursor": cursor})[1:]
 
 
-def _lines(page: Selection, cursor: str | None, keys_only: bool) -> Iterator[bytes]:
+def _ndjson_parts(page: Selection, cursor: str | None, keys_only: bool) -> Iterator[bytes]:
     """Yields a line per item or folded prefix in key order, then `next_cursor` if there are more."""
     for part in page.parts(PART_BYTES, keys_only=False):
         rows = (
@@ -102,7 +105,7 @@ def _item(key: bytes, data: bytes, keys_only: bool) -> object:
     return envelope(record.item(key, data), keys_only=keys_only)
 
 
-async def _in_turns(request: Request, parts: Iterator[bytes]) -> AsyncIterator[bytes]:
+async def _scheduled(request: Request, parts: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Builds each part only on demand, so a slow reader costs no more than it reads."""
     for part in parts:
         yield part
@@ -112,7 +115,7 @@ async def _in_turns(request: Request, parts: Iterator[bytes]) -> AsyncIterator[b
 async def delete_prefix(request: Request) -> Response:
     query = request.query
     if "start" in query or "end" in query:
-        return await delete_range(request)
+        return await _delete_range(request)
     prefix: bytes = query.get("prefix", b"")
     all_keys = query.get("all", False)
     if not prefix and not all_keys:
@@ -131,7 +134,7 @@ async def delete_prefix(request: Request) -> Response:
     )
 
 
-async def delete_range(request: Request) -> Response:
+async def _delete_range(request: Request) -> Response:
     query = request.query
     if "prefix" in query or "all" in query:
         raise BadRequest("query parameters: start and end cannot be combined with prefix or all")

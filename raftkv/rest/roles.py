@@ -9,6 +9,7 @@ from typing import cast
 import msgspec
 
 from raftkv.access.key_ranges import FIRST_KEY
+from raftkv.api.reads import linearizable_read
 from raftkv.api.request import Request, no_body, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
@@ -18,7 +19,6 @@ from raftkv.kv.operations.tokens import RoleChanged
 from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, PREFIX_ROLES, Grant, Permission, Role
 from raftkv.model import key_fields
 from raftkv.rest import schemas
-from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.responses import Response, json_response
 
@@ -39,9 +39,7 @@ class RoleBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def list_roles(request: Request) -> Response:
     await no_body(request)
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    request.admission.recheck_token(request.caller)
-    machine = request.service.machine
+    machine = await linearizable_read(request)
     roles = [_described(role) for role in machine.tokens.roles.values()]
     return json_response(200, schemas.RoleList(revision=machine.revision, roles=roles))
 
@@ -88,12 +86,7 @@ def _grant(body: GrantBody, where: str, request: Request) -> Grant:
         raise BadRequest(f"{where}: {', '.join(PREFIX_ROLES)} need a prefix, and other roles take none")
     if body.prefix is None:
         return Grant(body.role)
-    try:
-        prefix = body.prefix.encode()
-    except UnicodeEncodeError as error:
-        raise BadRequest(
-            f"{where}.prefix: must be valid Unicode, but contains an unpaired surrogate"
-        ) from error
+    prefix = body.prefix.encode()
     if len(prefix) > request.limits.key_bytes_max:
         raise BadRequest(
             f"{where}.prefix: it has {len(prefix)} bytes, and the limit is {request.limits.key_bytes_max}"
@@ -106,8 +99,7 @@ async def check_roles(request: Request, grants: Iterable[Grant]) -> None:
     names = [grant.role for grant in grants if grant.role not in BUILT_IN]
     if not names:
         return
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    defined = request.service.machine.tokens.roles
+    defined = (await linearizable_read(request)).tokens.roles
     for name in names:
         if name not in defined:
             raise BadRequest(f"body.grants: there is no role {quoted(name)}; see `raftkv role list`")

@@ -52,6 +52,8 @@ class _KeyValue(TypedDict, total=False):
     key_base64: Annotated[Base64, doc("The key, if it is not UTF-8.")]
     value: Annotated[str, doc("The value, if it is UTF-8.", "world")]
     base64: Annotated[Base64, doc("The value, if it is not UTF-8.")]
+    size: Annotated[Count, doc("The length of a large value, which is not included.")]
+    sha256: Annotated[str, doc("The digest of a large value, in hexadecimal.")]
     lease: Annotated[str, doc("The lease that the key is attached to, if any.")]
     expires_in_ms: Annotated[Count, doc("The lease's remaining time, if this node knows it.")]
 
@@ -334,10 +336,7 @@ class Health(TypedDict):
 class Room(TypedDict):
     """The resources that writes need."""
 
-    refusing: Annotated[
-        list[Resource],
-        doc("The exhausted resources that block writes that add data.", []),
-    ]
+    refusing: Annotated[list[Resource], doc("The exhausted resources that block writes that add data.", [])]
     quota_bytes: Annotated[Count, doc("The maximum of `bytes`. 0 means no quota.", 0)]
     disk_free_bytes: Annotated[Count | None, doc("The free disk space.", 60 << 30)]
     disk_free_bytes_min: Annotated[Count, doc("The disk space that must stay free.", 64 << 20)]

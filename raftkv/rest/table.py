@@ -2,29 +2,33 @@
 
 from __future__ import annotations
 
-from raftkv.access.guard import Hasher
-from raftkv.api.request import Handler, not_implemented
-from raftkv.api.routes import ROUTES
+from functools import partial
+
+from raftkv.api.request import Handler
 from raftkv.rest import (
     batch,
     console,
     history,
     keys,
     leases,
+    locks,
     members,
     node,
     ranges,
     roles,
+    snapshots,
     tokens,
     transactions,
     values,
+    watch,
 )
-from raftkv.rest.watch import Watching
 
 
-def handlers(node_handlers: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict[str, Handler]:
+def handlers(
+    node_handlers: node.NodeHandlers, operations: snapshots.Operations, server: watch.Server
+) -> dict[str, Handler]:
     """Returns the handlers by route name."""
-    by_name: dict[str, Handler] = {
+    return {
         "get_key": keys.get_key,
         "put_key": keys.put_key,
         "delete_key": keys.write_key,
@@ -38,13 +42,13 @@ def handlers(node_handlers: node.NodeHandlers, watching: Watching, hasher: Hashe
         "get_lease": leases.get_lease,
         "end_lease": leases.end_lease,
         "keep_lease": leases.keep_lease,
-        "take_lock": leases.take_lock,
-        "get_lock": leases.get_lock,
-        "release_lock": leases.release_lock,
-        "campaign": leases.take_lock,
-        "get_election": leases.get_lock,
-        "resign": leases.release_lock,
-        "watch": watching.watch,
+        "take_lock": locks.take_lock,
+        "get_lock": locks.get_lock,
+        "release_lock": locks.release_lock,
+        "campaign": locks.take_lock,
+        "get_election": locks.get_lock,
+        "resign": locks.release_lock,
+        "watch": partial(watch.watch, server),
         "get_history": history.get_history,
         "compact_history": history.compact_history,
         "batch": batch.batch,
@@ -59,7 +63,7 @@ def handlers(node_handlers: node.NodeHandlers, watching: Watching, hasher: Hashe
         "set_values": values.set_values,
         "list_tokens": tokens.list_tokens,
         "get_own_token": tokens.get_own_token,
-        "create_token": tokens.Creator(hasher).create_token,
+        "create_token": tokens.create_token,
         "revoke_token": tokens.revoke_token,
         "list_roles": roles.list_roles,
         "set_role": roles.set_role,
@@ -67,18 +71,17 @@ def handlers(node_handlers: node.NodeHandlers, watching: Watching, hasher: Hashe
         "livez": node.livez,
         "readyz": node.readyz,
         "startupz": node.startupz,
-        "list_snapshots": node_handlers.list_snapshots,
-        "create_snapshot": node_handlers.create_snapshot,
-        "get_snapshot": node_handlers.get_snapshot,
-        "get_snapshot_manifest": node_handlers.get_snapshot_manifest,
-        "get_snapshot_chunk": node_handlers.get_snapshot_chunk,
-        "delete_snapshot": node_handlers.delete_snapshot,
-        "verify_snapshot": node_handlers.verify_snapshot,
-        "get_operation": node_handlers.get_operation,
+        "list_snapshots": snapshots.list_snapshots,
+        "create_snapshot": operations.create_snapshot,
+        "get_snapshot": snapshots.get_snapshot,
+        "get_snapshot_manifest": snapshots.get_manifest,
+        "get_snapshot_chunk": snapshots.Downloads().get_chunk,
+        "delete_snapshot": snapshots.delete_snapshot,
+        "verify_snapshot": operations.verify_snapshot,
+        "get_operation": operations.get_operation,
         "metrics": node_handlers.metrics,
         "openapi": node_handlers.openapi,
         "docs": node_handlers.docs,
         "console": console.console,
         "console_file": console.console_file,
     }
-    return {route.name: by_name.get(route.name, not_implemented) for route in ROUTES}

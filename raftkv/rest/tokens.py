@@ -16,8 +16,8 @@ from datetime import UTC, datetime
 import msgspec
 
 from raftkv.access.caller import NEVER
-from raftkv.access.guard import Hasher
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
+from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request, no_body, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
@@ -27,7 +27,6 @@ from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
 from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, User
 from raftkv.rest import schemas
 from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
-from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.problems import refusal
 from raftkv.wire.responses import Response, json_response
@@ -45,7 +44,7 @@ _ALLOWED = (
 
 
 class IdentityBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Who has the token, as an identity provider calls them."""
+    """The token's owner, as an identity provider names it."""
 
     issuer: str
     subject: str
@@ -59,66 +58,61 @@ class CreateBody(msgspec.Struct, forbid_unknown_fields=True):
     identity: IdentityBody | None = None
 
 
-class Creator:
-    def __init__(self, hasher: Hasher) -> None:
-        self._hasher = hasher
+async def create_token(request: Request) -> Response:
+    if "Idempotency-Key" in request.headers:
+        raise BadRequest(
+            "header Idempotency-Key: not supported here, because a new token is returned only once; "
+            "omit the header, and check the token list if the outcome is unknown"
+        )
+    body = await read_body(request, CreateBody, _ALLOWED)
+    name, text = new_token()
+    token = _token(body, name, request)
+    request.target_id = name
+    if body.identity is not None:
+        return await _create_for(body.identity, token, request)
+    request.permit(CreateToken(token))
+    request.service.check_leads()
+    _check_token_count(request)
+    await check_roles(request, token.grants)
+    parts = split(text)
+    assert parts is not None
+    token = msgspec.structs.replace(
+        token, hash=await request.admission.hasher.hash(parts[1], token, request.connection.who)
+    )
+    result = await write(request, CreateToken(token))
+    assert isinstance(result, TokenCreated)
+    return json_response(201, schemas.TokenCreated(**described(token), token=text, revision=result.revision))
 
-    async def create_token(self, request: Request) -> Response:
-        if "Idempotency-Key" in request.headers:
-            raise BadRequest(
-                "header Idempotency-Key: not supported here, because a new token is returned only once; "
-                "omit the header, and check the token list if the outcome is unknown"
-            )
-        body = await read_body(request, CreateBody, _ALLOWED)
-        name, text = new_token()
-        token = self._token(body, name, request)
-        request.target_id = name
-        if body.identity is not None:
-            return await _create_for(body.identity, token, request)
-        request.permit(CreateToken(token))
-        request.service.check_leads()
-        _check_token_count(request)
-        await check_roles(request, token.grants)
-        parts = split(text)
-        assert parts is not None
-        token = msgspec.structs.replace(
-            token, hash=await self._hasher.hash(parts[1], token, request.connection.who)
-        )
-        result = await write(request, CreateToken(token))
-        assert isinstance(result, TokenCreated)
-        return json_response(
-            201, schemas.TokenCreated(**described(token), token=text, revision=result.revision)
-        )
 
-    def _token(self, body: CreateBody, name: str, request: Request) -> Token:
-        if not NAME.fullmatch(body.name):
-            raise BadRequest(
-                "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
-                f"{quoted(body.name)}"
-            )
-        for field, value, most in (
-            ("rate", body.rate, RATE_MAX),
-            ("expires_in_seconds", body.expires_in_seconds, EXPIRES_SECONDS_MAX),
-        ):
-            if not 0 <= value <= most:
-                raise BadRequest(f"body.{field}: must be an integer from 0 to {most}, not {value}")
-        now_ms = int(time.time() * 1000)
-        caller = request.caller
-        expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
-        if caller.expires_s is not NEVER:
-            expires_ms = min(expires_ms or INTEGER_MAX, int(caller.expires_s * 1000))
-        return Token(
-            name,
-            body.name,
-            grants_of(body.grants, request),
-            secrets.token_bytes(SALT_BYTES),
-            b"",
-            RANDOM_SECRET_COST,
-            now_ms,
-            expires_ms,
-            body.rate,
-            caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
+def _token(body: CreateBody, name: str, request: Request) -> Token:
+    if not NAME.fullmatch(body.name):
+        raise BadRequest(
+            "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
+            f"{quoted(body.name)}"
         )
+    for field, value, most in (
+        ("rate", body.rate, RATE_MAX),
+        ("expires_in_seconds", body.expires_in_seconds, EXPIRES_SECONDS_MAX),
+    ):
+        if not 0 <= value <= most:
+            raise BadRequest(f"body.{field}: must be an integer from 0 to {most}, not {value}")
+    now_ms = int(time.time() * 1000)
+    caller = request.caller
+    expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
+    if caller.expires_s is not NEVER:
+        expires_ms = min(expires_ms or INTEGER_MAX, int(caller.expires_s * 1000))
+    return Token(
+        name,
+        body.name,
+        grants_of(body.grants, request),
+        secrets.token_bytes(SALT_BYTES),
+        b"",
+        RANDOM_SECRET_COST,
+        now_ms,
+        expires_ms,
+        body.rate,
+        caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
+    )
 
 
 def _check_token_count(request: Request) -> None:
@@ -150,9 +144,7 @@ async def _create_for(identity: IdentityBody, token: Token, request: Request) ->
 
 async def list_tokens(request: Request) -> Response:
     await no_body(request)
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    request.admission.recheck_token(request.caller)
-    machine = request.service.machine
+    machine = await linearizable_read(request)
     visible = [described(token) for token in machine.tokens if request.caller.rules(token)]
     return json_response(200, schemas.TokenList(revision=machine.revision, tokens=visible))
 
@@ -160,23 +152,22 @@ async def list_tokens(request: Request) -> Response:
 async def get_own_token(request: Request) -> Response:
     await no_body(request)
     caller = request.caller
-    grants = described_grants(caller.grants)
+    body = described(caller.token)
+    grants = body["grants"] = described_grants(caller.grants)
     grants += [grant for grant in described_ranges(caller.ranges.permissions) if grant not in grants]
-    return json_response(200, {**described(caller.token), "grants": grants})
+    return json_response(200, body)
 
 
 async def revoke_token(request: Request) -> Response:
     assert request.rest is not None
     name = decoded(request.rest, "path: id").decode()
     await no_body(request)
-    request.service.check_leads()
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    token = request.service.machine.tokens.get(name)
+    tokens = (await leader_read(request)).tokens
+    token = tokens.get(name)
     if token is not None:
         request.target_id = token.id
         if request.admission.guard is not None:
             request.caller.check_token(token)
-        tokens = request.service.machine.tokens
         if token.is_root and sum(other.is_root for other in tokens) == 1:
             refused = refusal(TokenRefused("last_admin"))
             assert refused is not None

@@ -19,9 +19,8 @@ async def _receive(request: Request) -> bytes:
     most, too_large = request.limits.body_bytes_max, partial(body_too_large, request.limits)
     request.body.check_length(most, too_large)
     if request.service.leads or request.routing != "forward":
-        request.service.check_leads(
-            keyed="Idempotency-Key" in request.headers
-        )  # before the client sends the body
+        # Fail before the client sends the body.
+        request.service.check_leads(keyed="Idempotency-Key" in request.headers)
     body = await request.body.read(most, too_large)
     if len(body) > LONG_BYTES:
         await request.turn()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request, read_body
+from raftkv.kv.machine import Machine
 from raftkv.rest.schemas import Values
-from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.responses import Response, json_response
 
 
@@ -15,23 +16,18 @@ class ValuesBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def get_values(request: Request) -> Response:
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    return _state(request)
+    return _state(await linearizable_read(request))
 
 
 async def set_values(request: Request) -> Response:
     body = await read_body(request, ValuesBody, '{"in_store": true} or {"in_store": false}')
-    service = request.service
-    service.check_leads()
-    await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    await (service.stored_values.turn_on if body.in_store else service.stored_values.turn_off)(
-        request.timeout_s
-    )
-    return _state(request)
+    await leader_read(request)
+    values = request.service.stored_values
+    await (values.turn_on if body.in_store else values.turn_off)(request.timeout_s)
+    return _state(request.service.machine)
 
 
-def _state(request: Request) -> Response:
-    machine = request.service.machine
+def _state(machine: Machine) -> Response:
     objects = machine.objects
     state = Values(
         mode=objects.mode,

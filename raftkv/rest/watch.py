@@ -48,7 +48,7 @@ log = logging.getLogger("raftkv.http")
 PAGE_ITEMS: Final = 250  # per page of initial items; a page takes half a millisecond
 PAGE_BYTES: Final = 256 << 10
 _REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
-_LAST = b"0\r\n\r\n"
+_LAST_CHUNK = b"0\r\n\r\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +216,7 @@ class WatchStream(asyncio.Protocol):
         self._write(self.form.progress(max(revision, self.position)))
 
     def fail(self, error: RaftkvError) -> None:
-        self._finish(self._refusal(error))
+        self._finish(self._error_message(error))
 
     def _probe(self) -> None:
         """Writes to the client, to find out whether it is still there."""
@@ -232,7 +232,7 @@ class WatchStream(asyncio.Protocol):
         self.abort()
         return True
 
-    def _refusal(self, error: RaftkvError) -> bytes:
+    def _error_message(self, error: RaftkvError) -> bytes:
         body: dict[str, Any] = {"code": error.code, "detail": str(error)}
         if isinstance(error, Compacted):
             body["oldest_revision"] = error.oldest_revision
@@ -244,7 +244,7 @@ class WatchStream(asyncio.Protocol):
         self._transport.write(data)
 
     def _finish(self, last: bytes) -> None:
-        self._write(last + (_LAST if self.form.chunked else b""))
+        self._write(last + (_LAST_CHUNK if self.form.chunked else b""))
         self._transport.close()
         self._end()
 
@@ -269,46 +269,38 @@ class _Position:
     revision: int
 
 
-class Watching:
-    def __init__(self, server: Server) -> None:
-        self._server = server
+async def watch(server: Server, request: Request) -> Streamed:
+    """Sends the changes from now on, those after a revision, or first the current items."""
+    query = request.query
+    start, end = range_of(request)
+    after = _resume_after(request)
+    initial = query.get("initial", False)
+    events = not wants_ndjson(request.headers)
+    await no_body(request)
+    await read_barrier(request)
+    machine = request.service.machine
+    check_kept(machine)
+    if initial and after is not None and not (machine.history.has(after) and after <= machine.revision):
+        after = None  # too old, so the current items replace the missed changes
+    if after is not None:
+        after = check_after(
+            machine, after, linearizable=request.parsed.freshness.consistency == "linearizable"
+        )
+    listed = initial and after is None
+    is_long = listed and _is_long(machine, start, end)
+    if is_long:
+        request.service.exports.check_count(request.connection.who, request.connection)
+    position = _Position(machine.revision if after is None else after)
+    request.revision = machine.revision  # an NDJSON client that names no position resumes from there
+    check = partial(request.admission.recheck_token, request.caller)
 
-    async def watch(self, request: Request) -> Streamed:
-        """Sends the changes from now on, those after a revision, or first the current items."""
-        query = request.query
-        start, end = range_of(request)
-        after = _resume_after(request)
-        initial = query.get("initial", False)
-        events = not wants_ndjson(request.headers)
-        await no_body(request)
-        await read_barrier(request)
-        machine = request.service.machine
-        check_kept(machine)
-        if initial and after is not None and not (machine.history.has(after) and after <= machine.revision):
-            after = None  # too old, so the current items replace the missed changes
-        if after is not None:
-            after = check_after(
-                machine, after, linearizable=request.freshness().consistency == "linearizable"
-            )
-        listed = initial and after is None
-        is_long = listed and _is_long(machine, start, end)
-        if is_long:
-            request.service.exports.check_count(request.connection.who, request.connection)
-        position = _Position(machine.revision if after is None else after)
-        request.revision = machine.revision  # an NDJSON client that names no position resumes from there
-        check = partial(request.admission.recheck_token, request.caller)
+    def stream(chunked: bool) -> WatchStream:
+        form = Form(events, chunked, query.get("previous", False), query.get("types"))
+        return WatchStream(server, ((start, end),), form, position.revision, check, request.connection.who)
 
-        def stream(chunked: bool) -> WatchStream:
-            form = Form(events, chunked, query.get("previous", False), query.get("types"))
-            return WatchStream(
-                self._server, ((start, end),), form, position.revision, check, request.connection.who
-            )
-
-        form = Form(events, chunked=False)
-        first = _first(request, start, end, form, position, listed=listed, is_long=is_long)
-        kind = EVENTS if events else NDJSON
-        response = Response(200, content_type=kind)
-        return Streamed(response, first, stream)
+    form = Form(events, chunked=False)
+    first = _first(request, start, end, form, position, listed=listed, is_long=is_long)
+    return Streamed(Response(200, content_type=EVENTS if events else NDJSON), first, stream)
 
 
 def _resume_after(request: Request) -> int | None:

@@ -83,6 +83,17 @@ async def test_a_follower_forwards_a_grpc_write_as_an_operation(follower: Node, 
     assert leader.requests == []
 
 
+@pytest.mark.parametrize(
+    "write", [("DELETE", "/v1/leases/7", b""), ("POST", "/v3/lease/revoke", b'{"ID": 7}')]
+)
+async def test_without_tokens_a_follower_forwards_a_revoke_as_an_operation(
+    follower: Node, leader: FakeNode, write: Any
+) -> None:
+    assert (await follower.http("POST", "/v1/leases", b'{"ttl": "1h", "id": "7"}')).status == 201
+    assert (await follower.http(*write)).status == 200
+    assert (follower.consensus.proposed[1:], leader.requests) == ([EndLease(7)], [])
+
+
 @pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
 @pytest.mark.parametrize(
     ("header", "status", "relayed"),

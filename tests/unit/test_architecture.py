@@ -68,7 +68,7 @@ PARTS = {
     # A node that forwards a write is a client of the leader.
     "api": SERVING | {"backup", "client.responses", "client.retry"},
     "rest": SERVING | {"api", "backup", "snapshot"},
-    "etcd": SERVING | {"api", "rest.leases"},
+    "etcd": SERVING | {"api"},
     "http": SERVING | {"api", "rest"},
     "workers": SERVING | {"api", "http", "rest"},
     "client": WORDS | {"net.resolver", "net.tls"},

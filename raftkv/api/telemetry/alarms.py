@@ -1,4 +1,4 @@
-"""Alarms: problems that a node detects itself and that need an operator. PURE.
+"""Alarms: problems that a node detects itself and that need an operator.
 
 These are persistent problems that only the node can see. The rules in `cluster/monitoring/` cover those that
 show in a time series, such as a slow disk.
@@ -6,12 +6,14 @@ show in a time series, such as a slow disk.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 
-from raftkv.kv.machine import Machine
+from raftkv.access.audit import Audit
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.status import NodeStatus
+from raftkv.service.capacity import Capacity
+from raftkv.service.kv_service import KVService
 
 # Free space needed in addition to the next snapshot. Until that is complete, the journal may grow by this
 # much, which is twice --snapshot-log-bytes-max.
@@ -55,30 +57,21 @@ class Alarm:
     """The cause, in one sentence."""
 
 
-def alarms(
-    status: NodeStatus,
-    state_bytes: int,
-    security: Security,
-    refusing: Mapping[str, str] | None = None,
-    quota_bytes: int = 0,
-    audit_failure: str = "",
-    machine: Machine | None = None,
-) -> tuple[Alarm, ...]:
-    """Returns the active alarms, each name at most once. `state_bytes` is the size of all keys and values,
-    which bounds a snapshot's size. `refusing` comes from `Capacity.refusing`. `audit_failure` says why the
-    audit file can't be written."""
-    return (
-        *_raised(status, state_bytes),
-        *_value_alarms(status),
-        *_capacity_alarms(state_bytes, refusing or {}, quota_bytes),
-        *_history_alarms(machine),
-        *_security_alarms(security),
-        *(
-            [Alarm("audit_failing", f"the audit file can't be written: {audit_failure}")]
-            if audit_failure
-            else ()
-        ),
-    )
+def alarms(service: KVService, status: NodeStatus, security: Security, audit: Audit) -> Iterator[Alarm]:
+    """Yields the active alarms, each name at most once."""
+    machine = service.machine
+    yield from _node_alarms(status, machine.bytes)
+    yield from _value_alarms(status)
+    yield from _capacity_alarms(service.capacity, machine.bytes)
+    if machine.history.outran_compaction(machine.log_time_ms):
+        yield Alarm(
+            "history_cut",
+            f"the history reached its limit and was truncated at revision {machine.history.floor}, before "
+            "the client that compacts it requested it. Compact more often, or raise --history-bytes-max",
+        )
+    yield from _security_alarms(security)
+    if audit.failure:
+        yield Alarm("audit_failing", f"the audit file can't be written: {audit.failure}")
 
 
 def _value_alarms(status: NodeStatus) -> Iterator[Alarm]:
@@ -91,17 +84,9 @@ def _value_alarms(status: NodeStatus) -> Iterator[Alarm]:
         yield Alarm("mirror_failing", status.mirror.error)
 
 
-def _history_alarms(machine: Machine | None) -> Iterator[Alarm]:
-    if machine is not None and machine.history.outran_compaction(machine.log_time_ms):
-        yield Alarm(
-            "history_cut",
-            f"the history reached its limit and was truncated at revision {machine.history.floor}, before "
-            "the client that compacts it requested it. Compact more often, or raise --history-bytes-max",
-        )
-
-
-def _capacity_alarms(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) -> Iterator[Alarm]:
-    if refusing:
+def _capacity_alarms(capacity: Capacity, state_bytes: int) -> Iterator[Alarm]:
+    quota_bytes = capacity.quota_bytes
+    if refusing := capacity.refusing(state_bytes):
         yield Alarm("no_room", "; ".join(refusing.values()))
     if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are rejected already
         yield Alarm(
@@ -126,7 +111,8 @@ def _security_alarms(security: Security) -> Iterator[Alarm]:
         yield Alarm("issuer_failing", "; ".join(errors))
 
 
-def _raised(status: NodeStatus, state_bytes: int) -> Iterator[Alarm]:
+def _node_alarms(status: NodeStatus, state_bytes: int) -> Iterator[Alarm]:
+    """`state_bytes` is the size of all keys and values, which bounds the size of a snapshot."""
     if status.leader is None:
         yield Alarm("no_leader", status.ready_reason or "no leader is known here")
     if errors := [peer.client_url_error for peer in status.peers if peer.client_url_error]:

@@ -21,7 +21,15 @@ from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.service.resources import memory_limit
 
-MISSING = ("stopping", "other_members", "leader", "catching_up", "disk", "first_token", "leader_url")
+NOT_READY_REASONS = (
+    "stopping",
+    "other_members",
+    "leader",
+    "catching_up",
+    "disk",
+    "first_token",
+    "leader_url",
+)
 FORWARDED_METHODS = ("GET", "PUT", "POST", "DELETE")
 DENIAL_CODES = ("unauthenticated", "forbidden", "rate_limited")
 
@@ -95,14 +103,14 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     ]
     for name, help, value in numbers:
         yield Sample(name, help, float(value), {})
-    missing = readiness_problem(status, lacks_token=service.lacks_token)
-    for reason in MISSING:
+    problem = _readiness_problem(status, lacks_token=service.lacks_token)
+    for reason in NOT_READY_REASONS:
         help = (
             "1 for the reason why this node is not ready: stopping, other_members (the cluster has not "
             "formed), leader (none is known), catching_up, disk (it hangs), first_token, or leader_url "
             "(requests can't be forwarded)."
         )
-        yield Sample("not_ready", help, float(reason == missing), {"reason": reason})
+        yield Sample("not_ready", help, float(reason == problem), {"reason": reason})
     if status.log_archive is not None:
         yield from _log_archive_samples(status.log_archive)
     if status.archive is not None:
@@ -123,33 +131,20 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     for kind in ("tls", "peer_tls", "auth"):
         help = "1 if tls, peer_tls or auth is on."
         yield Sample("security_on", help, float(kind not in security.off), {"what": kind})
-    refusing = service.capacity.refusing(machine.bytes)
-    yield from capacity_samples(service.capacity, refusing)
-    quota_bytes = service.capacity.quota_bytes
-    active = alarms(status, machine.bytes, security, refusing, quota_bytes, audit.failure, machine)
-    raised = {alarm.name for alarm in active}
+    yield from _capacity_samples(service.capacity, service.capacity.refusing(machine.bytes))
+    raised = {alarm.name for alarm in alarms(service, status, security, audit)}
     for name in ALARMS:
         help = "1 while this alarm is raised."
         yield Sample("alarm", help, float(name in raised), {"alarm": name})
-    checks = status.agreement
-    yield Sample(
-        "state_hash_checks",
-        "Comparisons of this node's state hash with the leader's.",
-        checks.checks,
-        {},
-        counter=True,
-    )
-    yield Sample(
-        "state_hash_mismatches",
-        "Comparisons in which the state hashes differed. This must be 0.",
-        checks.mismatches,
-        {},
-        counter=True,
-    )
+    help = "Comparisons of this node's state hash with the leader's."
+    yield Sample("state_hash_checks", help, status.agreement.checks, {}, counter=True)
+    help = "Comparisons in which the state hashes differed. This must be 0."
+    yield Sample("state_hash_mismatches", help, status.agreement.mismatches, {}, counter=True)
 
 
-def readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
-    """Returns why the node is not ready, as one of `MISSING`, or None. /readyz gives the details."""
+def _readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
+    """Returns why the node is not ready, as one of `NOT_READY_REASONS`, or None. /readyz gives the
+    details."""
     if status.draining:
         return "stopping"
     if not status.cluster_id:
@@ -166,11 +161,7 @@ def readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
 def http_samples(counts: HttpCounts) -> Iterable[Sample]:
     """Yields the server's metrics, other than the per-request ones."""
     gauges: list[tuple[str, str, float]] = [
-        (
-            "http_requests_in_flight",
-            "Requests in progress.",
-            counts.requests_in_flight,
-        ),
+        ("http_requests_in_flight", "Requests in progress.", counts.requests_in_flight),
         ("http_connections", "Open client connections, plus HTTP/2 requests.", counts.connections_open),
     ]
     for name, help, value in gauges:
@@ -287,7 +278,7 @@ def _scrub_samples(status: ScrubStatus) -> Iterable[Sample]:
     yield Sample("scrub_lost_objects", "Objects that are damaged beyond repair.", status.lost, {})
 
 
-def capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
+def _capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
     """Yields the quota and memory metrics. `node/measures.py` reports free disk space."""
     yield Sample(
         "quota_bytes", "The limit on raftkv_store_bytes, or 0 for none.", float(capacity.quota_bytes), {}

@@ -1,0 +1,167 @@
+"""`/v1/locks` and `/v1/elections`. `service/locks.py` does the waiting."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from typing import Final
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from raftkv.api.leases import lock_client, lock_turn
+from raftkv.api.reads import linearizable_read, read_barrier
+from raftkv.api.request import Request, no_body, read_body
+from raftkv.api.writes import permit_renewal, write
+from raftkv.errors import BadRequest, LockHeld, ValueNotInline
+from raftkv.kv import record
+from raftkv.kv.operations import Condition, Delete, EndLease, Put
+from raftkv.kv.operations.delete import Deleted
+from raftkv.kv.operations.leases import LeaseEnded
+from raftkv.model import Item
+from raftkv.rest import schemas
+from raftkv.service.coordination import claim_of, claims, lock_prefix, was_released
+from raftkv.service.locks import LockRequest, acquire
+from raftkv.service.past import check_kept
+from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, parse_ttl_ms, parse_wait_s, quoted
+from raftkv.wire.problems import idempotency_mismatch
+from raftkv.wire.responses import Response, json_response
+
+LEASE_DIGITS_MAX: Final = 16  # of the lease id at the end of a lock's key
+
+
+class LockBody(msgspec.Struct, forbid_unknown_fields=True):
+    """`ttl` is the time to live of the lock's lease, `wait` the longest time to wait for the lock, and
+    `value` what other clients see. A caller that chooses the `lease` id keeps its place in the queue for
+    `ttl`, and can return to it with the same id."""
+
+    ttl: str | int | float = "10s"
+    wait: str | int | float = 0
+    value: str = ""
+    lease: str | UnsetType = UNSET
+
+
+async def take_lock(request: Request) -> Response:
+    prefix = _lock_prefix(request)
+    request.permit(Put(prefix, b""))
+    body = await read_body(request, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
+    ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
+    wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
+    value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
+    has_lease = not isinstance(body.lease, UnsetType)
+    repeats = has_lease or "Idempotency-Key" in request.headers
+    # After a leader change, the request continues there and finds its claim by this key.
+    if "Idempotency-Key" not in request.headers:
+        request.head = request.head.under_key(secrets.token_hex(16))
+    lease = lease_of(str(body.lease), "body.lease") if has_lease else _implicit_lease(request, prefix)
+    if not repeats:  # the client can't return to its claim
+        request.lease = lease
+    await _check_present(request)
+    timeout_s = request.timeout_s
+    request.timeout_s = wait_s + timeout_s  # leaves time for the response if the request is relayed
+    permit_renewal(request, (lease,))
+    check_kept(request.service.machine)
+    await lock_turn(request, prefix)
+    before = None if has_lease else request.service.machine.lookup(prefix + b"%x" % lease)
+    if before is not None:  # from an earlier request under this idempotency key
+        if not record.has_value(before, value):
+            raise idempotency_mismatch()
+        request.add_header("Raftkv-Replayed", "true")
+    lock_request = LockRequest(
+        prefix,
+        prefix + b"%x" % lease,
+        lease,
+        value,
+        timeout_s,
+        wait_s,
+        ttl_ms,
+        returns=has_lease,
+        repeats=repeats,
+        owner=request.caller.id,
+        forwards=request.may_forward,
+    )
+    try:
+        item, _, ttl_ms = await acquire(request.service, lock_request, lock_client(request))
+    except LockHeld as error:
+        if not request.caller.may_all("read", prefix):
+            error.holder = ""
+        raise
+    return json_response(
+        200, schemas.LockAcquired(token=item.create_revision, lease=f"{lease:x}", ttl_ms=ttl_ms)
+    )
+
+
+async def _check_present(request: Request) -> None:
+    """Raises ConnectionResetError if the client is gone. While this node was paused, the client may have
+    acquired and released the lock through another. Granting it again would block the other waiters."""
+    for _ in range(2):  # the loop sees the connection close only after the request
+        await asyncio.sleep(0)
+    if request.body.abandoned():
+        raise ConnectionResetError("the client is gone")
+
+
+def _implicit_lease(request: Request, prefix: bytes) -> int:
+    """Derives the lease id from the idempotency key, so that a retry finds its claim."""
+    key = request.headers["Idempotency-Key"]
+    requested = b"\0".join((request.caller.id.encode(), key.encode(), prefix))
+    return int.from_bytes(hashlib.blake2b(requested, digest_size=8).digest(), "big") >> 1 or 1
+
+
+async def get_lock(request: Request) -> Response:
+    prefix = _lock_prefix(request)
+    await no_body(request)
+    await read_barrier(request)
+    queue = [claim.item for claim in claims(request.service.machine, prefix)]
+    if sum(entry.size for entry in queue if entry.reference is not None) > request.service.list_bytes_max:
+        raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
+    order = await request.service.resolver.items(queue, request.timeout_s)
+    holder, *waiting = map(_claim, order) if order else [schemas.Claim(token=None, value=None, lease=None)]
+    return json_response(200, schemas.Lock(**holder, waiting=waiting))
+
+
+async def release_lock(request: Request) -> Response:
+    """Removes the claim with this token, whether it holds the lock or waits for it."""
+    prefix = _lock_prefix(request)
+    token = request.query.get("token")
+    if token is None:
+        raise BadRequest("query parameter token: missing; expected the token that was returned with the lock")
+    # Authorize first, since the response reveals whether the claim exists, and its lease.
+    request.admission.operation(request.caller, Put(prefix, b""))
+    await no_body(request)
+    request.check_writable()
+    await linearizable_read(request)
+    await lock_turn(request, prefix)
+    machine = request.service.machine
+    claim = claim_of(machine, prefix, token)
+    if claim is None:  # this may be a retry after a lost response
+        released = await was_released(machine, prefix, token)
+        return json_response(200, schemas.LockReleased(revision=machine.revision, released=released))
+    item = claim.item
+    lease = machine.leases.get(item.lease)
+    request.permit(Put(item.key, b""))
+    is_only_key = lease is not None and lease.keys == 1 and item.key == prefix + b"%x" % item.lease
+    result = await write(
+        request,
+        EndLease(item.lease) if is_only_key else Delete(item.key, Condition(revision=item.mod_revision)),
+    )
+    assert isinstance(result, LeaseEnded | Deleted)
+    return json_response(200, schemas.LockReleased(revision=result.revision, released=True))
+
+
+def _claim(item: Item) -> schemas.Claim:
+    return {
+        "token": item.create_revision,
+        "value": item.value.decode(errors="replace"),
+        "lease": f"{item.lease:x}" if item.lease else None,
+    }
+
+
+def _lock_prefix(request: Request) -> bytes:
+    assert request.rest is not None
+    name = decoded(request.rest, "path: name")
+    if name.endswith(b"/"):
+        raise BadRequest(f"path: name: {quoted(name)} must not end with a slash")
+    prefix = lock_prefix(check_key(name, "path: name", request.limits))
+    check_key(prefix + b"f" * LEASE_DIGITS_MAX, "path: name, with the id of a lease after it", request.limits)
+    return prefix

@@ -1,0 +1,167 @@
+"""`/v1/snapshots`, and `/v1/operations`, which reports on the snapshots that are being taken or verified."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+from raftkv.api.request import Request, Streamed, no_body
+from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.rest import schemas
+from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
+from raftkv.snapshot.codec import encode_manifest
+from raftkv.wire.parsing import decoded, quoted
+from raftkv.wire.problems import NoSuchOperation
+from raftkv.wire.responses import Response, json_response
+
+OPERATIONS_MAX = 100  # how many finished operations are remembered
+CHUNKS_SENT_MAX = 4  # concurrently; each holds about 8 MiB until the client has read it
+PIECE_BYTES = 256 << 10  # chunks are sent in pieces, so that a slow reader doesn't fill a second buffer
+_NUMBER = re.compile(rb"[0-9]{1,9}")
+
+
+async def list_snapshots(request: Request) -> Response:
+    listed = await request.service.consensus.snapshots.listed()
+    snapshots = [describe_snapshot(entry.manifest, entry.damage) for entry in listed]
+    snapshots.sort(key=lambda snapshot: snapshot["index"], reverse=True)
+    return json_response(200, schemas.SnapshotList(snapshots=snapshots))
+
+
+async def get_snapshot(request: Request) -> Response:
+    manifest = await request.service.consensus.snapshots.manifest(_id(request))
+    return json_response(200, inspect_snapshot(manifest))
+
+
+async def get_manifest(request: Request) -> Response:
+    data = encode_manifest(await request.service.consensus.snapshots.manifest(_id(request)))
+    return _octets(data, hashlib.sha256(data).hexdigest())
+
+
+async def delete_snapshot(request: Request) -> Response:
+    name = _id(request)
+    await request.service.consensus.snapshots.delete(name)
+    return json_response(200, schemas.SnapshotDeleted(deleted=name))
+
+
+class Downloads:
+    """Sends the chunks of snapshots, a few at a time."""
+
+    def __init__(self) -> None:
+        self._chunks_sent = 0
+
+    async def get_chunk(self, request: Request) -> Streamed:
+        name, number = _chunk_address(request)
+        if self._chunks_sent >= CHUNKS_SENT_MAX:
+            raise Overloaded(f"{self._chunks_sent} snapshot chunks are already being sent; try again shortly")
+        chunk, data = await request.service.consensus.snapshots.chunk(name, number)
+        return Streamed(_octets(b"", chunk.sha256), self._pieces(data))
+
+    async def _pieces(self, data: bytes) -> AsyncIterator[bytes]:
+        """Counts the chunk only from its first piece on, because a HEAD request reads none. Chunks that are
+        still being loaded are limited by the node instead."""
+        self._chunks_sent += 1
+        try:
+            for at in range(0, len(data), PIECE_BYTES):
+                yield data[at : at + PIECE_BYTES]
+        finally:
+            self._chunks_sent -= 1
+
+
+class Operations:
+    """Long-running operations. Only one of each kind runs at a time; a second request joins it."""
+
+    def __init__(self) -> None:
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._by_id: dict[str, schemas.Operation] = {}
+        self._numbers = itertools.count(1)
+
+    async def create_snapshot(self, request: Request) -> Response:
+        await no_body(request)
+        service, base_url = request.service, ""
+        if service.consensus.snapshots.publishes:
+            service.check_leads()  # a follower relays this, so the operation may run on another node
+            base_url = service.leadership.leader_url or ""
+
+        async def create() -> schemas.Snapshot:
+            return describe_snapshot(await service.consensus.snapshots.create())
+
+        return self._accept("snapshot", create, base_url)
+
+    async def verify_snapshot(self, request: Request) -> Response:
+        await no_body(request)
+        name, snapshots = _id(request), request.service.consensus.snapshots
+        await snapshots.manifest(name)  # Fail with 404 now, rather than start an operation that fails.
+
+        async def verify() -> dict[str, Any]:
+            return {**describe_snapshot(await snapshots.verify(name)), "verified": True}
+
+        return self._accept(f"verify-{name}", verify)
+
+    async def get_operation(self, request: Request) -> Response:
+        name = _id(request)
+        operation = self._by_id.get(name)
+        if operation is None:
+            raise NoSuchOperation(
+                f"no operation {quoted(name)} on this node; the last {OPERATIONS_MAX} are kept"
+            )
+        return json_response(200, operation)
+
+    async def close(self) -> None:
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _accept(self, kind: str, work: Callable[[], Awaitable[object]], base_url: str = "") -> Response:
+        running = (
+            entry for entry in self._by_id.values() if (entry["kind"], entry["state"]) == (kind, "running")
+        )
+        operation = next(running, None) or self._start(kind, work)
+        return json_response(202, operation, ("Location", f"{base_url}/v1/operations/{operation['id']}"))
+
+    def _start(self, kind: str, work: Callable[[], Awaitable[object]]) -> schemas.Operation:
+        ended = [name for name, entry in self._by_id.items() if entry["state"] != "running"]
+        for name in ended[: max(0, len(ended) - OPERATIONS_MAX + 1)]:
+            del self._by_id[name]
+        name = f"{kind}-{next(self._numbers)}"
+        operation = schemas.Operation(
+            id=name, kind=kind, state="running", progress=0.0, result=None, detail=""
+        )
+        self._by_id[name] = operation
+        self._tasks[name] = asyncio.create_task(self._run(operation, work))
+        return operation
+
+    async def _run(self, operation: schemas.Operation, work: Callable[[], Awaitable[object]]) -> None:
+        try:
+            operation.update({"result": await work(), "state": "done", "progress": 1.0})
+        except RaftkvError as error:
+            operation.update({"state": "failed", "detail": str(error)})
+        except asyncio.CancelledError:
+            operation.update({"state": "failed", "detail": "the node shut down"})
+            raise
+        finally:
+            if operation["state"] == "running":
+                operation.update({"state": "failed", "detail": "internal error"})
+            self._tasks.pop(operation["id"], None)
+
+
+def _id(request: Request) -> str:
+    assert request.rest is not None
+    return decoded(request.rest, "path: id").decode()
+
+
+def _chunk_address(request: Request) -> tuple[str, int]:
+    assert request.rest is not None
+    name, _, number = request.rest.partition(b"/")
+    if not _NUMBER.fullmatch(number):
+        raise BadRequest(f"path: the chunk number must be 0, 1, 2 and so on, not {quoted(number)}")
+    return decoded(name, "path: id").decode(), int(number)
+
+
+def _octets(data: bytes, sha256: str) -> Response:
+    return Response(200, data, DEFAULT_CONTENT_TYPE, (("ETag", f'"{sha256}"'),))
