@@ -1,10 +1,10 @@
 """Decides when the leader sends the committed log to the store. Sans-IO.
 
-The leader sends new entries every `interval_s`, which is about what losing all disks would cost. It runs one
-job at a time on a dedicated thread, so snapshot uploads don't delay it. If the store is unreachable or slow,
-the archive lags and later catches up; nothing else waits. Compaction keeps entries in the journal until the
-store has them, up to a limit. Beyond that limit the archive has a gap, which raises an alarm until a newer
-snapshot is in the store.
+The leader sends new entries every `interval_s`, which is about what losing all disks would cost, or sooner if
+there are many. It runs one job at a time on a dedicated thread, so snapshot uploads don't delay it. If the
+store is unreachable or slow, the archive lags and later catches up; nothing else waits. Compaction keeps
+entries in the journal until the store has them, up to a limit. Beyond that limit the archive has a gap, which
+raises an alarm until a newer snapshot is in the store.
 
 A new leader reads where the stored log ends, and continues from there. Two concurrent leaders do no harm
 (`stored_log.py`). Followers poll every `FOLLOWER_POLL_S`, because they must not drop unarchived entries
@@ -35,6 +35,7 @@ from raftkv.errors import RaftkvError, StoreFenced
 log = logging.getLogger("raftkv.backup")
 
 SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a job of its own
+WAITING_BYTES_MAX: Final = 1 << 20  # A small node retains only about ten times this for the store.
 SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
 RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
 STATEMENT_S: Final = 10.0  # how often an idle leader confirms that the stored log is complete
@@ -59,7 +60,8 @@ class Journal(Protocol):
 @dataclass(frozen=True, slots=True)
 class Position:
     """The node's position in the log. `term` is None unless the node is the leader and has applied its no-op.
-    Only a leader knows `log_time_ms`.
+    Only a leader knows `log_time_ms`. `urgent_index` is the first entry that is followed by at most
+    `WAITING_BYTES_MAX` of entries.
     """
 
     term: int | None
@@ -67,6 +69,7 @@ class Position:
     applied: int
     revision: int
     log_time_ms: int = 0
+    urgent_index: int = 0
 
 
 class LogShipper:
@@ -115,7 +118,9 @@ class LogShipper:
     def advance(self, now: Position, *, may_send: bool = True) -> None:
         """Starts any job that is due, if `may_send`. Call this on every tick."""
         self._note(now)
-        if not may_send or self._job_started_at is not None or self._stopped or self._clock() < self._due_at:
+        if not may_send or self._job_started_at is not None or self._stopped:
+            return
+        if self._clock() < self._due_at and not self._is_urgent(now):
             return
         if now.term is None:
             self._poll_as_follower()
@@ -126,6 +131,12 @@ class LogShipper:
             self._begin(self._newest, now)
         elif now.applied > self._newest.last or self._clock() - self._stated_at >= STATEMENT_S:
             self._send(self._newest, now)
+
+    def _is_urgent(self, now: Position) -> bool:
+        """Whether so much is waiting that compaction might drop it before the interval ends. This never
+        shortens the backoff after a failure."""
+        is_working = now.term is not None and self._checked_term == now.term and self._newest is not None
+        return is_working and self.archived < min(now.urgent_index, now.applied)
 
     # --- revisions and clocks ----------------------------------------------------------------------
 
@@ -199,7 +210,7 @@ class LogShipper:
                 log.error(
                     "log_archive_gap node=%s archived_index=%d journal_begins=%d: the entries in between "
                     "can only be restored from a later snapshot, which is being taken now. The store was "
-                    "unavailable for longer than the journal retains entries: see "
+                    "down, or slower than the writes, for longer than the journal retains entries: see "
                     "--archive-backlog-bytes-max",
                     self._node,
                     archived,
@@ -289,7 +300,7 @@ class LogShipper:
     def _sent(self, sent: Newest, cut_at: float) -> None:
         self.failures.clear()
         self.ranges += 1
-        self.bytes += sent.range.bytes
+        self.bytes += sent.range.bytes + sent.sealed_bytes
         self.archived = max(self.archived, sent.last)
         while self._revisions and self._revisions[0][0] <= sent.last:
             self._revisions.popleft()

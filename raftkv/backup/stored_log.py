@@ -45,6 +45,7 @@ class Newest:
     range: Range
     version: str | None
     stated: bool = True
+    sealed_bytes: int = 0  # the size of the range that `add` sealed before it wrote this one
 
     @property
     def last(self) -> int:
@@ -109,13 +110,14 @@ class StoredLog:
             as_of_ms=addition.as_of_ms,
         )
         entries = (*newest.range.entries, *addition.entries)
+        sealed_bytes = 0
         if sum(len(payload) for _, payload in entries) >= SEAL_BYTES:
             sealed = self._seal(head, entries)
-            entries = entries[len(sealed.entries) :]
+            entries, sealed_bytes = entries[len(sealed.entries) :], sealed.bytes
             head = head_after(sealed, head)
             if not entries:
                 head = replace(head, clocks=())
-        return self._write(head, entries, newest.version)
+        return self._write(head, entries, newest.version, sealed_bytes)
 
     def _seal(self, head: Head, entries: Sequence[Entry]) -> Range:
         """Stores a sealed range, or returns the existing one. Raises `other_history` if the two conflict."""
@@ -134,12 +136,14 @@ class StoredLog:
             return existing
         return sealed
 
-    def _write(self, head: Head, entries: Sequence[Entry], version: str | None) -> Newest:
+    def _write(
+        self, head: Head, entries: Sequence[Entry], version: str | None, sealed_bytes: int = 0
+    ) -> Newest:
         written, data = encode_range(head, entries)
         new = self._bucket.swap(self._register, data, version)
         if new is None:
             raise StoreFenced(f"another writer has written to {self._register} in {self.url}")
-        return Newest(written, new)
+        return Newest(written, new, sealed_bytes=sealed_bytes)
 
     @property
     def _register(self) -> str:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.log_shipper import Position
+from raftkv.backup.log_shipper import WAITING_BYTES_MAX, Position
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.store import BackupStore
@@ -147,6 +147,7 @@ class Snapshots:
             core.last_applied,
             engine.machine.revision,
             engine.proposals.log_time_ms if core.leading else 0,
+            engine.wal.index_with_behind(WAITING_BYTES_MAX),
         )
         membership = core.committed_membership
         wants_snapshot = self.backup.advance(

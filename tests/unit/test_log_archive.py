@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup import log_shipper
+from raftkv.backup import log_shipper, stored_log
 from raftkv.backup.bucket import Register
 from raftkv.backup.log_shipper import FOLLOWER_POLL_S, STALL_TIMEOUT_S, LogShipper, Position
 from raftkv.backup.ranges import Entry
@@ -113,9 +113,9 @@ class Node:
             self.now += 0.02
         self.advance()
 
-    def advance(self) -> None:
+    def advance(self, urgent_index: int = 0) -> None:
         self.archive.advance(
-            Position(self.term, self.journal, self.applied, self.applied * 2, self.log_time_ms)
+            Position(self.term, self.journal, self.applied, self.applied * 2, self.log_time_ms, urgent_index)
         )
 
     def ranges(self, index: int = 1) -> Iterable[Any]:
@@ -167,6 +167,26 @@ def test_at_most_one_upload_per_interval_and_few_when_idle(node: Node) -> None:
     sent = node.archive.status().ranges
     node.pass_time(60)
     assert node.archive.status().ranges <= sent + 6
+
+
+def test_a_burst_is_sent_before_the_interval_ends_but_not_during_a_backoff(node: Node) -> None:
+    node.pass_time(2)
+    for _ in range(5):
+        node.write(3)
+        node.advance(urgent_index=node.applied)
+        assert node.sent() == node.own()
+    node.bucket.unavailable = True
+    for _ in range(5):
+        node.write(3)
+        node.advance(urgent_index=node.applied)
+    assert node.archive.status().failures == 1
+
+
+def test_sealed_ranges_count_as_bytes_sent(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 1)
+    node.write(50)
+    node.pass_time(1)
+    assert node.archive.status().bytes >= sum(log_range.bytes for log_range in node.ranges()) > 0
 
 
 def test_the_store_records_the_time_up_to_which_the_log_is_complete(node: Node) -> None:
