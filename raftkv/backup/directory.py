@@ -17,6 +17,7 @@ import errno
 import fcntl
 import json
 import os
+import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -62,7 +63,7 @@ class DirectoryBucket:
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         with self._translate_errors():
             for name, data in objects:
-                _replace(self._objects / name, data)
+                _replace_unlocked(self._objects / name, data)
             _sync_directory(self._objects)
 
     def create(self, name: str, data: bytes) -> None:
@@ -193,10 +194,11 @@ class DirectoryBucket:
             ) from error
 
 
-def _write_temporary(path: Path, data: bytes) -> Path:
-    temporary = path.with_name(f"{path.name}.tmp")
+def _write_temporary(path: Path, data: bytes, suffix: str = "tmp", flag: int = os.O_TRUNC) -> Path:
+    temporary = path.with_name(f"{path.name}.{suffix}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | flag, 0o600)
     try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        with open(descriptor, "wb") as file:
             _chown_to_parent(temporary)
             file.write(data)
             file.flush()
@@ -210,6 +212,16 @@ def _write_temporary(path: Path, data: bytes) -> Path:
 
 def _replace(path: Path, data: bytes) -> None:
     os.replace(_write_temporary(path, data), path)
+
+
+def _replace_unlocked(path: Path, data: bytes) -> None:
+    """Several processes may write the same object, as the members of a restored cluster do. Each needs its
+    own temporary file. The first gets the usual name, so that `remove` also cleans up after a crash."""
+    try:
+        temporary = _write_temporary(path, data, flag=os.O_EXCL)
+    except FileExistsError:
+        temporary = _write_temporary(path, data, f"{secrets.token_hex(8)}.tmp")
+    os.replace(temporary, path)
 
 
 def _chown_to_parent(path: Path) -> None:

@@ -66,6 +66,22 @@ def test_a_damaged_register_can_be_replaced(backend: Backend) -> None:
     assert replaced.data == b"sound again"
 
 
+def test_two_processes_can_write_the_same_object_to_a_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, rename = DirectoryBucket(tmp_path), DirectoryBucket(tmp_path), os.replace
+    first.prepare()
+
+    def rename_after_another_write(source: Path, target: Path) -> None:
+        monkeypatch.setattr(os, "replace", rename)
+        second.write([("part", b"second")])
+        rename(source, target)
+
+    monkeypatch.setattr(os, "replace", rename_after_another_write)
+    first.write([("part", b"first")])
+    assert (first.read("part"), os.listdir(tmp_path / "objects")) == (b"first", ["part"])
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
     """Otherwise the nodes could not read their backup after `sudo raftkv backup rekey`."""
