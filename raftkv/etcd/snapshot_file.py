@@ -28,8 +28,9 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from raftkv.errors import ValueNotInline
 from raftkv.etcd import bbolt, stored_auth
-from raftkv.etcd.conversions import key_value, signed, stored, unsigned
+from raftkv.etcd.conversions import signed, stored, unsigned
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
 from raftkv.kv.history import Window, is_gone
@@ -41,6 +42,7 @@ from raftkv.kv.tokens import RECORDS_MAX
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.raft.protocol import WITH_LOGGED_LEASES
 from raftkv.values.resolver import STREAM_FETCH_S, Resolver, batches, blank, cold_references
+from raftkv.wire.parsing import quoted
 
 CHUNK_BYTES: Final = 128 << 10  # takes about 2 ms to build from small keys
 SOURCE: Final = "etcd"  # stands in for the old cluster's id in a restored state
@@ -154,7 +156,12 @@ class SnapshotFile:
     def _with_value(self, key: record.Key, data: record.Record) -> KeyValue:
         """While the file is measured, zeros stand in for cold values."""
         data = blank(data) if self._resolved is None else self._resolved.popleft()
-        return key_value(record.item(key, data)) if record.is_reference(data) else stored(key, data)
+        if record.is_reference(data):
+            raise ValueNotInline(
+                f"raftkv: the value of key {quoted(key)} has {record.value_length(data)} bytes, which is too "
+                "large for an etcd snapshot; delete the key, or use `raftkv snapshot create`"
+            )
+        return stored(key, data)
 
     def _key_bucket(self) -> Iterator[bbolt.Pair]:
         revision = sub = 0

@@ -479,8 +479,10 @@ async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcd
     ):
         code, text = await node.etcd.ask(f"{KV}/{method}", message, getattr(etcd, f"{method}Response"))
         assert (code, "large" in text) == (Code.FAILED_PRECONDITION, True)
-    code, _ = await node.etcd.first(f"{MAINTENANCE}/Snapshot", etcd.SnapshotRequest(), etcd.SnapshotResponse)
-    assert code == Code.FAILED_PRECONDITION
+    code, text = await node.etcd.first(
+        f"{MAINTENANCE}/Snapshot", etcd.SnapshotRequest(), etcd.SnapshotResponse
+    )
+    assert (code, "too large for an etcd snapshot" in text) == (Code.FAILED_PRECONDITION, True)
     keys = await node.etcd.ask(f"{KV}/Range", etcd.RangeRequest(**ALL, keys_only=True), etcd.RangeResponse)
     assert b"large" in [kv.key for kv in keys.kvs]
 
