@@ -1,12 +1,11 @@
-"""Every disk is lost while clients write a lot: what is then missing from the store?
+"""Measures how much data the backup store lacks when every disk is lost under heavy write load.
 
     python -m tests.campaigns.backup_load --mib-per-second 30 --seconds 300 --store s3
 
-Three nodes send their backup to a store. Clients write at a steady rate. In the midst of that, all nodes are
-killed, and the newest state is read from the store. The campaign fails if the archived log had a gap, if the
-clients could not keep up the rate, or if the store ever lacked acknowledged writes that were older than the
-archive interval and one round trip. The nodes report their archive lag continuously, and the final read
-verifies it.
+Three nodes back up to a store while clients write at a steady rate. All nodes are then killed, and the newest
+state is read from the store. The campaign fails if the archived log had a gap, if the clients could not keep
+up the rate, or if the store ever lacked acknowledged writes older than the archive interval plus one round
+trip. The nodes report their archive lag continuously, and the final read verifies it.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ from cluster.local import LocalCluster, NodeFailed, find_base_port
 from raftkv.backup.recovery import Target, recover
 from raftkv.kv.machine import Machine
 from tests.campaigns.backup_restore import wait_archived
-from tests.campaigns.plain_http import Connection, NoAnswer, NotSent
+from tests.campaigns.plain_http import Connection, NoResponse, NotSent
 from tests.campaigns.stores import new_store, store_option
 
 INTERVAL_S = 1.0  # `--archive-interval`
 WRITERS = 32
-ANSWER_S = 30.0
-LOOK_S = 0.2
-REMEMBERED_S = 60.0  # a loss of more is reported as this much
+TIMEOUT_S = 30.0
+POLL_S = 0.2
+HISTORY_S = 60.0  # a larger loss is reported as this much
 BEHIND_S_MAX = 5.0  # how far the clients may lag behind the target rate
 
 
@@ -46,7 +45,7 @@ class Failed(Exception):
 
 @dataclass(slots=True)
 class Load:
-    """Clients that write numbered values. `acknowledged`: when, which key, and the number written there."""
+    """Clients that write numbered values. `acknowledged` holds (time, key, number) for each write."""
 
     node: tuple[str, int]
     value_bytes: int
@@ -58,7 +57,7 @@ class Load:
     ended: bool = False
 
     async def run(self) -> None:
-        """Until `ended` is set."""
+        """Writes until `ended` is set."""
         numbers = itertools.count(1)
         began = time.monotonic()
         async with asyncio.TaskGroup() as group:
@@ -67,7 +66,7 @@ class Load:
 
     async def _write(self, writer: int, numbers: itertools.count[int], began: float) -> None:
         """Writes its own keys in turn, so that a key's numbers only grow."""
-        own = itertools.cycle(f"{writer}.{number}" for number in range(max(1, self.keys // WRITERS)))
+        own_keys = itertools.cycle(f"{writer}.{number}" for number in range(max(1, self.keys // WRITERS)))
         connection = Connection(self.node)
         rest = os.urandom(self.value_bytes - 8)
         while not self.ended:
@@ -75,26 +74,26 @@ class Load:
             due = began + number * self.value_bytes / self.bytes_per_second
             await asyncio.sleep(max(0.0, due - time.monotonic()))
             self.behind_s = time.monotonic() - due
-            key = next(own)
+            key = next(own_keys)
             try:
                 response = await connection.request(
-                    "PUT", f"/v1/kv/{key}", body=number.to_bytes(8) + rest, timeout_s=ANSWER_S
+                    "PUT", f"/v1/kv/{key}", body=number.to_bytes(8) + rest, timeout_s=TIMEOUT_S
                 )
-            except (NoAnswer, NotSent):
+            except (NoResponse, NotSent):
                 continue
             if response.status < 300:
-                self._note(key, number)
+                self._record(key, number)
         connection.close()
 
-    def _note(self, key: str, number: int) -> None:
+    def _record(self, key: str, number: int) -> None:
         now = time.monotonic()
         self.count += 1
         self.acknowledged.append((now, key, number))
-        while self.acknowledged[0][0] < now - REMEMBERED_S:
+        while self.acknowledged[0][0] < now - HISTORY_S:
             self.acknowledged.popleft()
 
     def lost_s(self, machine: Machine, killed_at: float) -> float:
-        """The age of the oldest acknowledged write that the machine lacks."""
+        """Returns the age of the oldest acknowledged write that the state machine lacks."""
         for at, key, number in self.acknowledged:
             item = machine.get(key.encode())
             if item is None or int.from_bytes(item.value[:8]) < number:
@@ -103,17 +102,17 @@ class Load:
 
 
 async def run(cluster: LocalCluster, load: Load, seconds: float) -> tuple[float, float]:
-    """Returns when all nodes were killed, and by how much the store lagged at most. Raises Failed."""
+    """Runs the load and kills all nodes. Returns the kill time and the highest archive lag. Raises Failed."""
     cpu_s = _cpu_s(cluster)
     writing = asyncio.create_task(load.run())
     until = time.monotonic() + seconds
     lag_s = 0.0
     while time.monotonic() < until:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
         statuses = await asyncio.to_thread(cluster.statuses)
         archives = [status["log_archive"] for status in statuses.values() if status]
-        lag_s = max(lag_s, *(each["lag_s"] for each in archives))
-        if any(each["gaps"] for each in archives):
+        lag_s = max(lag_s, *(archive["lag_s"] for archive in archives))
+        if any(archive["gaps"] for archive in archives):
             raise Failed(f"the archived log has a gap: {archives}")
     cpu_s = _cpu_s(cluster) - cpu_s
     behind_s = load.behind_s
@@ -141,8 +140,8 @@ def _cpu_s(cluster: LocalCluster) -> float:
 
 
 def cluster_at(url: str, directory: Path, nodes: int) -> LocalCluster:
-    words = ("--snapshots", url, "--archive-interval", f"{INTERVAL_S:g}s")
-    return LocalCluster(directory / "nodes", nodes=nodes, base_port=find_base_port(), extra_args=words)
+    args = ("--snapshots", url, "--archive-interval", f"{INTERVAL_S:g}s")
+    return LocalCluster(directory / "nodes", nodes=nodes, base_port=find_base_port(), extra_args=args)
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -154,7 +153,7 @@ def cluster_at(url: str, directory: Path, nodes: int) -> LocalCluster:
     type=click.IntRange(min=100),
     default=100,
     show_default=True,
-    help="With more keys, the nodes' own snapshots take more of the machine than the writes.",
+    help="With more keys, the nodes' snapshots cost more than the writes.",
 )
 @click.option("--nodes", type=click.IntRange(1, 5), default=3, show_default=True)
 @click.option(
@@ -162,7 +161,7 @@ def cluster_at(url: str, directory: Path, nodes: int) -> LocalCluster:
     type=float,
     default=0.5,
     show_default=True,
-    help="How long the store may take for what was written in one interval, in seconds.",
+    help="Seconds that the store may take to accept one interval's writes.",
 )
 @store_option
 def main(
@@ -181,7 +180,7 @@ def main(
             with cluster_at(url, directory, nodes) as cluster:
                 cluster.start_all()
                 cluster.wait_ready()
-                wait_archived(cluster)  # a new store takes a while
+                wait_archived(cluster)  # A new store takes a while to initialize.
                 leader = ("127.0.0.1", cluster.api_port(cluster.wait_leader()))
                 load = Load(leader, value_kib << 10, mib_per_second * (1 << 20), keys)
                 killed_at, lag_s = asyncio.run(run(cluster, load, seconds))

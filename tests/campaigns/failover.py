@@ -1,10 +1,9 @@
-"""PostgreSQL clusters that Patroni keeps alive by raftkv: databases and nodes are killed, paused and cut off,
-while clients write.
+"""Tests Patroni failover on raftkv: databases and nodes are killed, paused and partitioned under write load.
 
-Each transaction adds 1 to a counter and writes down the number in a row of its own. Replication is
-synchronous, so whatever was acknowledged must be there in the end, on every database. Which database is the
-primary is determined by what it acknowledged, and on which timeline, not by what Patroni reports: PostgreSQL
-begins a new timeline with each promotion.
+Each transaction increments a counter and records the new value in a row of its own. Replication is
+synchronous, so every acknowledged row must end up in every database. The check does not trust Patroni's view
+of the primary. It uses the timeline of each acknowledged commit, since PostgreSQL starts a new timeline at
+each promotion.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ from tests.campaigns.postgres import PORT, Databases, databases_on_raftkv, patro
 WRITERS = 4
 COUNTERS = 2
 ATTEMPT_SECONDS = 5.0  # then the client disconnects, and the outcome of its write is unknown
-PAUSE_SECONDS = 0.1  # between two transactions, and before another try: the machine is shared
-HANG_SECONDS = 300.0  # against hangs alone: a failover takes 25 s on a quiet machine
-SHOWN = 20  # violations: one second primary brings hundreds
-FAULT_IN_WRITES = 20  # acknowledged writes before each fault
+PAUSE_SECONDS = 0.1  # between transactions and retries, to leave CPU for the servers
+HANG_SECONDS = 300.0  # A failover takes 25 s on an idle machine.
+VIOLATIONS_SHOWN = 20  # A split brain causes hundreds of violations.
+WRITES_BEFORE_FAULT = 20  # acknowledged writes before each fault
 
 TABLES = """
 CREATE TABLE counters (id int PRIMARY KEY, value int NOT NULL);
@@ -44,7 +43,7 @@ CREATE TABLE entries (key text PRIMARY KEY, counter int NOT NULL, value int NOT 
 TIMELINE = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int"
 
 
-# --- pure: what may be acknowledged ----------------------------------------------------------------------
+# --- history checks (no I/O) -----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,33 +59,33 @@ class Commit:
     ended: float
 
 
-def judge(commits: Iterable[Commit], entries: Mapping[str, tuple[int, int]]) -> list[str]:
+def check_commits(commits: Iterable[Commit], entries: Mapping[str, tuple[int, int]]) -> list[str]:
     """Checks the final rows and returns the violations, if any."""
-    found: list[str] = []
+    violations: list[str] = []
     primaries: dict[int, str] = {}
     numbers: dict[tuple[int, int], Commit] = {}
-    newest: Commit | None = None  # of the highest timeline that had acknowledged anything, the first
-    by_end = sorted(commits, key=lambda each: each.ended)
+    newest: Commit | None = None  # the first commit on the highest timeline so far
+    by_end = sorted(commits, key=lambda commit: commit.ended)
     for commit in by_end:
         if entries.get(commit.key) != (commit.counter, commit.value):
-            found.append(f"lost: {commit}, and there is {entries.get(commit.key)}")
+            violations.append(f"lost: {commit}, but the database has {entries.get(commit.key)}")
         other = numbers.setdefault((commit.counter, commit.value), commit)
         if other is not commit:
-            found.append(f"a number was given twice: {commit} and {other}")
+            violations.append(f"a counter value was assigned twice: {commit} and {other}")
         if primaries.setdefault(commit.timeline, commit.database) != commit.database:
-            found.append(f"two primaries on one timeline: {commit} and {primaries[commit.timeline]}")
+            violations.append(f"two primaries on one timeline: {commit} and {primaries[commit.timeline]}")
         if newest is None or commit.timeline > newest.timeline:
             newest = commit
         elif commit.timeline < newest.timeline and commit.began > newest.ended:
-            found.append(f"two primaries: {commit} after {newest}")
-    return found
+            violations.append(f"two primaries: {commit} after {newest}")
+    return violations
 
 
 # --- clients ---------------------------------------------------------------------------------------------
 
 
 class Writer:
-    """Writes at whichever database takes it, one transaction after the other."""
+    """Runs one transaction after another on whichever database accepts writes."""
 
     def __init__(self, name: str, databases: Databases, random: Random, commits: list[Commit]) -> None:
         self._name = name
@@ -107,7 +106,7 @@ class Writer:
                 while True:
                     self._commits.append(await self._transaction(connection, database))
                     await asyncio.sleep(PAUSE_SECONDS)
-            except FAILURES:  # it is a replica, or no longer the primary, or gone
+            except FAILURES:  # It is a replica, was demoted, or is down.
                 await asyncio.sleep(PAUSE_SECONDS)
             finally:
                 connection.terminate()
@@ -131,7 +130,7 @@ class Writer:
         return Commit(key, counter, value, database, timeline, began, time.monotonic())
 
 
-# PostgreSQL's refusals, and connections that break or never come about. asyncpg calls it internal when one
+# PostgreSQL's errors, and failed or broken connections. asyncpg raises an internal error if a connection
 # breaks between two queries.
 FAILURES = (
     asyncpg.PostgresError,
@@ -153,7 +152,7 @@ async def connect(databases: Databases, database: str) -> Any:
     )
 
 
-async def ask(databases: Databases, database: str, query: str) -> list[Any]:
+async def fetch_rows(databases: Databases, database: str, query: str) -> list[Any]:
     """Returns the rows, or none if the database does not respond."""
     try:
         connection = await connect(databases, database)
@@ -175,12 +174,12 @@ class Report:
     violations: list[str] = field(default_factory=list)
     faults: Tally[str] = field(default_factory=Tally)
     commits: int = 0
-    failovers_s: list[float] = field(default_factory=list)  # without an acknowledged write
+    failovers_s: list[float] = field(default_factory=list)  # time without an acknowledged write
 
     def lines(self) -> list[str]:
-        waits = ", ".join(f"{each:.0f}" for each in sorted(self.failovers_s)) or "none"
+        waits = ", ".join(f"{seconds:.0f}" for seconds in sorted(self.failovers_s)) or "none"
         return [
-            *self.violations[:SHOWN],
+            *self.violations[:VIOLATIONS_SHOWN],
             f"faults: {', '.join(f'{count} {name}' for name, count in sorted(self.faults.items()))}",
             f"failovers, in seconds: {waits}",
             f"{self.commits} transactions acknowledged, {len(self.violations)} violations",
@@ -191,17 +190,17 @@ class Failovers:
     """Injects faults one at a time, each after the cluster has fully recovered."""
 
     def __init__(
-        self, cluster: LocalCluster, databases: Databases, links: Network, say: Callable[[str], None]
+        self, cluster: LocalCluster, databases: Databases, links: Network, echo: Callable[[str], None]
     ) -> None:
         self.report = Report()
         self._cluster = cluster
         self._databases = databases
         self._links = links
-        self._say = say
+        self._echo = echo
         self._commits: list[Commit] = []
 
     async def run(self, faults: Iterable[str], random: Random) -> Report:
-        await self._until("the databases replicate", self._is_whole)
+        await self._until("the databases replicate", self._is_healthy)
         await self._make_tables()
         async with asyncio.TaskGroup() as group:
             writers = [
@@ -209,19 +208,19 @@ class Failovers:
                 for number in range(WRITERS)
             ]
             for fault in faults:
-                await self._acknowledged(FAULT_IN_WRITES)
-                self._say(f"{len(self._commits)} transactions; {fault}")
+                await self._acknowledged(WRITES_BEFORE_FAULT)
+                self._echo(f"{len(self._commits)} transactions; {fault}")
                 await FAULTS[fault](self)
                 self.report.faults[fault] += 1
-                await self._until("the databases replicate", self._is_whole)
-            await self._acknowledged(FAULT_IN_WRITES)
+                await self._until("the databases replicate", self._is_healthy)
+            await self._acknowledged(WRITES_BEFORE_FAULT)
             for writer in writers:
                 writer.cancel()
         await self._compare()
         self.report.commits = len(self._commits)
         return self.report
 
-    # --- faults that PostgreSQL must be moved for ------------------------------------------------------
+    # --- faults that must cause a failover -------------------------------------------------------------
 
     async def kill_primary(self) -> None:
         primary = self._commits[-1].database
@@ -242,7 +241,7 @@ class Failovers:
         self._databases.resume(primary)
 
     async def cut_primary_off(self) -> None:
-        """From raftkv alone: clients and replicas still reach it."""
+        """Partitions the primary from raftkv only. Clients and replicas still reach it."""
         primary = self._commits[-1].database
         self._links.cut(both_ways([primary], self._cluster.names))
         await self._failover(primary)
@@ -254,25 +253,26 @@ class Failovers:
         async def moved() -> bool:
             return self._commits[-1].timeline > last.timeline
 
-        await self._until(f"another database than {former} takes writes", moved)
-        first = next(each for each in self._commits if each.timeline > last.timeline)
+        await self._until(f"a database other than {former} accepts writes", moved)
+        first = next(commit for commit in self._commits if commit.timeline > last.timeline)
         last = max(
-            (each for each in self._commits if each.timeline == last.timeline), key=lambda each: each.ended
+            (commit for commit in self._commits if commit.timeline == last.timeline),
+            key=lambda commit: commit.ended,
         )
         self.report.failovers_s.append(first.ended - last.ended)
 
-    # --- faults that it must not be moved for ----------------------------------------------------------
+    # --- faults that must not cause a failover ----------------------------------------------------------
 
     async def kill_store_leader(self) -> None:
         leader = self._cluster.wait_leader()
-        await self._stays(self._cluster.kill, leader)
+        await self._expect_no_failover(self._cluster.kill, leader)
 
     async def restart_store(self) -> None:
         for name in self._cluster.names:
-            await self._stays(self._cluster.stop, name)
+            await self._expect_no_failover(self._cluster.stop, name)
 
-    async def _stays(self, end: Callable[[str], object], node: str) -> None:
-        """Ends the node, and starts it when Patroni has renewed the primary's lease without it."""
+    async def _expect_no_failover(self, end: Callable[[str], object], node: str) -> None:
+        """Stops the node, and restarts it once Patroni has renewed the primary's lease without it."""
         before = self._commits[-1]
         await asyncio.to_thread(end, node)
         left_ms: list[int] = []
@@ -284,14 +284,16 @@ class Failovers:
         await self._until("the primary's lease is renewed", renewed)
         self._cluster.start(node)
         await asyncio.to_thread(self._cluster.wait_ready, [node])
-        await self._acknowledged(FAULT_IN_WRITES)
+        await self._acknowledged(WRITES_BEFORE_FAULT)
         after = self._commits[-1]
         if (after.database, after.timeline) != (before.database, before.timeline):
-            self.report.violations.append(f"a failover without need, as {node} ended: {before}, {after}")
+            self.report.violations.append(f"unnecessary failover after {node} stopped: {before}, {after}")
 
     def _primary_lease_left_ms(self) -> list[int]:
-        """Nothing while raftkv has no leader. Each Patroni has a lease with its own key, and the
-        primary's has the leader's key, too."""
+        """Returns the remaining TTL of the primary's lease, or an empty list while raftkv has no leader.
+
+        Each Patroni has a lease with its member key. The primary's lease also holds the leader key.
+        """
         for name in self._cluster.names:
             code, body = self._cluster.get(name, "/v1/leases")
             if code == 200:
@@ -305,25 +307,25 @@ class Failovers:
         deadline = time.monotonic() + HANG_SECONDS
         while not await holds():
             if time.monotonic() > deadline:
-                raise TimeoutError(f"after {HANG_SECONDS:.0f} s, this does not hold: {what}")
+                raise TimeoutError(f"timed out after {HANG_SECONDS:.0f} s waiting until {what}")
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _acknowledged(self, count: int) -> None:
-        wanted = len(self._commits) + count
+        target = len(self._commits) + count
 
         async def enough() -> bool:
-            return len(self._commits) >= wanted
+            return len(self._commits) >= target
 
         await self._until(f"{count} more transactions are acknowledged", enough)
 
-    async def _is_whole(self) -> bool:
+    async def _is_healthy(self) -> bool:
         """Returns whether all databases but one are replicas and raftkv knows the failover candidate."""
         return await self._primary() is not None and await asyncio.to_thread(self._databases.has_standby)
 
     async def _primary(self) -> str | None:
-        """The database that all others replicate."""
+        """Returns the database that all others replicate from."""
         for database in self._databases.names:
-            rows = await ask(self._databases, database, "SELECT state FROM pg_stat_replication")
+            rows = await fetch_rows(self._databases, database, "SELECT state FROM pg_stat_replication")
             if [row["state"] for row in rows] == ["streaming"] * (len(self._databases.names) - 1):
                 return database
         return None
@@ -339,17 +341,20 @@ class Failovers:
         await connection.close()
 
     async def _compare(self) -> None:
-        """Every database must get to have every acknowledged row, and all the same ones."""
-        kept: dict[str, dict[str, tuple[int, int]]] = {}
+        """Waits until all databases have the same rows, and checks that no acknowledged row is missing."""
+        rows_by_database: dict[str, dict[str, tuple[int, int]]] = {}
 
         async def same() -> bool:
             for database in self._databases.names:
-                rows = await ask(self._databases, database, "SELECT key, counter, value FROM entries")
-                kept[database] = {row["key"]: (row["counter"], row["value"]) for row in rows}
-            return all(kept.values()) and len({frozenset(each.items()) for each in kept.values()}) == 1
+                rows = await fetch_rows(self._databases, database, "SELECT key, counter, value FROM entries")
+                rows_by_database[database] = {row["key"]: (row["counter"], row["value"]) for row in rows}
+            return (
+                all(rows_by_database.values())
+                and len({frozenset(rows.items()) for rows in rows_by_database.values()}) == 1
+            )
 
         await self._until("all databases have the same rows", same)
-        self.report.violations += judge(self._commits, kept[self._databases.names[0]])
+        self.report.violations += check_commits(self._commits, rows_by_database[self._databases.names[0]])
 
 
 FAULTS = {
@@ -363,34 +368,34 @@ FAULTS = {
 
 # After a pause, Patroni 3.0.2 (Debian 12) overwrites the leader key without checking its current holder. That
 # leaves two primaries and loses writes that one of them acknowledged. No store can prevent this.
-STANDSTILLS = {"pause-primary", "pause-patroni"}
-STANDS_STILL_SINCE = (3, 0, 3)
+PAUSE_FAULTS = {"pause-primary", "pause-patroni"}
+PAUSE_FIXED_IN = (3, 0, 3)
 
 
 def run(
-    faults: Sequence[str], *, seed: int, databases: int = 3, say: Callable[[str], None] = print
+    faults: Sequence[str], *, seed: int, databases: int = 3, echo: Callable[[str], None] = print
 ) -> Report:
     with databases_on_raftkv(databases) as (cluster, running, links):
-        return asyncio.run(Failovers(cluster, running, links, say).run(faults, Random(seed)))
+        return asyncio.run(Failovers(cluster, running, links, echo).run(faults, Random(seed)))
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--rounds", default=1, show_default=True, help="Of all faults, each round in another order.")
+@click.option("--rounds", default=1, show_default=True, help="Each round runs all faults in a new order.")
 @click.option("--seed", default=None, type=int, help="Of the order.  [default: drawn]")
-@click.option("--fault", "only", multiple=True, type=click.Choice(list(FAULTS)), help="Only this one.")
+@click.option("--fault", "only", multiple=True, type=click.Choice(list(FAULTS)), help="Run only this fault.")
 def main(rounds: int, seed: int | None, only: tuple[str, ...]) -> None:
-    """PostgreSQL with Patroni on raftkv, under faults. Exit code 1: a promise broke."""
-    if why_not := unavailable():
-        raise click.UsageError(why_not)
+    """Runs PostgreSQL with Patroni on raftkv under faults. Exits 1 on a violation."""
+    if reason := unavailable():
+        raise click.UsageError(reason)
     seed = random.SystemRandom().randrange(2**32) if seed is None else seed
     click.echo(f"seed {seed}")
     kinds = only or tuple(FAULTS)
-    if not only and patroni_release() < STANDS_STILL_SINCE:
-        kinds = tuple(kind for kind in kinds if kind not in STANDSTILLS)
-        click.echo(f"left out, since this Patroni fails by itself: {', '.join(sorted(STANDSTILLS))}")
+    if not only and patroni_release() < PAUSE_FIXED_IN:
+        kinds = tuple(kind for kind in kinds if kind not in PAUSE_FAULTS)
+        click.echo(f"skipped because of a bug in this Patroni release: {', '.join(sorted(PAUSE_FAULTS))}")
     order = Random(seed)
     faults = [fault for _ in range(rounds) for fault in order.sample(kinds, len(kinds))]
-    report = run(faults, seed=seed, say=click.echo)
+    report = run(faults, seed=seed, echo=click.echo)
     for line in report.lines():
         click.echo(line)
     sys.exit(bool(report.violations))

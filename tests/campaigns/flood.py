@@ -2,8 +2,8 @@
 
     python -m tests.campaigns.flood URL --idle N --dripping N [--ca-file FILE]
 
-Prints a line of JSON when all connections are open (`standing`), and another when its stdin ends: what the
-nodes did to them. A dripping connection that is cut is replaced, so that there are always as many.
+It prints a line of JSON when all connections are open (`standing`), and their statistics when its stdin
+closes. A slow connection that the node closes is replaced, so their number stays constant.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ import uvloop
 from loadtest.bench.processes import die_with_parent
 from raftkv.net.tls.contexts import client_context
 
-CONNECTING_MAX = 64  # at once: a flood of connections, not of handshakes
+CONNECTING_MAX = 64  # concurrent attempts; the test is about open connections, not handshakes
 CONNECT_SECONDS = 20.0
 DRIP_SECONDS = 1.0
 TICK_SECONDS = 0.05
@@ -38,13 +38,13 @@ FILES_RESERVED = 100
 
 
 @dataclass
-class Seen:
+class Stats:
     """Connection statistics. `cut_after_s` runs from a slow connection's first byte to its close."""
 
     idle_lost: int = 0
     cut_after_s: list[float] = field(default_factory=list)
     dripping_longest_s: float = 0.0  # among those still open at the end
-    failed: int = 0  # attempts to connect that failed; they are repeated
+    failed: int = 0  # failed connection attempts, which are retried
 
 
 class _Connection(asyncio.Protocol):
@@ -80,10 +80,10 @@ class _Flood:
         self._idle = idle
         self._slots: list[_Connection | None] = [None] * dripping
         self._connecting = asyncio.Semaphore(CONNECTING_MAX)
-        self.seen = Seen()
+        self.stats = Stats()
 
     async def run(self) -> None:
-        """Few tasks and timers: the nodes are to be measured beside this, not this."""
+        """Uses few tasks and timers, so that it takes little CPU from the nodes under test."""
         loop = asyncio.get_running_loop()
         lines = asyncio.StreamReader()
         await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
@@ -91,19 +91,19 @@ class _Flood:
         async with asyncio.TaskGroup() as group:
             self._group = group
             ticking = group.create_task(self._tick())
-            while None in self._slots:  # noqa: ASYNC110 filled by many
+            while None in self._slots:  # noqa: ASYNC110  # many tasks fill the slots
                 await asyncio.sleep(TICK_SECONDS)
             print(json.dumps({"standing": self._idle + len(self._slots)}), flush=True)
             await lines.read()
-            self.seen.dripping_longest_s = max(self._standing(loop.time()), default=0.0)
-            print(json.dumps(asdict(self.seen)), flush=True)
+            self.stats.dripping_longest_s = max(self._open_durations(loop.time()), default=0.0)
+            print(json.dumps(asdict(self.stats)), flush=True)
             ticking.cancel()
             os._exit(0)  # the connections end with the process
 
-    def _standing(self, now_s: float) -> Iterator[float]:
-        for each in self._slots:
-            if each is not None and each.first_byte_s is not None:
-                yield now_s - each.first_byte_s
+    def _open_durations(self, now_s: float) -> Iterator[float]:
+        for slot in self._slots:
+            if slot is not None and slot.first_byte_s is not None:
+                yield now_s - slot.first_byte_s
 
     async def _connect(self, ended: Callable[[_Connection], None]) -> _Connection:
         async with self._connecting, asyncio.timeout(CONNECT_SECONDS):
@@ -113,7 +113,7 @@ class _Flood:
         return protocol
 
     def _idle_ended(self, _: _Connection) -> None:
-        self.seen.idle_lost += 1
+        self.stats.idle_lost += 1
 
     async def _tick(self) -> None:
         """Sends one byte per second on each slow connection, in batches, and replaces closed ones."""
@@ -133,11 +133,11 @@ class _Flood:
             connection = await self._connect(lambda ended: self._cut(slot, ended))
             self._slots[slot] = None if connection.lost else connection
         except OSError:
-            self.seen.failed += 1
+            self.stats.failed += 1
 
     def _cut(self, slot: int, connection: _Connection) -> None:
         if connection.first_byte_s is not None:
-            self.seen.cut_after_s.append(asyncio.get_running_loop().time() - connection.first_byte_s)
+            self.stats.cut_after_s.append(asyncio.get_running_loop().time() - connection.first_byte_s)
         if self._slots[slot] is connection:
             self._slots[slot] = None
 
@@ -148,15 +148,15 @@ def main() -> None:
     parser.add_argument("--idle", type=int, required=True)
     parser.add_argument("--dripping", type=int, required=True)
     parser.add_argument("--ca-file", type=Path)
-    chosen = parser.parse_args()
+    options = parser.parse_args()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    if hard != resource.RLIM_INFINITY and hard < chosen.idle + chosen.dripping + FILES_RESERVED:
-        sys.exit(f"this process may have {hard} files open, too few for so many connections: ulimit -Hn")
-    tls = client_context(chosen.ca_file) if chosen.ca_file else None
+    if hard != resource.RLIM_INFINITY and hard < options.idle + options.dripping + FILES_RESERVED:
+        sys.exit(f"the limit of {hard} open files is too low for this many connections: raise ulimit -Hn")
+    tls = client_context(options.ca_file) if options.ca_file else None
 
     async def flood() -> None:
-        await _Flood(chosen.url, chosen.idle, chosen.dripping, tls).run()
+        await _Flood(options.url, options.idle, options.dripping, tls).run()
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(flood())
@@ -168,22 +168,22 @@ class Flooding:
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
-    def end(self) -> Seen:
+    def end(self) -> Stats:
         """Stops the process and returns its statistics."""
         out, _ = self._process.communicate("", timeout=30)
-        return Seen(**json.loads(out.splitlines()[-1]))
+        return Stats(**json.loads(out.splitlines()[-1]))
 
-    def _wait_standing(self) -> None:
+    def _wait_open(self) -> None:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if "standing" not in line:
-            raise RuntimeError(f"the flood did not get its connections: {line or 'see above'}")
+            raise RuntimeError(f"the flood could not open its connections: {line or 'see above'}")
 
 
 @contextmanager
 def flooding(url: str, *, idle: int, dripping: int, ca_file: Path | None = None) -> Iterator[Flooding]:
-    """Returns once all connections stand."""
-    words: list[Any] = [
+    """Starts the flood process, and yields once all its connections are open."""
+    args: list[Any] = [
         sys.executable,
         "-m",
         "tests.campaigns.flood",
@@ -193,18 +193,18 @@ def flooding(url: str, *, idle: int, dripping: int, ca_file: Path | None = None)
         "--dripping",
         dripping,
     ]
-    words += ["--ca-file", ca_file] if ca_file else []
+    args += ["--ca-file", ca_file] if ca_file else []
     process = subprocess.Popen(
-        [str(word) for word in words],
+        [str(word) for word in args],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
         preexec_fn=die_with_parent(os.getpid()),
     )
     try:
-        made = Flooding(process)
-        made._wait_standing()
-        yield made
+        handle = Flooding(process)
+        handle._wait_open()
+        yield handle
     finally:
         process.kill()
         process.wait()

@@ -1,4 +1,4 @@
-"""Client histories and the consistency checks on them. PURE.
+"""Client histories and their consistency checks.
 
 A `Record` is one operation of one client, over all its attempts. Its outcome is one of
 
@@ -6,9 +6,9 @@ A `Record` is one operation of one client, over all its attempts. Its outcome is
 - `not_applied`: it never took effect and never will;
 - `unknown`: it may take effect at any time after `invoked`, or never.
 
-The key's first path segment says which model it follows: `register/…`, `append/…`, `counter/…`; `pair/…` is
-a register too, kept in two keys that one transaction writes and one list reads.
-Checks: linearizability of each key, each append exactly once, one order of revisions in real time.
+The key's first path segment selects its model: `register/…`, `append/…` or `counter/…`. `pair/…` is a
+register that is stored in two keys, written by one transaction and read by one list.
+The checks are per-key linearizability, exactly-once appends, and a revision order that respects real time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TOKEN_END = ";"  # closes each token in an append key's value
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Times are seconds of one monotonic clock. `completed` is None where the client was still waiting."""
+    """Times are seconds on one monotonic clock. `completed` is None if the client was still waiting."""
 
     client: str
     key: str
@@ -48,7 +48,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     store_revision: int | None = None  # the Raftkv-Revision response header
     nodes: tuple[str, ...] = ()  # the node of each attempt, in order
     idempotency_key: str | None = None
-    detail: str = ""  # the last thing that went wrong
+    detail: str = ""  # the last error
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Violation:
 
 
 class Recorder:
-    """Collects records. An operation that never ended is in `records()` as one of unknown outcome."""
+    """Collects records. `records()` reports an unfinished operation with an unknown outcome."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -130,7 +130,7 @@ class Recorder:
 
 
 def save(path: Path, records: Iterable[Record]) -> None:
-    """One JSON object a line."""
+    """Writes one JSON object per line."""
     encoder = msgspec.json.Encoder()
     path.write_bytes(b"".join(encoder.encode(record) + b"\n" for record in records))
 
@@ -140,11 +140,11 @@ def load(path: Path) -> list[Record]:
     return [decoder.decode(line) for line in path.read_bytes().splitlines()]
 
 
-# --- judgements ----------------------------------------------------------------------------------------
+# --- checks ---------------------------------------------------------------------------------------------
 
 
-def judge(records: Sequence[Record], *, steps_max: int = lin.STEPS_MAX) -> list[Violation]:
-    """Every promise that the history breaks. A search that was given up is one: it proved nothing."""
+def check(records: Sequence[Record], *, steps_max: int = lin.STEPS_MAX) -> list[Violation]:
+    """Returns all violations in the history. An undecided search counts as one, since it proves nothing."""
     return [
         *linearizability_violations(records, steps_max=steps_max),
         *append_violations(records),
@@ -162,18 +162,18 @@ def by_key(records: Iterable[Record]) -> dict[str, list[Record]]:
 def linearizability_violations(
     records: Iterable[Record], *, steps_max: int = lin.STEPS_MAX
 ) -> list[Violation]:
-    found = []
-    for key, mine in by_key(records).items():
-        verdict = _verdict(key, mine, steps_max)
+    violations = []
+    for key, key_records in by_key(records).items():
+        verdict = _verdict(key, key_records, steps_max)
         if verdict.linearizable is None:
-            evidence = f"undecided after {verdict.steps} configurations of {len(mine)} operations"
-            found.append(Violation("linearizability", key, evidence, tuple(mine)))
+            evidence = f"undecided after {verdict.steps} configurations of {len(key_records)} operations"
+            violations.append(Violation("linearizability", key, evidence, tuple(key_records)))
         elif not verdict.linearizable:
-            last = f"after {_told(verdict.longest[-1])}" if verdict.longest else "at the start"
-            stuck = "; ".join(_told(operation) for operation in verdict.stuck)
+            last = f"after {_describe(verdict.longest[-1])}" if verdict.longest else "at the start"
+            stuck = "; ".join(_describe(operation) for operation in verdict.stuck)
             evidence = f"{len(verdict.longest)} operations in order, and {last} none of these fits: {stuck}"
-            found.append(Violation("linearizability", key, evidence, tuple(mine)))
-    return found
+            violations.append(Violation("linearizability", key, evidence, tuple(key_records)))
+    return violations
 
 
 def _verdict(key: str, records: Sequence[Record], steps_max: int) -> lin.Verdict:
@@ -190,10 +190,10 @@ def _verdict(key: str, records: Sequence[Record], steps_max: int) -> lin.Verdict
     )
 
 
-def _told(operation: lin.Operation) -> str:
+def _describe(operation: lin.Operation) -> str:
     end = "never" if operation.completed is None else f"{operation.completed:.4f}"
-    answer = "" if operation.completed is None else f" -> {operation.result!r}"
-    return f"[{operation.invoked:.4f} {end}] {operation.client} {operation.call}{answer}"
+    suffix = "" if operation.completed is None else f" -> {operation.result!r}"
+    return f"[{operation.invoked:.4f} {end}] {operation.client} {operation.call}{suffix}"
 
 
 def _counts(record: Record) -> bool:
@@ -203,7 +203,7 @@ def _counts(record: Record) -> bool:
 def operation(record: Record) -> lin.Operation:
     completed = record.completed if record.outcome == "ok" else None
     result: object = record.result.encode() if isinstance(record.result, str) else record.result
-    if record.kind == "put" and result is None:  # the answer did not say whether it created the key
+    if record.kind == "put" and result is None:  # The response did not say whether the key was created.
         result = lin.ANY
     return lin.Operation(_call(record), result, record.invoked, completed, record.client)
 
@@ -231,32 +231,32 @@ def _value(record: Record) -> bytes:
 
 
 def append_violations(records: Iterable[Record]) -> list[Violation]:
-    """Checks that the last read of each append-only key has every acknowledged token once, every
-    unknown one at most once, no other; and a client's acknowledged tokens in the order it sent them.
+    """Checks the last read of each append-only key.
 
-    Linearizability implies all this where the key was read after its last append; a separate check is
-    easier to understand. A key without such a read is skipped.
+    It must hold each acknowledged token exactly once, each token with an unknown outcome at most once, and no
+    others. A client's acknowledged tokens must be in the order sent. Linearizability implies all this, but a
+    separate check gives clearer messages. A key that was not read after its last append is skipped.
     """
-    found = []
-    for key, mine in by_key(records).items():
-        appends = [record for record in mine if record.kind == "append"]
-        reads = [record for record in mine if record.kind == "get" and record.outcome == "ok"]
-        grew = len(appends) > 0 and all(record.kind in ("append", "get") for record in mine)
+    violations = []
+    for key, key_records in by_key(records).items():
+        appends = [record for record in key_records if record.kind == "append"]
+        reads = [record for record in key_records if record.kind == "get" and record.outcome == "ok"]
+        grew = len(appends) > 0 and all(record.kind in ("append", "get") for record in key_records)
         if not grew or not reads:
             continue
         last = max(reads, key=lambda record: record.invoked)
         if any(_completed(record) >= last.invoked for record in appends if record.outcome == "ok"):
             continue
         value = last.result if isinstance(last.result, str) else ""
-        found += [
+        violations += [
             Violation("append", key, evidence, (last, *culprits))
-            for evidence, culprits in _append_faults(appends, value)
+            for evidence, culprits in _append_problems(appends, value)
         ]
-    return found
+    return violations
 
 
-def _append_faults(appends: Sequence[Record], value: str) -> list[tuple[str, list[Record]]]:
-    faults: list[tuple[str, list[Record]]] = []
+def _append_problems(appends: Sequence[Record], value: str) -> list[tuple[str, list[Record]]]:
+    problems: list[tuple[str, list[Record]]] = []
     tokens = [token + TOKEN_END for token in value.split(TOKEN_END)[:-1]]
     times = Tally(tokens)
     position = {token: at for at, token in enumerate(tokens)}
@@ -264,12 +264,12 @@ def _append_faults(appends: Sequence[Record], value: str) -> list[tuple[str, lis
     for token, record in sent.items():
         count = times[token or ""]
         if record.outcome == "ok" and count == 0:
-            faults.append((f"acknowledged {token!r} is lost", [record]))
+            problems.append((f"acknowledged {token!r} is lost", [record]))
         if record.outcome == "not_applied" and count > 0:
-            faults.append((f"{token!r} is there, though its write was said not to be applied", [record]))
+            problems.append((f"{token!r} is present, but its write was reported as not applied", [record]))
         if count > 1:
-            faults.append((f"{token!r} is there {count} times", [record]))
-    faults += [(f"{token!r} was never sent", []) for token in times if token not in sent]
+            problems.append((f"{token!r} appears {count} times", [record]))
+    problems += [(f"{token!r} was never sent", []) for token in times if token not in sent]
     for client in {record.client for record in appends}:
         acknowledged = sorted(
             (record for record in appends if record.client == client and record.outcome == "ok"),
@@ -277,53 +277,55 @@ def _append_faults(appends: Sequence[Record], value: str) -> list[tuple[str, lis
         )
         for before, after in pairwise(acknowledged):
             if position.get(before.value or "", -1) > position.get(after.value or "", len(tokens)):
-                faults.append((f"{after.value!r} stands before {before.value!r}", [before, after]))
-    return faults
+                problems.append((f"{after.value!r} precedes {before.value!r}", [before, after]))
+    return problems
 
 
 def revision_violations(records: Iterable[Record]) -> list[Violation]:
     """Checks that revisions order the writes to all keys. No two writes share one, a write that began after
     another was acknowledged has a higher one, and a linearizable read sees every revision acknowledged before
     it began."""
-    found = []
-    answered = [record for record in records if record.outcome == "ok"]
-    writes = [record for record in answered if record.revision is not None]
+    violations = []
+    completed = [record for record in records if record.outcome == "ok"]
+    writes = [record for record in completed if record.revision is not None]
     writes.sort(key=lambda record: record.revision or 0)
     for before, after in pairwise(writes):
         if before.revision == after.revision:
-            evidence = f"revision {after.revision} was given to two writes"
-            found.append(Violation("revision", after.key, evidence, (before, after)))
-    found += _late(writes, lambda record: record.revision or 0, "a write got")
-    reads = [record for record in answered if record.kind == "get" and record.store_revision is not None]
-    found += _late(
-        [*writes, *reads], lambda record: record.revision or record.store_revision or 0, "a read was of"
+            evidence = f"revision {after.revision} was assigned to two writes"
+            violations.append(Violation("revision", after.key, evidence, (before, after)))
+    violations += _stale_revisions(writes, lambda record: record.revision or 0, "a write got")
+    reads = [record for record in completed if record.kind == "get" and record.store_revision is not None]
+    violations += _stale_revisions(
+        [*writes, *reads], lambda record: record.revision or record.store_revision or 0, "a read saw"
     )
-    return found
+    return violations
 
 
-def _late(records: Sequence[Record], revision: Callable[[Record], int], what: str) -> list[Violation]:
+def _stale_revisions(
+    records: Sequence[Record], revision: Callable[[Record], int], what: str
+) -> list[Violation]:
     """Finds responses whose revision is below that of a write acknowledged before they were invoked."""
-    found = []
+    violations = []
     acknowledged = sorted((record for record in records if record.revision is not None), key=_completed)
     highest: Record | None = None
     at = 0
-    for record in sorted(records, key=lambda each: each.invoked):
+    for record in sorted(records, key=lambda item: item.invoked):
         while at < len(acknowledged) and _completed(acknowledged[at]) < record.invoked:
             if highest is None or (acknowledged[at].revision or 0) > (highest.revision or 0):
                 highest = acknowledged[at]
             at += 1
         if highest is not None and revision(record) < (highest.revision or 0):
             evidence = f"{what} revision {revision(record)} after {highest.revision} was acknowledged"
-            found.append(Violation("revision", record.key, evidence, (highest, record)))
-    return found
+            violations.append(Violation("revision", record.key, evidence, (highest, record)))
+    return violations
 
 
 def _completed(record: Record) -> float:
-    assert record.completed is not None, "an answered operation has a time"
+    assert record.completed is not None, "a completed operation has a completion time"
     return record.completed
 
 
-# --- figures -------------------------------------------------------------------------------------------
+# --- statistics ----------------------------------------------------------------------------------------
 
 
 def acknowledged_writes(records: Iterable[Record]) -> list[Record]:
@@ -331,19 +333,19 @@ def acknowledged_writes(records: Iterable[Record]) -> list[Record]:
 
 
 def write_gap(records: Iterable[Record], start: float, end: float) -> tuple[float, float]:
-    """(seconds, since when) of the longest stretch of [start, end] in which no write was acknowledged."""
+    """Returns the length and start of the longest interval in [start, end] without an acknowledged write."""
     times = sorted(_completed(record) for record in acknowledged_writes(records))
     moments = [start, *(time for time in times if start < time < end), end]
     return max((after - before, before) for before, after in pairwise(moments))
 
 
 def resumed_after_s(records: Iterable[Record], moment: float) -> float | None:
-    """Until the first acknowledgement of a write that was sent after `moment`; None where none came."""
+    """Returns the time until a write sent after `moment` was acknowledged, or None if none was."""
     times = [_completed(record) for record in acknowledged_writes(records) if record.invoked > moment]
     return min(times) - moment if times else None
 
 
 def outcomes(records: Iterable[Record]) -> dict[str, int]:
-    """How many operations of each kind ended in each way: `{"put ok": 812, …}`, in order of name."""
+    """Counts the operations by kind and outcome, as in `{"put ok": 812, …}`, sorted by name."""
     tally = Tally(f"{record.kind} {record.outcome}" for record in records)
     return dict(sorted(tally.items()))

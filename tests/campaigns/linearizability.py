@@ -1,34 +1,32 @@
-"""Is a recorded history linearizable? The Wing–Gong–Lowe search, one key at a time. PURE.
+"""A linearizability checker: the Wing–Gong–Lowe search, one key at a time.
 
-A history is linearizable when its operations can be put in one order that a single-threaded store could
-have produced, and that respects real time: what completed before another was invoked precedes it.
-Linearizability is local (Herlihy and Wing 1990, theorem 1), so a history of many keys is checked key by key.
+A history is linearizable if its operations have a total order that a single-threaded store could have
+produced and that respects real time: an operation that completed before another was invoked precedes it.
+Linearizability is local (Herlihy and Wing 1990, theorem 1), so each key is checked separately.
 
-An operation whose outcome is unknown may take effect at any moment after its invocation, or never; what it
-would have returned is unknown as well. An operation that definitely was not applied is no part of a history.
+An operation with an unknown outcome may take effect at any time after its invocation, or never, and its
+result is unconstrained. An operation that was definitely not applied is left out of the history.
 
-The search (Wing and Gong 1993, Lowe 2017) tries to linearize, next, each operation that no other one must
-precede, and remembers the configurations that it has seen: (operations linearized, state). Four reductions
-keep it fast where outcomes are unknown. Each preserves the result, because it maps a completion of the search
-that it cuts to one, no longer, that it leaves:
+The search tries each operation that no other must precede, and memoizes the configurations that it has
+visited: (operations linearized, state). Four reductions keep it fast in the presence of unknown outcomes.
+Each is sound because it maps every completion that it prunes to one that it keeps and that is no longer:
 
-1. A completed operation that only *observed* (according to its model, in any state: a get, a failed
-   compare-and-set) is linearized as soon as it fits, with no other branch. In any completion it can be moved
-   to the front: it fits there, and changes nothing for the others. A put that happens to write the value
-   which is there already is *not* such an operation: it may be needed later.
-2. Of two configurations with equal state and equal completed operations, the one that used up a superset of
-   the unknown operations is cut: unknown operations are optional, so the other can follow any of its steps.
+1. A completed operation that only *observes* the state (a get, a failed compare-and-set) is linearized as
+   soon as it fits, without branching. It can be moved to the front of any completion, since it fits there
+   and affects no other operation. A put of the current value is *not* an observer: it may be needed later.
+2. Of two configurations with the same state and completed operations, the one that used a superset of the
+   unknown operations is pruned. Unknown operations are optional, so the other can take any of its steps.
 3. Unknown operations with equal calls are used in order of invocation: whenever a later one may take effect,
-   so may the earlier.
-4. An unknown operation is used only where an operation that can come right after it (a completed one, or
-   another unknown one) would not fit or would leave another state without it. A completion in which it
-   makes no such difference is also one, and shorter, without it.
+   so may an earlier one.
+4. An unknown operation is used only if some operation that can directly follow it would otherwise not fit,
+   or would leave a different state. If it makes no such difference, the completion is valid without it.
 
-Together: take the shortest completion from any configuration that was visited. Its first step was visited,
-or one that is no farther from the end, by each of these arguments; so the search can't end before it.
+Together they are sound as well. Take the shortest completion from any visited configuration. By the arguments
+above, the search visits its first step or a configuration that is no farther from the end, so it cannot stop
+before it finds a completion.
 
-Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for
-linearizability" (2017).
+Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for linearizability"
+(2017).
 """
 
 from __future__ import annotations
@@ -39,9 +37,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final, Generic, Protocol, TypeVar
 
-STEPS_MAX = (
-    20_000_000  # configurations a key; about a minute and a few GB: beyond it the answer is "undecided"
-)
+# Configurations per key, which take about a minute and a few GB. Beyond that, the verdict is undecided.
+STEPS_MAX = 20_000_000
 
 
 class _Any:
@@ -54,9 +51,9 @@ ANY: Final = _Any()  # the result of an operation that took effect but returned 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call by one client. Times are of one clock; two operations with touching ends are concurrent.
+    """One call by one client. All times are on one clock, and operations that touch are concurrent.
 
-    `completed` is None where the outcome is unknown; `result` then means nothing.
+    `completed` is None if the outcome is unknown. `result` is then ignored.
     """
 
     call: Hashable
@@ -81,18 +78,18 @@ class Model(Protocol[State]):
         """Returns True only if the call never changes a state in which it returns `result`."""
 
     def overwrites(self, call: Hashable) -> bool:
-        """True only if the state after the call is the same whatever it was before."""
+        """Returns True only if the state after the call does not depend on the state before it."""
 
     def possible(self, state: State) -> bool:
-        """False only if the history rules out that the object was ever in this state. True is sound."""
+        """Returns False only if the history rules out this state. Returning True is always sound."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`linearizable` is None where the search was given up after its bound.
+    """The result of a search. `linearizable` is None if the search reached its step limit.
 
-    `longest` is the longest order found, of the completed operations and the unknown ones it used; `stuck`
-    are the operations of which one had to come next in it, and none fitted. Empty where it is linearizable.
+    For a failed search, `longest` is the longest valid order found, and `stuck` holds the candidates for the
+    next position, none of which fit. Both are empty for a linearizable history.
     """
 
     linearizable: bool | None
@@ -102,7 +99,7 @@ class Verdict:
 
 
 def check(model: Model[State], operations: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> Verdict:
-    """Whether the operations, all on one key, are linearizable under the model."""
+    """Checks whether the operations, which must all be on one key, are linearizable under the model."""
     return _Search(model, operations).run(steps_max)
 
 
@@ -149,7 +146,7 @@ class Increment:
 
 
 class Register:
-    """get, put, delete and compare-and-set."""
+    """Models get, put, delete and compare-and-set."""
 
     initial: bytes | None = None
 
@@ -163,7 +160,7 @@ class Register:
                 return (value, True) if state == expected else (state, False)
             case Delete():
                 return None, state is not None
-        raise TypeError(f"a register has no {call!r}")
+        raise TypeError(f"a register does not support {call!r}")
 
     def observes(self, call: Hashable, result: object) -> bool:
         match call:
@@ -181,13 +178,15 @@ class Register:
 
 
 class AppendString:
-    """get, put, delete and append."""
+    """Models get, put, delete and append."""
 
     initial: bytes | None = None
 
     def __init__(self, longest: bytes | None = None) -> None:
-        """`longest`: in a history of nothing but appends and gets, the longest value that was read. A string
-        that only grows was, at every moment, a beginning of it or a continuation."""
+        """`longest` is the longest value read, if the history has only appends and gets.
+
+        Every state of such a string is a prefix or an extension of that value.
+        """
         self._longest = longest
 
     @classmethod
@@ -217,7 +216,7 @@ class AppendString:
                 return value, state is None
             case Delete():
                 return None, state is not None
-        raise TypeError(f"an append string has no {call!r}")
+        raise TypeError(f"an append string does not support {call!r}")
 
     def observes(self, call: Hashable, result: object) -> bool:
         match call:
@@ -248,7 +247,7 @@ class Counter:
             case Increment(by):
                 after = (state or 0) + by
                 return after, after
-        raise TypeError(f"a counter has no {call!r}")
+        raise TypeError(f"a counter does not support {call!r}")
 
     def observes(self, call: Hashable, result: object) -> bool:
         return isinstance(call, Get)
@@ -266,9 +265,11 @@ class Counter:
 _NOTHING: Final = object()  # equal to no state
 
 
-class _Class:
-    """Unknown operations with equal calls, in order of invocation. Which of them are used is a run of ones
-    from bit `shift` of a configuration's `used`."""
+class _CallGroup:
+    """Unknown operations with equal calls, in order of invocation.
+
+    The used ones are a run of set bits in a configuration's `used`, starting at bit `shift`.
+    """
 
     __slots__ = ("_invoked", "_mask", "call", "overwrites", "shift")
 
@@ -280,15 +281,15 @@ class _Class:
         self._mask = (1 << len(invoked)) - 1
 
     def next_bit(self, used: int, deadline: float) -> int:
-        """The bit of the first operation that is not used yet; 0 if there is none that may come next."""
+        """Returns the bit of the first unused operation, or 0 if none may come next."""
         count = (used >> self.shift & self._mask).bit_length()
         if count == len(self._invoked) or self._invoked[count] > deadline:
             return 0
         return 1 << (self.shift + count)
 
 
-# A configuration: completed operations below `base` are all linearized, and base + i where bit i of `mask`
-# is set; `used` are the unknown operations linearized. A plain tuple, for this is the inner loop.
+# (base, mask, state, used). All completed operations below `base` are linearized, and so is base + i if bit i
+# of `mask` is set. `used` marks the linearized unknown operations. The inner loop needs a plain tuple.
 _Configuration = tuple[int, int, State, int]
 
 
@@ -305,11 +306,11 @@ class _Search(Generic[State]):
             if operation.completed is None and not model.observes(operation.call, ANY):
                 unknown.setdefault(operation.call, []).append(operation)
         self._unknown = unknown
-        self._classes: list[_Class] = []
+        self._groups: list[_CallGroup] = []
         shift = 0
-        for call, members in unknown.items():  # in order of each class's first invocation
-            self._classes.append(
-                _Class(call, [member.invoked for member in members], shift, model.overwrites(call))
+        for call, members in unknown.items():  # in order of each group's first invocation
+            self._groups.append(
+                _CallGroup(call, [member.invoked for member in members], shift, model.overwrites(call))
             )
             shift += len(members)
 
@@ -338,15 +339,15 @@ class _Search(Generic[State]):
             antichain.append(used)
             steps += 1
             if steps > steps_max:
-                longest = max(longest, path, key=lambda found: _progress(found[-1]))
+                longest = max(longest, path, key=lambda candidate: _progress(candidate[-1]))
                 return Verdict(None, steps, self._order(longest), self._candidates(longest[-1]))
             path.append(configuration)
             branches.append(self._next(configuration))
         return Verdict(False, steps, self._order(longest), self._candidates(longest[-1]))
 
     def _open(self, base: int, mask: int) -> tuple[list[int], float]:
-        """The completed operations that may come next, and the moment by which one of them must have: the
-        earliest completion among those that are not linearized."""
+        """Returns the completed operations that may come next, and the earliest completion time among
+        them."""
         deadline = math.inf
         candidates = []
         invoked, completed = self._invoked, self._completed
@@ -363,35 +364,36 @@ class _Search(Generic[State]):
         candidates, deadline = self._open(base, mask)
         apply, known = self._model.apply, self._known
         for at in candidates:
-            if self._observes[at] and _answers(apply(state, known[at].call)[1], known[at].result):
+            if self._observes[at] and _result_matches(apply(state, known[at].call)[1], known[at].result):
                 yield (*_linearize(base, mask, at), state, used)
                 return
         candidates.sort(key=self._completed.__getitem__)
-        without: list[tuple[int, object]] = []  # what each candidate leaves without an unknown before it
+        # Each candidate's resulting state without an unknown operation.
+        without: list[tuple[int, object]] = []
         for at in candidates:
             after, result = apply(state, known[at].call)
-            fits = _answers(result, known[at].result) and self._model.possible(after)
+            fits = _result_matches(result, known[at].result) and self._model.possible(after)
             without.append((at, after if fits else _NOTHING))
             if fits:
                 yield (*_linearize(base, mask, at), after, used)
-        usable = [(kind, bit) for kind in self._classes if (bit := kind.next_bit(used, deadline))]
+        usable = [(kind, bit) for kind in self._groups if (bit := kind.next_bit(used, deadline))]
         for kind, bit in usable:
             after, _ = apply(state, kind.call)
             if after == state or not self._model.possible(after):
                 continue
-            if self._helps(after, without) or self._leads_on(state, after, usable):
+            if self._helps_completed(after, without) or self._helps_unknown(state, after, usable):
                 yield base, mask, after, used | bit
 
-    def _helps(self, after: State, without: Sequence[tuple[int, object]]) -> bool:
-        """Does some completed operation fit after the unknown one that did not, or leave another state?"""
+    def _helps_completed(self, after: State, without: Sequence[tuple[int, object]]) -> bool:
+        """Returns whether the unknown operation lets a completed one fit, or changes its resulting state."""
         for at, left in without:
-            then, result = self._model.apply(after, self._known[at].call)
-            if _answers(result, self._known[at].result) and then != left:
+            next_state, result = self._model.apply(after, self._known[at].call)
+            if _result_matches(result, self._known[at].result) and next_state != left:
                 return True
         return False
 
-    def _leads_on(self, state: State, after: State, usable: Sequence[tuple[_Class, int]]) -> bool:
-        """Does some unknown operation leave another state after the unknown one than it does without it?"""
+    def _helps_unknown(self, state: State, after: State, usable: Sequence[tuple[_CallGroup, int]]) -> bool:
+        """Returns whether the unknown operation changes the resulting state of another unknown one."""
         apply = self._model.apply
         return any(
             apply(after, kind.call)[0] != apply(state, kind.call)[0]
@@ -404,7 +406,7 @@ class _Search(Generic[State]):
         return tuple(self._known[at] for at in candidates)
 
     def _order(self, path: Sequence[_Configuration[State]]) -> tuple[Operation, ...]:
-        """The operations that lead along a path, each the difference of two configurations."""
+        """Returns the operations along a path. Each is the difference between two configurations."""
         order = []
         for before, after in pairwise(path):
             if before[3] != after[3]:
@@ -414,7 +416,7 @@ class _Search(Generic[State]):
         return tuple(order)
 
     def _unknown_at(self, bit: int) -> Operation:
-        kind = max((kind for kind in self._classes if kind.shift <= bit), key=lambda kind: kind.shift)
+        kind = max((kind for kind in self._groups if kind.shift <= bit), key=lambda kind: kind.shift)
         return self._unknown[kind.call][bit - kind.shift]
 
 
@@ -423,7 +425,7 @@ def _completed(operation: Operation) -> float:
     return operation.completed
 
 
-def _answers(computed: object, recorded: object) -> bool:
+def _result_matches(computed: object, recorded: object) -> bool:
     return recorded is ANY or computed == recorded
 
 

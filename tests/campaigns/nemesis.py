@@ -1,11 +1,11 @@
-"""Faults against real nodes under the workload of `tests/model`, whose checker verifies the history.
+"""Injects faults into real nodes under the workload of `tests/model`, whose checker verifies the history.
 
-Each node is a `raftkv serve` process in a network namespace of its own. A seed gives the schedule: which
-fault, when, for how long, on which node; faults overlap. *When* a node does something is up to the
-machine, so a seed repeats the pressure, not the run; what makes a run worth having is its recorded history,
-which is kept whenever it violates a guarantee.
+Each node is a `raftkv serve` process in its own network namespace. The seed determines the schedule: the
+kind, time, duration and target of each fault. Faults may overlap. The nodes' timing depends on the machine,
+so a seed reproduces the faults but not the run. The history is therefore saved whenever it violates a
+guarantee.
 
-The schedule, and the quorum calculation, are pure; `Campaign` acts on them.
+The schedule and the quorum calculation are pure functions, and `Campaign` does the I/O.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.model.checker import check
 from tests.model.history import Violation
 
 Kind = Literal["kill", "pause", "stop", "kill_all", "isolate", "deaf", "mute", "split", "link", "lossy"]
-Aim = Literal["leader", "follower", "any"]
+Target = Literal["leader", "follower", "any"]
 
 PROCESS_FAULTS: tuple[Kind, ...] = ("kill", "pause", "stop", "kill_all")
 NETWORK_FAULTS: tuple[Kind, ...] = ("isolate", "deaf", "mute", "split", "link", "lossy")
@@ -54,54 +54,54 @@ WEIGHTS: Mapping[Kind, float] = {
     "lossy": 1,
 }
 BETWEEN_SECONDS = (1.0, 5.0)  # from one fault's start to the next one's
-LASTING_SECONDS = (0.5, 7.0)  # longer than an election, and than the pause to the next: faults overlap
+LASTING_SECONDS = (0.5, 7.0)  # up to longer than an election and than the interval, so faults overlap
 CALM_SECONDS = 4.0  # load after all faults have healed, during which writes must resume
-RESUME_SECONDS_MAX = 15.0  # for writes to come back after the last fault; elections take one or two
-STOP_SECONDS_MAX = 10.0  # a SIGTERM's promise
+RESUME_SECONDS_MAX = 15.0  # for writes to resume after the last fault; an election takes 1 to 2 s
+STOP_SECONDS_MAX = 10.0  # the documented limit for a graceful shutdown
 READY_SECONDS_MAX = 60.0
-VIOLATIONS_MAX = 20  # then nodes are no longer restarted: one that can't start would fill the report
+VIOLATIONS_MAX = 20  # After this many, nodes stay down, so that a crash loop can't flood the report.
 
 
-# --- pure: what will be done, and what it leaves standing ------------------------------------------------
+# --- schedule and quorum (no I/O) ------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """`dice` in [0, 1) decides choices made at injection time, such as which follower to hit."""
+    """`roll` in [0, 1) decides choices made at injection time, such as which follower to hit."""
 
     kind: Kind
     at_s: float
     lasting_s: float
-    aim: Aim
-    dice: float
+    target: Target
+    roll: float
 
 
 def schedule(seed: int, duration_s: float, kinds: Collection[Kind] = tuple(WEIGHTS)) -> list[Fault]:
     """The faults that start within `duration_s`, in order; the last ones may end after it."""
-    dice = Random(seed)
+    roll = Random(seed)
     kinds = sorted(kinds)
     faults = []
-    at_s = dice.uniform(*BETWEEN_SECONDS)
+    at_s = roll.uniform(*BETWEEN_SECONDS)
     while at_s < duration_s:
-        (kind,) = dice.choices(kinds, [WEIGHTS[kind] for kind in kinds])
-        aim: Aim = dice.choice(("leader", "leader", "follower", "any"))
-        faults.append(Fault(kind, at_s, dice.uniform(*LASTING_SECONDS), aim, dice.random()))
-        at_s += dice.uniform(*BETWEEN_SECONDS)
+        (kind,) = roll.choices(kinds, [WEIGHTS[kind] for kind in kinds])
+        target: Target = roll.choice(("leader", "leader", "follower", "any"))
+        faults.append(Fault(kind, at_s, roll.uniform(*LASTING_SECONDS), target, roll.random()))
+        at_s += roll.uniform(*BETWEEN_SECONDS)
     return faults
 
 
 def victim(fault: Fault, names: Sequence[str], leader: str | None) -> str:
     """Returns the node that the fault targets, or any node if there is no leader."""
     candidates = list(names)
-    if leader is not None and fault.aim == "leader":
+    if leader is not None and fault.target == "leader":
         candidates = [leader]
-    elif leader is not None and fault.aim == "follower":
+    elif leader is not None and fault.target == "follower":
         candidates = [name for name in names if name != leader]
-    return candidates[int(fault.dice * len(candidates))]
+    return candidates[int(fault.roll * len(candidates))]
 
 
 def links_of(fault: Fault, names: Sequence[str], hit: str) -> frozenset[Link]:
-    """The links that a network fault spoils."""
+    """Returns the links that a network fault affects."""
     others = [name for name in names if name != hit]
     match fault.kind:
         case "isolate":
@@ -110,17 +110,17 @@ def links_of(fault: Fault, names: Sequence[str], hit: str) -> frozenset[Link]:
             return frozenset((other, hit) for other in others)
         case "mute":
             return frozenset((hit, other) for other in others)
-        case "split":  # the victim and as many others as leave a majority on the other side
+        case "split":  # the largest minority that includes the victim
             together = others[: (len(names) - 1) // 2 - 1]
             return both_ways([hit, *together], [name for name in others if name not in together])
         case "link":
-            return both_ways([hit], [others[int(fault.dice * len(others))]])
+            return both_ways([hit], [others[int(fault.roll * len(others))]])
         case "lossy":  # these links only lose packets
             return frozenset(itertools.permutations(names, 2))
     return frozenset()
 
 
-def majority_stands(names: Sequence[str], working: Collection[str], cut: Collection[Link]) -> bool:
+def has_quorum(names: Sequence[str], working: Collection[str], cut: Collection[Link]) -> bool:
     """Returns whether a majority of running nodes is fully connected, with no link in `cut`."""
     cut = set(cut)
     size = len(names) // 2 + 1
@@ -130,7 +130,7 @@ def majority_stands(names: Sequence[str], working: Collection[str], cut: Collect
     )
 
 
-# --- what came of it -----------------------------------------------------------------------------------
+# --- results -------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
@@ -143,26 +143,26 @@ class Report:
     revisions: int = 0
     watches: int = 0
     faults: dict[str, int] = field(default_factory=dict)
-    standing: str = "while a majority stood"  # what the second write gap is of
+    gap_condition: str = "with a majority available"  # describes `write_gap_with_majority`
     violations: list[Violation] = field(default_factory=list)
-    write_gap: tuple[float, float] = (0.0, 0.0)  # (seconds, since when from the start)
+    write_gap: tuple[float, float] = (0.0, 0.0)  # (duration, start), in seconds into the run
     write_gap_with_majority: tuple[float, float] = (0.0, 0.0)
     elections_s: list[float] = field(default_factory=list)  # after kills of the leader with a majority left
-    judged_s: float = 0.0
+    check_s: float = 0.0
     saved: str = ""
 
     def lines(self) -> Iterator[str]:
         yield f"nodes {self.nodes}, partitions: {self.partitions}, {self.seconds:.0f} s under load"
         yield (
             f"operations {self.operations}, revisions {self.revisions}, watches {self.watches}, "
-            f"judged in {self.judged_s:.1f} s"
+            f"judged in {self.check_s:.1f} s"
         )
         yield "  " + ", ".join(f"{name} {count}" for name, count in self.outcomes.items())
         yield f"faults {sum(self.faults.values())}"
         yield "  " + ", ".join(f"{name} {count}" for name, count in sorted(self.faults.items()))
         yield (
             "longest write gap {:.2f} s at {:.2f} s; ".format(*self.write_gap)
-            + self.standing
+            + self.gap_condition
             + " {:.2f} s at {:.2f} s".format(*self.write_gap_with_majority)
         )
         if self.elections_s:
@@ -185,43 +185,51 @@ CampaignT = TypeVar("CampaignT", bound="Campaign")
 
 
 class Campaign:
-    """One cluster, one load, one history. Used once, inside one event loop."""
+    """One cluster, its load and its history. Use it once, within one event loop."""
 
     def __init__(
-        self, cluster: LocalCluster, links: Network | None, *, seed: int, say: Callable[[str], None] = print
+        self,
+        cluster: LocalCluster,
+        links: Network | None,
+        *,
+        seed: int,
+        echo: Callable[[str], None] = print,
     ) -> None:
         self._cluster = cluster
         self._links = links
-        self._say = say
+        self._echo = echo
         self._random = Random(f"load {seed}")
         self._members = list(cluster.founders)
         self._log_bytes: dict[str, int] = {}  # before each node's latest start
         self._state = dict.fromkeys(self._members, "running")  # or paused, stopping, down
         self._cuts: dict[Fault, frozenset[Link]] = {}
         self._began = time.monotonic()
-        self._standing: list[tuple[float, bool]] = []  # (moment, does a majority stand from now on)
-        self._leader: str | None = None  # as the last fault found it
+        self._availability: list[
+            tuple[float, bool]
+        ] = []  # (time, whether a majority is available from then on)
+        self._leader: str | None = None  # as of the last fault
         self._leader_kills: list[float] = []  # those that left a majority
         self._traffic = Traffic(cluster, lambda: self._members, seed)
         self.report = Report(len(self._members), "yes" if links else "no")
 
-    async def torment(self, faults: Sequence[Fault]) -> Report:
-        """The faults under load, then calm, then the verdict."""
+    async def run_faults(self, faults: Sequence[Fault]) -> Report:
+        """Injects the faults under load, lets the cluster recover, and checks the history."""
         await asyncio.to_thread(self._cluster.wait_ready, None, READY_SECONDS_MAX)
         async with self._under_load():
             async with asyncio.TaskGroup() as group:
                 for fault in faults:
-                    group.create_task(self._inflict(fault))
+                    group.create_task(self._inject(fault))
             await self._heal_all()
             await asyncio.sleep(CALM_SECONDS)
         return await self._verdict()
 
     async def elections(self, count: int) -> Report:
-        """Kills the leader `count` times under load, each time with every node well again."""
+        """Kills the leader `count` times under load, and waits for full recovery each time."""
         await asyncio.to_thread(self._cluster.wait_ready, None, READY_SECONDS_MAX)
         async with self._under_load():
             for _ in range(count):
-                await asyncio.sleep(self._random.uniform(0.5, 1.5))  # at any phase of heartbeats and batches
+                # Vary the phase relative to heartbeats and batches.
+                await asyncio.sleep(self._random.uniform(0.5, 1.5))
                 leader = await asyncio.to_thread(self._cluster.wait_leader)
                 self._kill(leader, leads=True)
                 await self._resumed(time.monotonic())
@@ -231,7 +239,7 @@ class Campaign:
 
     # --- faults -------------------------------------------------------------------------------------
 
-    async def _inflict(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         await asyncio.sleep(max(0.0, self._began + fault.at_s - time.monotonic()))
         leader = await asyncio.to_thread(self._cluster.leader)
         hit = victim(fault, self._members, leader)
@@ -267,7 +275,7 @@ class Campaign:
         if self._state[name] == "paused":  # it may have been killed meanwhile
             self._cluster.resume(name)
             self._set(name, "running")
-            self._tell(f"resume {name}")
+            self._log(f"resume {name}")
 
     async def _stop_and_restart(self, name: str, fault: Fault) -> None:
         if self._state[name] != "running":
@@ -280,7 +288,7 @@ class Campaign:
         # A node handles SIGTERM before it writes its first line. Until then the signal ends it like a kill.
         silent = self._log_bytes.get(name) == self._cluster.log_path(name).stat().st_size
         if (code != 0 and not (silent and code == -signal.SIGTERM)) or seconds > STOP_SECONDS_MAX:
-            self._violate("stop", f"{name} ended with code {code} after {seconds:.1f} s of SIGTERM")
+            self._violate("stop", f"{name} exited with code {code}, {seconds:.1f} s after SIGTERM")
         self._set(name, "down")
         await asyncio.sleep(fault.lasting_s)
         self._start(name)
@@ -303,40 +311,40 @@ class Campaign:
         await asyncio.sleep(fault.lasting_s)
         del self._cuts[fault]
         await self._apply_cuts()
-        self._tell(f"heal {fault.kind} {hit}")
+        self._log(f"heal {fault.kind} {hit}")
 
     async def _apply_cuts(self) -> None:
         assert self._links is not None
-        self._note_standing()
-        self._links.cut(self._cut(), lossy=self._lossy())  # a few milliseconds
-        self._note_standing()
+        self._record_availability()
+        self._links.cut(self._cut(), lossy=self._lossy())  # blocks for a few milliseconds
+        self._record_availability()
 
     async def _heal_all(self) -> None:
         """Waits for the cluster to recover. Each fault has already undone itself."""
         assert not self._cuts
-        self._tell("calm")
+        self._log("calm")
         await self._resumed(time.monotonic())
         await self._ready()
 
-    # --- acts and what is known after them -----------------------------------------------------------
+    # --- actions and bookkeeping ---------------------------------------------------------------------
 
     def _kill(self, name: str, *, leads: bool) -> None:
         self._cluster.kill(name)
         self._set(name, "down")
         self._leader = name if leads else None
         self._count("kill", name)
-        if leads and self._standing[-1][1]:
+        if leads and self._availability[-1][1]:
             self._leader_kills.append(time.monotonic())
 
     def _start(self, name: str) -> None:
         self._log_bytes[name] = self._cluster.log_path(name).stat().st_size
         self._cluster.start(name)
         self._set(name, "running")
-        self._tell(f"start {name}")
+        self._log(f"start {name}")
 
     def _set(self, name: str, state: str) -> None:
         self._state[name] = state
-        self._note_standing()
+        self._record_availability()
 
     def _cut(self) -> frozenset[Link]:
         return frozenset().union(*(links for fault, links in self._cuts.items() if fault.kind != "lossy"))
@@ -344,24 +352,24 @@ class Campaign:
     def _lossy(self) -> frozenset[Link]:
         return frozenset().union(*(links for fault, links in self._cuts.items() if fault.kind == "lossy"))
 
-    def _note_standing(self) -> None:
+    def _record_availability(self) -> None:
         working = [name for name, state in self._state.items() if state == "running"]
-        self._standing.append((time.monotonic(), self._stands(working)))
+        self._availability.append((time.monotonic(), self._is_available(working)))
 
-    def _stands(self, working: Collection[str]) -> bool:
-        return majority_stands(self._members, working, self._cut() | self._lossy())
+    def _is_available(self, working: Collection[str]) -> bool:
+        return has_quorum(self._members, working, self._cut() | self._lossy())
 
-    def _tell(self, text: str) -> None:
-        self._say(f"{time.monotonic() - self._began:7.2f} s  {text}")
+    def _log(self, text: str) -> None:
+        self._echo(f"{time.monotonic() - self._began:7.2f} s  {text}")
 
     def _count(self, kind: str, *hit: str) -> None:
         self.report.faults[kind] = self.report.faults.get(kind, 0) + 1
-        told = [name + " (leader)" if name == self._leader else name for name in hit]
-        self._tell(f"{kind} {' '.join(told)}")
+        labels = [name + " (leader)" if name == self._leader else name for name in hit]
+        self._log(f"{kind} {' '.join(labels)}")
 
     def _violate(self, rule: str, evidence: str) -> None:
         self.report.violations.append(Violation(rule, evidence))
-        self._tell(f"VIOLATION {rule}: {evidence}")
+        self._log(f"VIOLATION {rule}: {evidence}")
 
     # --- load, waiting, verdict ----------------------------------------------------------------------
 
@@ -372,7 +380,7 @@ class Campaign:
         try:
             async with self._traffic.running():
                 self._began = time.monotonic()
-                self._note_standing()
+                self._record_availability()
                 yield
                 self.report.seconds = time.monotonic() - self._began
         except* Violation as group:
@@ -388,7 +396,7 @@ class Campaign:
                 if state == "running" and not self._cluster.alive(name):
                     lines = "\n".join(self._cluster.last_log_lines(name, 5))
                     code = self._cluster.exit_code(name)
-                    self._violate("process", f"{name} ended by itself with code {code}: {lines}")
+                    self._violate("process", f"{name} exited unexpectedly with code {code}: {lines}")
                     if len(self.report.violations) > VIOLATIONS_MAX:
                         return
                     self._start(name)
@@ -400,7 +408,7 @@ class Campaign:
             self._violate("ready", str(error))
 
     async def _resumed(self, moment: float) -> None:
-        """Until a write that was sent after `moment` is acknowledged."""
+        """Waits until a write sent after `moment` is acknowledged."""
         deadline = moment + RESUME_SECONDS_MAX
         while self._traffic.resumed_after_s(moment) is None:
             if time.monotonic() > deadline:
@@ -417,27 +425,27 @@ class Campaign:
                 check(history)
             except Violation as violation:
                 report.violations.append(violation)
-        report.judged_s = time.monotonic() - started
+        report.check_s = time.monotonic() - started
         report.operations, report.revisions = len(history.calls), len(history.log)
         report.watches = len(history.watches)
         report.outcomes = Counter(
             "answered" if call.response else "unknown" if call.unresolved else "not applied"
             for call in history.calls
         )
-        stretches = standing_stretches(self._standing, end)
+        intervals = quorum_intervals(self._availability, end)
         report.write_gap = self._gap([(self._began, end)])
-        report.write_gap_with_majority = self._gap(stretches)
+        report.write_gap_with_majority = self._gap(intervals)
         resumed = [(moment, self._traffic.resumed_after_s(moment)) for moment in self._leader_kills]
         report.elections_s = [
             seconds
             for moment, seconds in resumed
             if seconds is not None
-            and any(start <= moment and moment + seconds <= stop for start, stop in stretches)
+            and any(start <= moment and moment + seconds <= stop for start, stop in intervals)
         ]
         return report
 
-    def _gap(self, stretches: list[tuple[float, float]]) -> tuple[float, float]:
-        gaps = (self._traffic.write_gap(start, stop) for start, stop in stretches)
+    def _gap(self, intervals: list[tuple[float, float]]) -> tuple[float, float]:
+        gaps = (self._traffic.write_gap(start, stop) for start, stop in intervals)
         seconds, since = max(gaps, default=(0.0, self._began))
         return seconds, since - self._began
 
@@ -451,19 +459,19 @@ class Campaign:
         self.report.saved = str(directory)
 
 
-def standing_stretches(changes: Sequence[tuple[float, bool]], end: float) -> list[tuple[float, float]]:
-    """The stretches of time, up to `end`, in which a majority stood without a break."""
-    stretches = []
+def quorum_intervals(changes: Sequence[tuple[float, bool]], end: float) -> list[tuple[float, float]]:
+    """Returns the intervals, up to `end`, in which a majority was continuously available."""
+    intervals = []
     since: float | None = None
-    for moment, stands in changes:
-        if stands and since is None:
+    for moment, available in changes:
+        if available and since is None:
             since = moment
-        elif not stands and since is not None:
-            stretches.append((since, moment))
+        elif not available and since is not None:
+            intervals.append((since, moment))
             since = None
     if since is not None and since < end:
-        stretches.append((since, end))
-    return stretches
+        intervals.append((since, end))
+    return intervals
 
 
 # --- the run, from directory to report -------------------------------------------------------------------
@@ -479,17 +487,17 @@ def campaign(
     secure: bool = False,
     workers: int = 0,
     kind: Callable[..., CampaignT],
-    say: Callable[[str], None] = print,
+    echo: Callable[[str], None] = print,
 ) -> Iterator[CampaignT]:
     """Starts a cluster in its own namespaces, or on loopback without partitions if namespaces are
     unavailable. The calling thread enters the network for the duration. A run that violates a guarantee or
     ends early is saved in `data_dir`. `spares` adds nodes beyond the founders, and `secure` enables TLS and
     tokens."""
     names = [f"n{number}" for number in range(1, nodes + spares + 1)]
-    why_not = network.unavailable()
+    reason = network.unavailable()
     with ExitStack() as stack:
         links: Network | None = None
-        if why_not is None:
+        if reason is None:
             links = stack.enter_context(Network(names))
             stack.enter_context(links.entered())
         cluster = stack.enter_context(
@@ -506,8 +514,8 @@ def campaign(
             )
         )
         cluster.start_all()
-        running = kind(cluster, links, seed=seed, say=say)
-        running.report.partitions = why_not or "yes"
+        running = kind(cluster, links, seed=seed, echo=echo)
+        running.report.partitions = reason or "yes"
         finished = False
         try:
             yield running
@@ -527,28 +535,28 @@ def run(
     elections: int = 0,
     secure: bool = False,
     workers: int = 0,
-    say: Callable[[str], None] = print,
+    echo: Callable[[str], None] = print,
 ) -> Report:
     """Runs a campaign: only `elections` leader kills if given, otherwise the seed's faults."""
     with campaign(
-        data_dir, nodes=nodes, seed=seed, secure=secure, workers=workers, kind=Campaign, say=say
+        data_dir, nodes=nodes, seed=seed, secure=secure, workers=workers, kind=Campaign, echo=echo
     ) as running:
         if elections:
             return asyncio.run(running.elections(elections))
         partitions = running.report.partitions == "yes"
         kinds = PROCESS_FAULTS + (NETWORK_FAULTS if partitions else ())
-        return asyncio.run(running.torment(schedule(seed, 60 * minutes, kinds)))
+        return asyncio.run(running.run_faults(schedule(seed, 60 * minutes, kinds)))
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--minutes", default=5.0, show_default=True, type=click.FloatRange(min=0.05))
-@click.option("--seed", default=None, type=int, help="Of the schedule of faults.  [default: drawn]")
+@click.option("--seed", default=None, type=int, help="Seed of the fault schedule.  [default: random]")
 @click.option("--nodes", default="3", show_default=True, type=click.Choice(["3", "5"]))
-@click.option("--elections", default=0, help="Instead of faults of all kinds: kill the leader this often.")
-@click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. Kept if you name it.")
-@click.option("--membership", is_flag=True, help="Instead: members come, go, are replaced and restarted.")
-@click.option("--secure", is_flag=True, help="With TLS and tokens.")
-@click.option("--workers", default=0, show_default=True, help="Worker processes of each node.")
+@click.option("--elections", default=0, help="Only kill the leader, this many times.")
+@click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. It is kept if given.")
+@click.option("--membership", is_flag=True, help="Run membership changes instead of faults.")
+@click.option("--secure", is_flag=True, help="Enable TLS and tokens.")
+@click.option("--workers", default=0, show_default=True, help="Worker processes per node.")
 def main(
     minutes: float,
     seed: int | None,
@@ -559,7 +567,7 @@ def main(
     secure: bool,
     workers: int,
 ) -> None:
-    """Torments a real cluster under load and checks what its clients saw. Exit code 1: a promise broke."""
+    """Injects faults into a real cluster under load and checks the history. Exits 1 on a violation."""
     seed = random.SystemRandom().randrange(2**32) if seed is None else seed
     directory = data_dir or Path(tempfile.mkdtemp(prefix="raftkv-nemesis-"))
     if directory.exists() and any(directory.iterdir()):
@@ -569,7 +577,7 @@ def main(
     if membership:
         from tests.campaigns.churn import run as run_churn
 
-        report = run_churn(directory, seed=seed, minutes=minutes, say=click.echo)
+        report = run_churn(directory, seed=seed, minutes=minutes, echo=click.echo)
     else:
         report = run(
             directory,
@@ -579,7 +587,7 @@ def main(
             elections=elections,
             secure=secure,
             workers=workers,
-            say=click.echo,
+            echo=click.echo,
         )
     for line in report.lines():
         click.echo(line)

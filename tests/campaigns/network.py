@@ -1,15 +1,15 @@
-"""A network of its own for each node, in which links can be cut one way or both. Linux and root only.
+"""Gives each node its own network namespace, with links that can be cut in either direction. Needs root.
 
-Each node lives in a network namespace with one address; its link leads to a bridge in a namespace of the
-network's own, the hub, where an nftables set holds the directed pairs of addresses whose packets are dropped:
+Each namespace has one address and is attached to a bridge in a hub namespace. An nftables set in the hub
+holds the (source, destination) pairs whose packets are dropped:
 
     [raftkv-PID-K-n1: 10.77.0.1] ─┐
     [raftkv-PID-K-n2: 10.77.0.2] ─┼─ bridge in [raftkv-PID-K-hub: 10.77.0.254]     clients enter the hub
     [raftkv-PID-K-n3: 10.77.0.3] ─┘
 
-Nothing is added to the machine's own namespace, so its firewall does not apply (Docker sets FORWARD to DROP),
-nothing can collide with its addresses, and any number of networks can coexist. Dropped packets
-look to TCP as a broken cable does: silence, no reset. Clients in the hub reach every node at all times.
+Nothing is added to the machine's own namespace. Its firewall therefore does not apply (Docker sets FORWARD to
+DROP), addresses cannot collide, and any number of networks can coexist. Packets are dropped silently, without
+a reset. Clients in the hub can always reach every node.
 
 The next run deletes the namespaces of a killed run, which it finds by the process id in their names.
 """
@@ -53,9 +53,9 @@ table bridge raftkv {
 }
 """
 
-LOSS_PERCENT = 20  # of the packets on a lossy link; TCP gets through, late
+LOSS_PERCENT = 20  # of the packets on a lossy link; TCP still gets through
 
-Link = tuple[str, str]  # from, to: a direction in which packets are dropped
+Link = tuple[str, str]  # (source, destination)
 
 
 class NetworkFailed(Exception):
@@ -63,7 +63,7 @@ class NetworkFailed(Exception):
 
 
 def unavailable() -> str | None:
-    """Why there can be no such network here; None where there can."""
+    """Returns why namespaces can't be used on this machine, or None if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     missing = [command for command in ("ip", "nft", "nsenter") if shutil.which(command) is None]
@@ -77,7 +77,7 @@ def unavailable() -> str | None:
 
 
 class Network:
-    """The links between `names`, none of them cut. Use as a context manager, or `close` it."""
+    """A fully connected network of `names`. Use it as a context manager, or `close` it."""
 
     def __init__(self, names: Sequence[str]) -> None:
         delete_stale()
@@ -105,12 +105,11 @@ class Network:
         return f"{self._prefix}-{name}"
 
     def command_prefix(self, name: str) -> list[str]:
-        """Words before a command line that put it into the node's namespace; the process stays the same."""
+        """Returns a command prefix that runs a program in the node's namespace, without forking."""
         return ["nsenter", f"--net={NAMESPACES / self.namespace(name)}"]
 
     def cut(self, links: Collection[Link], *, lossy: Collection[Link] = ()) -> None:
-        """From now on exactly the links of `links` drop every packet, and those of `lossy` one in five: one
-        atomic change."""
+        """Atomically replaces all cuts. `links` drop every packet, and `lossy` links drop one in five."""
         self._nft(self._set_to("cut", links) + self._set_to("lossy", lossy))
 
     def _set_to(self, name: str, links: Collection[Link]) -> str:
@@ -125,8 +124,10 @@ class Network:
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
-        """The calling thread, and threads that it starts meanwhile, are in the hub: sockets made here reach
-        the nodes. Sockets made before and after belong to where the thread was."""
+        """Moves the calling thread into the hub for the block. Threads started meanwhile inherit it.
+
+        Only sockets created inside the block can reach the nodes.
+        """
         with open("/proc/thread-self/ns/net", "rb") as home:
             with (NAMESPACES / self.hub).open("rb") as hub:
                 _enter(hub.fileno())
@@ -136,7 +137,7 @@ class Network:
                 _enter(home.fileno())
 
     def close(self) -> None:
-        """Deletes the namespaces. A process that still runs in one keeps it, nameless, until it ends."""
+        """Deletes the namespaces. One with a running process lives on, unnamed, until that process exits."""
         atexit.unregister(self.close)
         for name in (*self.names, "hub"):
             _delete(self.namespace(name))
@@ -162,12 +163,12 @@ class Network:
 
 
 def both_ways(left: Collection[str], right: Collection[str]) -> frozenset[Link]:
-    """The links whose loss keeps two groups from each other."""
+    """Returns the links to cut to partition two groups from each other."""
     return frozenset(pair for one in left for other in right for pair in ((one, other), (other, one)))
 
 
 def delete_stale() -> None:
-    """Namespaces of runs whose process is gone."""
+    """Deletes the namespaces of runs whose process has exited."""
     if not NAMESPACES.is_dir():
         return
     for path in NAMESPACES.iterdir():
@@ -177,7 +178,7 @@ def delete_stale() -> None:
 
 
 def _delete(namespace: str) -> None:
-    """Two runs may sweep at once: the other one's deletion is as good as ours."""
+    """Deletes a namespace, and tolerates a concurrent run that deleted it first."""
     if (NAMESPACES / namespace).exists():
         with contextlib.suppress(NetworkFailed):
             _run(["ip", "netns", "delete", namespace])
@@ -190,7 +191,7 @@ def _enter(handle: int) -> None:
 
 
 def _run(command: list[str], text: str = "") -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         input=text,
         text=True,
@@ -199,5 +200,5 @@ def _run(command: list[str], text: str = "") -> None:
         timeout=COMMAND_TIMEOUT_SECONDS,
         check=False,
     )
-    if done.returncode != 0:
-        raise NetworkFailed(f"{' '.join(command)}: {done.stdout.strip()}\n{text}".strip())
+    if result.returncode != 0:
+        raise NetworkFailed(f"{' '.join(command)}: {result.stdout.strip()}\n{text}".strip())

@@ -1,9 +1,9 @@
 """Round-trips the machine's Debian package index through the store while nodes are killed.
 
-Each package record of `apt-cache dumpavail` is a value, its key made of name, version and architecture. It
-is loaded with `raftkv kv import` while the leader is killed with -9 twice; it is read back with
-`raftkv kv export` from each node, and is put together in the source's order: the bytes must be identical.
-Then all nodes are killed at once, restarted and exported again.
+Each record of `apt-cache dumpavail` becomes a value, keyed by name, version and architecture. The records are
+loaded with `raftkv kv import` while the leader is killed twice with SIGKILL. They are then exported from each
+node and reassembled in the original order, and the bytes must be identical. Finally all nodes are killed at
+once, restarted and exported again.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ class Package:
     record: bytes
 
 
-# --- pure ------------------------------------------------------------------------------------------------
+# --- conversion ------------------------------------------------------------------------------------------
 
 
 def packages_of(index: bytes) -> list[Package]:
-    """The index's records in its order. Raises ValueError for a record without a name, or a key twice."""
+    """Returns the index's records in order. Raises ValueError for a missing field or a duplicate key."""
     packages = [Package(key_of(record), record) for record in index.split(END_OF_RECORD) if record]
     if len({package.key for package in packages}) != len(packages):
         raise ValueError("two packages have the same name, version and architecture")
@@ -114,7 +114,7 @@ def read_index(records_max: int | None = None) -> bytes:
     """Reads up to `records_max` records of apt's index. Raises ValueError if it is empty."""
     index = subprocess.run(["apt-cache", "dumpavail"], check=True, capture_output=True).stdout
     if not index:
-        raise ValueError("apt-cache dumpavail says nothing: run apt-get update first")
+        raise ValueError("apt-cache dumpavail printed nothing: run apt-get update first")
     if records_max is not None:
         index = b"".join(
             record + END_OF_RECORD for record in index.split(END_OF_RECORD)[:records_max] if record
@@ -122,31 +122,35 @@ def read_index(records_max: int | None = None) -> bytes:
     return index
 
 
-def run(index: bytes, data_dir: Path, *, kills: int = KILLS, say: Callable[[str], None] = print) -> None:
-    """Raises PackagesDiffer, or CalledProcessError of a command that failed."""
+def run(index: bytes, data_dir: Path, *, kills: int = KILLS, echo: Callable[[str], None] = print) -> None:
+    """Raises PackagesDiffer, or CalledProcessError if a command fails."""
     packages = packages_of(index)
     digest = hashlib.sha256(index).hexdigest()
-    say(f"source: {len(packages)} packages, {len(index)} bytes, sha256 {digest}")
+    echo(f"source: {len(packages)} packages, {len(index)} bytes, sha256 {digest}")
     with LocalCluster(data_dir / "nodes", base_port=find_base_port()) as cluster:
         cluster.start_all()
         cluster.wait_ready()
         started = time.monotonic()
-        _import(cluster, lines_of(packages), len(packages), kills, say)
-        say(f"import: {time.monotonic() - started:.1f} s, with {kills} kills -9 of the leader")
+        _import(cluster, lines_of(packages), len(packages), kills, echo)
+        echo(f"import: {time.monotonic() - started:.1f} s, with {kills} kills -9 of the leader")
         cluster.wait_ready()
-        _compare(cluster, packages, digest, data_dir, say)
+        _compare(cluster, packages, digest, data_dir, echo)
         cluster.kill_all()
         started = time.monotonic()
         cluster.start_all()
         cluster.wait_ready()
-        say(f"all killed with -9 at once and started again: ready in {time.monotonic() - started:.1f} s")
-        _compare(cluster, packages, digest, data_dir, say)
+        echo(f"all killed with -9 at once and started again: ready in {time.monotonic() - started:.1f} s")
+        _compare(cluster, packages, digest, data_dir, echo)
         cluster.stop_all()
 
 
-def _import(cluster: LocalCluster, source: bytes, count: int, kills: int, say: Callable[[str], None]) -> None:
-    """Feeds the import in `kills + 1` parts without a pause, and kills the leader in the midst of each but
-    the last. The next part is held back until then, so that no import is over before its last kill."""
+def _import(
+    cluster: LocalCluster, source: bytes, count: int, kills: int, echo: Callable[[str], None]
+) -> None:
+    """Feeds the import in `kills + 1` parts, and kills the leader in the middle of all but the last.
+
+    Each part is held back until the previous kill, so that the import can't finish early.
+    """
     command = _raftkv("kv", "import", "-", "--endpoints", ",".join(cluster.api_urls()), "--timeout", "30")
     part = count // (kills + 1)
     gates = [threading.Event() for _ in range(kills)]
@@ -159,7 +163,7 @@ def _import(cluster: LocalCluster, source: bytes, count: int, kills: int, say: C
                 leader = cluster.wait_leader()
                 cluster.kill(leader)
                 status = next(filter(None, cluster.statuses().values()))
-                say(f"killed the leader {leader} with {status['keys']} packages in")
+                echo(f"killed the leader {leader} after {status['keys']} packages")
                 gate.set()
                 time.sleep(RESTART_AFTER_SECONDS)
                 cluster.start(leader)
@@ -171,7 +175,7 @@ def _import(cluster: LocalCluster, source: bytes, count: int, kills: int, say: C
                 gate.set()
             feeder.join()
     if code != 0:
-        raise PackagesDiffer(f"raftkv kv import ended with code {code}")
+        raise PackagesDiffer(f"raftkv kv import exited with code {code}")
 
 
 def _feed(
@@ -194,7 +198,7 @@ def _wait_for_keys(cluster: LocalCluster, importing: subprocess.Popen[bytes], ma
         if any(status["keys"] >= mark for status in cluster.statuses().values() if status is not None):
             return
         time.sleep(0.01)
-    raise PackagesDiffer(f"the import ended, code {importing.returncode}, before {mark} packages were in")
+    raise PackagesDiffer(f"the import exited with code {importing.returncode} before {mark} packages")
 
 
 def _compare(
@@ -202,7 +206,7 @@ def _compare(
     packages: Sequence[Package],
     digest: str,
     data_dir: Path,
-    say: Callable[[str], None],
+    echo: Callable[[str], None],
 ) -> None:
     for name in cluster.names:
         started = time.monotonic()
@@ -215,11 +219,11 @@ def _compare(
         )
         seconds = time.monotonic() - started
         values = values_of(file.read_bytes())
-        found = hashlib.sha256(index_of(packages, values)).hexdigest()
-        say(f"export from {name}: {len(values)} packages, {seconds:.1f} s, sha256 {found}")
-        if found != digest:
+        actual = hashlib.sha256(index_of(packages, values)).hexdigest()
+        echo(f"export from {name}: {len(values)} packages, {seconds:.1f} s, sha256 {actual}")
+        if actual != digest:
             raise PackagesDiffer(
-                f"{name}: sha256 {found}, the source's is {digest}: {_difference(packages, values)}"
+                f"{name}: sha256 {actual}, the source's is {digest}: {_difference(packages, values)}"
             )
 
 
@@ -229,21 +233,21 @@ def _difference(packages: Sequence[Package], values: dict[str, bytes]) -> str:
     return f"{len(wrong)} records differ, the first under {first.key!r}: {values[first.key][:200]!r}"
 
 
-def _raftkv(*words: str) -> list[str]:
-    return [sys.executable, "-m", "raftkv", *words]
+def _raftkv(*args: str) -> list[str]:
+    return [sys.executable, "-m", "raftkv", *args]
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--records", type=click.IntRange(min=10), help="Only the first so many.  [default: all]")
-@click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. Kept if you name it.")
+@click.option("--records", type=click.IntRange(min=10), help="Use only this many records.  [default: all]")
+@click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. It is kept if given.")
 def main(records: int | None, data_dir: Path | None) -> None:
-    """Puts the machine's Debian package index in while leaders die, and takes it out again, equal."""
+    """Imports the Debian package index while leaders are killed, and checks that the export is identical."""
     directory = data_dir or Path(tempfile.mkdtemp(prefix="raftkv-packages-"))
     directory.mkdir(parents=True, exist_ok=True)
     if any(directory.iterdir()):
         raise click.UsageError(f"{directory} is not empty")
     try:
-        run(read_index(records), directory, say=click.echo)
+        run(read_index(records), directory, echo=click.echo)
     except (PackagesDiffer, subprocess.SubprocessError) as error:
         click.echo(f"FAILED: {error}; data and logs are in {directory}", err=True)
         sys.exit(1)

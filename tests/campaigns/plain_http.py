@@ -1,8 +1,8 @@
-"""A minimal HTTP/1.1 client that never repeats a request and says whether it was sent.
+"""A minimal HTTP/1.1 client that never retries a request, and reports whether it was sent.
 
-Libraries repeat a PUT behind the caller's back when a kept-alive connection drops; a recorded history can't
-have that. Here one call is one request, and it ends in exactly one of: a `Response`; `NotSent`, the server
-can't have seen it; `NoAnswer`, it may have been seen, and may have taken effect.
+HTTP libraries silently retry a PUT when a keep-alive connection drops, which would corrupt a recorded
+history. Here one call is one request, with exactly one outcome: a `Response`; `NotSent`, if the server cannot
+have seen it; or `NoResponse`, if it may have taken effect.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ class NotSent(Exception):
     """No part of the request reached the server."""
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """The request was sent, at least in part, but no complete response arrived."""
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """`headers` by lower-case name; of a repeated one, the last."""
+    """`headers` has lowercase names, and keeps the last value of a repeated header."""
 
     status: int
     headers: Mapping[str, str]
@@ -35,7 +35,7 @@ class Response:
 
 
 class Connection:
-    """To one server, opened when it is needed and kept while it is good. One request at a time."""
+    """A connection to one server, opened on demand and reused. It carries one request at a time."""
 
     def __init__(self, address: Address, tls: ssl.SSLContext | None = None) -> None:
         self._address = address
@@ -51,7 +51,9 @@ class Connection:
         *,
         timeout_s: float,
     ) -> Response:
-        """`target` is percent-encoded already. Raises NotSent or NoAnswer; the connection is closed then."""
+        """`target` must be percent-encoded. On failure, closes the connection and raises NotSent or
+        NoResponse.
+        """
         sent = False
         try:
             async with asyncio.timeout(timeout_s):
@@ -59,10 +61,10 @@ class Connection:
                 sent = True
                 writer.write(self._encode(method, target, headers or {}, body))
                 await writer.drain()
-                response, keep = await _read_answer(reader)
+                response, keep = await _read_response(reader)
         except (OSError, TimeoutError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
             self.close()
-            kind = NoAnswer if sent else NotSent
+            kind = NoResponse if sent else NotSent
             raise kind(f"{method} {target} at {self._address[0]}:{self._address[1]}: {error!r}") from error
         except asyncio.CancelledError:
             self.close()
@@ -76,7 +78,7 @@ class Connection:
     ) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yields the status with each chunk of the response, and then closes the connection.
 
-        A response that isn't chunked is one chunk. Raises NoAnswer if the connection fails.
+        A response that isn't chunked is one chunk. Raises NoResponse if the connection fails.
         """
         try:
             reader, writer = await self._open()
@@ -88,13 +90,13 @@ class Connection:
             while chunk := await _read_chunk(reader):
                 yield status, chunk
         except (OSError, EOFError) as error:
-            raise NoAnswer(f"{method} {target}: {error!r}") from error
+            raise NoResponse(f"{method} {target}: {error!r}") from error
         finally:
             self.close()
 
     @property
     def stale(self) -> bool:
-        """The server closed a kept connection."""
+        """Whether the server has closed this idle connection."""
         return self._streams is not None and self._streams[0].at_eof()
 
     def close(self) -> None:
@@ -104,7 +106,7 @@ class Connection:
 
     async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         if self.stale:
-            self.close()  # nothing of this request was sent there
+            self.close()  # No part of this request was sent on it.
         if self._streams is None:
             self._streams = await asyncio.open_connection(*self._address, limit=HEAD_BYTES_MAX, ssl=self._tls)
         return self._streams
@@ -117,7 +119,7 @@ class Connection:
         return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-async def _read_answer(reader: asyncio.StreamReader) -> tuple[Response, bool]:
+async def _read_response(reader: asyncio.StreamReader) -> tuple[Response, bool]:
     """Returns the response and whether the connection can be reused."""
     status, headers = await _read_head(reader)
     while 100 <= status < 200:
@@ -140,7 +142,7 @@ async def _read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]
         headers[name.strip().lower()] = value.strip()
     version, status, *_ = first.split(" ", 2)
     if version != "HTTP/1.1":
-        raise ValueError(f"answer begins with {first!r}")
+        raise ValueError(f"the response begins with {first!r}")
     if "content-length" not in headers and "transfer-encoding" not in headers:
         headers["content-length"] = "0"
     return int(status), headers
@@ -154,6 +156,6 @@ async def _read_chunks(reader: asyncio.StreamReader) -> bytes:
 
 
 async def _read_chunk(reader: asyncio.StreamReader) -> bytes:
-    """The last chunk is empty."""
+    """Reads one chunk. The last chunk is empty."""
     line = await reader.readuntil(b"\r\n")
     return (await reader.readexactly(int(line.split(b";")[0], 16) + 2))[:-2]

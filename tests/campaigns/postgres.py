@@ -1,7 +1,7 @@
 """PostgreSQL under Patroni on raftkv, each database and each node in a network namespace of its own.
 
-To a fault, a database is a machine: everything that runs in its namespace is killed or paused at once.
-PostgreSQL refuses to run as root, so Patroni runs as Debian's user `postgres`.
+A fault treats a database as a machine: everything in its namespace is killed or paused at once. PostgreSQL
+refuses to run as root, so Patroni runs as Debian's user `postgres`.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ TIMES = {"ttl": 20, "loop_wait": 2, "retry_timeout": 9}
 
 
 def unavailable() -> str | None:
-    """Why this can't run here; None where it can."""
-    missing = [each for each in ("patroni", "pg_lsclusters") if shutil.which(each) is None]
+    """Returns why this can't run on this machine, or None if it can."""
+    missing = [program for program in ("patroni", "pg_lsclusters") if shutil.which(program) is None]
     if missing:
         return f"not installed: {', '.join(missing)} (apt install postgresql patroni)"
     return network.unavailable()
@@ -42,8 +42,8 @@ def unavailable() -> str | None:
 
 def patroni_release() -> tuple[int, ...]:
     """Returns the version of the first Patroni in PATH."""
-    shown = subprocess.run(["patroni", "--version"], capture_output=True, text=True, check=True).stdout
-    return tuple(int(number) for number in shown.split()[-1].split(".")[:3])
+    output = subprocess.run(["patroni", "--version"], capture_output=True, text=True, check=True).stdout
+    return tuple(int(number) for number in output.split()[-1].split(".")[:3])
 
 
 class Databases:
@@ -62,9 +62,9 @@ class Databases:
         return self._links.addresses[name]
 
     def start(self, name: str) -> None:
-        """Returns when Patroni exists. PostgreSQL follows."""
+        """Starts Patroni, which starts PostgreSQL in the background."""
         settings = self._directory / f"{name}.yml"
-        settings.write_text(json.dumps(self._settings(name)))  # which is YAML, too
+        settings.write_text(json.dumps(self._settings(name)))  # JSON is valid YAML.
         user = ["--setuid", str(self._user.pw_uid), "--setgid", str(self._user.pw_gid)]
         with self.log_path(name).open("ab") as log:
             self._patronis[name] = subprocess.Popen(
@@ -81,7 +81,7 @@ class Databases:
         return self._directory / f"{name}.log"
 
     def kill(self, name: str) -> None:
-        """SIGKILL to everything in the namespace, until nothing is left there."""
+        """Kills every process in the namespace, and waits until all are gone."""
         deadline = time.monotonic() + END_SECONDS
         while pids := self._pids(name):
             assert time.monotonic() < deadline, f"{name}: {pids} outlive SIGKILL"
@@ -100,7 +100,7 @@ class Databases:
         _signal(self._pids(name), signal.SIGCONT)
 
     def has_standby(self) -> bool:
-        """Whether raftkv names a replica that has every acknowledged transaction. No other is promoted."""
+        """Returns whether raftkv lists a synchronous standby. Patroni promotes no other replica."""
         urls = (f"http://{self.host(name)}:{REST_PORT}/synchronous" for name in self.names)
         return any(get(url)[0] == 200 for url in urls)
 
@@ -109,10 +109,10 @@ class Databases:
             self.kill(name)
 
     def _pids(self, name: str) -> list[int]:
-        found = subprocess.run(
+        result = subprocess.run(
             ["ip", "netns", "pids", self._links.namespace(name)], capture_output=True, text=True, check=True
         )
-        return [int(pid) for pid in found.stdout.split()]
+        return [int(pid) for pid in result.stdout.split()]
 
     def _settings(self, name: str) -> dict[str, Any]:
         host = self.host(name)
@@ -152,8 +152,10 @@ def _signal(pids: Sequence[int], number: signal.Signals) -> None:
 
 @contextmanager
 def databases_on_raftkv(count: int) -> Iterator[tuple[LocalCluster, Databases, Network]]:
-    """Three nodes that are ready, and databases that have just been started. The calling thread is where it
-    reaches them all. Their logs are kept if the block raises."""
+    """Yields three ready nodes and freshly started databases, with the calling thread in their network.
+
+    The logs are kept if the block raises.
+    """
     stores = ("n1", "n2", "n3")
     names = [f"db{number}" for number in range(1, count + 1)]
     directory = Path(tempfile.mkdtemp(prefix="raftkv-postgres-"))

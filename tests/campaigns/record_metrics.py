@@ -3,9 +3,9 @@
     python -m tests.campaigns.record_metrics              every situation below; needs root and gcc
     python -m tests.campaigns.record_metrics outage …     only these
 
-Nodes are scraped once a second, and the recording is stretched to an interval of SECONDS_TOLD: what lasts a
-quarter of an hour is there in half a minute. Ages are stretched alike. A file has the series that alert rules
-use, one per line, in promtool's notation: `5 7x3 _` is 5, then 7 four times, then nothing.
+Nodes are scraped once per second, and the recording is stretched to an interval of INTERVAL_SECONDS, so 30
+seconds of recording represent 15 minutes. Ages are stretched by the same factor. A file holds the series that
+the alert rules use, one per line, in promtool's notation: `5 7x3 _` is 5, then 7 four times, then a gap.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import ClientError, SyncClient
 
 ROOT = Path(__file__).resolve().parents[2]
-PLACE = ROOT / "tests" / "unit" / "recordings"
-SECONDS_TOLD = 30
-QUIET = 10  # scrapes before something happens
+RECORDINGS = ROOT / "tests" / "unit" / "recordings"
+INTERVAL_SECONDS = 30
+QUIET = 10  # scrapes before the incident
 DISK_BYTES = 700 << 20
-WRITES_A_SECOND = 20
+WRITES_PER_SECOND = 20
 RULES = (ROOT / "cluster" / "monitoring" / "alerts.yml").read_text()
-# Without how late the loops were: that is the recording machine's other work.
+# Event loop lag is left out, because it reflects other load on the recording machine.
 NAMES = set(re.findall(r"\braftkv_\w+", RULES)) - {"raftkv_loop_late_seconds_bucket"}
 AGES = re.compile(r"_(age|lag)_seconds$")
 SLOW_SYNC = r"""
@@ -66,7 +66,7 @@ long syscall(long number, ...) {
 
 
 class Nodes:
-    """Three of them, each with a small disk of its own, a store for backups, and a client that writes."""
+    """Three nodes with a small disk each, a backup store, and a client that writes."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -75,10 +75,10 @@ class Nodes:
         self._mounts: list[Path] = []
         self.series: dict[str, list[float | None]] = {}
         self.scrapes = 0
-        for place in [self.store, *(directory / f"n{number}" for number in (1, 2, 3))]:
-            place.mkdir()
-            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", place], check=True)
-            self._mounts.append(place)
+        for path in [self.store, *(directory / f"n{number}" for number in (1, 2, 3))]:
+            path.mkdir()
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", path], check=True)
+            self._mounts.append(path)
         source, library = directory / "slow.c", directory / "slow.so"
         source.write_text(SLOW_SYNC)
         subprocess.run(["gcc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
@@ -103,19 +103,19 @@ class Nodes:
         if self._writer.is_alive():
             self._writer.join()
         self.cluster.close()
-        for place in self._mounts:
-            subprocess.run(["umount", "--lazy", place], check=True)
+        for path in self._mounts:
+            subprocess.run(["umount", "--lazy", path], check=True)
 
     def _write(self) -> None:
         with SyncClient(self.cluster.api_urls(), timeout_s=2) as client:
             number = 0
-            while not self._ended.wait(1 / WRITES_A_SECOND):
+            while not self._ended.wait(1 / WRITES_PER_SECOND):
                 number += 1
                 with contextlib.suppress(ClientError):
                     client.put(f"app/{number % 100}", b"x" * 100)
 
     def watch(self, scrapes: int) -> None:
-        """One a second."""
+        """Scrapes the nodes once per second."""
         for _ in range(scrapes):
             began = time.monotonic()
             self._scrape()
@@ -129,7 +129,7 @@ class Nodes:
     def _scrape(self) -> None:
         for name in self.cluster.names:
             status, body = self.cluster.get(name, "/metrics") if self.cluster.alive(name) else (0, b"")
-            told = {f'up{{instance="{name}:8402",job="raftkv"}}': float(status == 200)}
+            samples = {f'up{{instance="{name}:8402",job="raftkv"}}': float(status == 200)}
             for family in text_string_to_metric_families(body.decode()) if status == 200 else ():
                 for sample in family.samples:
                     if (
@@ -139,9 +139,9 @@ class Nodes:
                         continue
                     labels = {**sample.labels, "instance": f"{name}:8402", "job": "raftkv"}
                     text = ",".join(f'{key}="{value}"' for key, value in sorted(labels.items()))
-                    stretched = SECONDS_TOLD if AGES.search(sample.name) else 1
-                    told[f"{sample.name}{{{text}}}"] = sample.value * stretched
-            for series, value in told.items():
+                    stretched = INTERVAL_SECONDS if AGES.search(sample.name) else 1
+                    samples[f"{sample.name}{{{text}}}"] = sample.value * stretched
+            for series, value in samples.items():
                 values = self.series.setdefault(series, [])
                 values += [None] * (self.scrapes - len(values))
                 values.append(value)
@@ -154,7 +154,7 @@ class Nodes:
             lines.append(f"{series} {' '.join(notation(values))}\n")
         return "".join(lines)
 
-    # --- what happens ------------------------------------------------------------------------------
+    # --- incidents ---------------------------------------------------------------------------------
 
     @property
     def leader(self) -> str:
@@ -169,7 +169,8 @@ class Nodes:
 
 
 def notation(values: list[float | None]) -> Iterator[str]:
-    """Prometheus marks a series as stale where a scrape lacks it, and knows nothing of it from then on."""
+    """Formats values for promtool. A series that is missing from a scrape is marked stale, as in
+    Prometheus."""
     texts: list[str] = []
     for value in values:
         if value is None:
@@ -209,7 +210,7 @@ def rolling_restart(nodes: Nodes) -> None:
 
 
 def drain(nodes: Nodes) -> None:
-    """A pod moves to another machine, which takes six minutes and the node's start."""
+    """Simulates moving a pod to another machine, which takes six minutes plus the node's startup."""
     leader = nodes.leader
     nodes.cluster.stop(leader)
     nodes.watch(12)
@@ -238,8 +239,8 @@ def stale_backup(nodes: Nodes) -> None:
 
 
 SITUATIONS: dict[str, Callable[[Nodes], None]] = {
-    each.__name__: each
-    for each in (
+    situation.__name__: situation
+    for situation in (
         *(outage, lost_quorum, member_away, rolling_restart),
         *(drain, full_disk, slow_disk, stale_backup),
     )
@@ -247,14 +248,14 @@ SITUATIONS: dict[str, Callable[[Nodes], None]] = {
 
 
 def main(names: list[str]) -> None:
-    PLACE.mkdir(exist_ok=True)
+    RECORDINGS.mkdir(exist_ok=True)
     for name in names or SITUATIONS:
         with tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as directory:
             with contextlib.closing(Nodes(Path(directory))) as nodes:
                 nodes.start()
                 nodes.watch(QUIET)
                 SITUATIONS[name](nodes)
-            (PLACE / f"{name}.txt").write_text(nodes.text())
+            (RECORDINGS / f"{name}.txt").write_text(nodes.text())
         print(f"{name}: {nodes.scrapes} scrapes, {len(nodes.series)} series", flush=True)
 
 

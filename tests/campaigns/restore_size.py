@@ -1,10 +1,10 @@
-"""How long `raftkv restore` takes for many keys, and how much memory.
+"""Measures the time and memory that `raftkv restore` needs for many keys.
 
     python -m tests.campaigns.restore_size --keys 2000000 --store s3
 
-A node gets the keys and publishes a snapshot. Then 1% of the keys change, so the log goes on behind it. After
-the loss of the node's disk, the state is restored for three members, and must have the same hash. On a
-terminal, the restore shows its progress bar.
+A node is filled and publishes a snapshot. Then 1% of the keys change, so that the log extends past the
+snapshot. The node's disk is deleted, and the state is restored for three members and must have the same hash.
+On a terminal, the restore shows its progress bar.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from raftkv.client import LineResult, SyncClient
 from tests.campaigns.backup_restore import wait_archived
 from tests.campaigns.stores import new_store, store_option
 
-CHANGED_SHARE = 100  # one key of so many
+CHANGED_SHARE = 100  # one in this many keys changes
 CLIENT_SECONDS_MAX = 100.0  # publishing a snapshot takes longest
 
 
 def fill(cluster: LocalCluster, keys: int, value_bytes: int) -> str:
-    """Returns the hash of the state, all of which is then in the store."""
+    """Fills the cluster, waits until everything is archived, and returns the state hash."""
     cluster.start_all()
     cluster.wait_ready()
     with SyncClient(cluster.api_urls(), timeout_s=CLIENT_SECONDS_MAX) as client:
@@ -38,8 +38,8 @@ def fill(cluster: LocalCluster, keys: int, value_bytes: int) -> str:
         client.batch(_puts(range(keys), value_bytes), _must_succeed)
         click.echo(f"{keys} keys written in {time.monotonic() - began:.1f} s")
         began = time.monotonic()
-        made = client.create_snapshot()
-        click.echo(f"snapshot published in {time.monotonic() - began:.1f} s: {made['bytes']} bytes")
+        snapshot = client.create_snapshot()
+        click.echo(f"snapshot published in {time.monotonic() - began:.1f} s: {snapshot['bytes']} bytes")
         client.batch(_puts(range(0, keys, CHANGED_SHARE), value_bytes), _must_succeed)
     _, status = wait_archived(cluster)
     return str(status["agreement"]["hash"])
@@ -57,18 +57,18 @@ def _must_succeed(result: LineResult) -> None:
 
 
 def restore(url: str, data_dir: Path, state_hash: str) -> None:
-    """Raises NodeFailed if the restore fails or gives another state."""
+    """Raises NodeFailed if the restore fails or produces a different state."""
     command = [sys.executable, "-m", "raftkv", "restore", "--from", url, "--data-dir", str(data_dir)]
     began = time.monotonic()
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        said = process.stdout.read()
+        output = process.stdout.read()
         _, status, used = os.wait4(process.pid, 0)
         process.returncode = os.waitstatus_to_exitcode(status)
     seconds = time.monotonic() - began
-    click.echo(said, nl=False)
-    if process.returncode or state_hash not in said:
-        raise NodeFailed(f"the restore did not give the state {state_hash}")
+    click.echo(output, nl=False)
+    if process.returncode or state_hash not in output:
+        raise NodeFailed(f"the restore did not produce the state {state_hash}")
     click.echo(
         f"restored in {seconds:.1f} s, {used.ru_utime + used.ru_stime:.1f} s of them CPU, with "
         f"{used.ru_maxrss >> 10} MiB of memory at most"
@@ -84,9 +84,9 @@ def main(kind: str, keys: int, value_bytes: int) -> None:
     directory = Path(tempfile.mkdtemp(prefix="raftkv-restore-"))
     try:
         with new_store(kind, directory) as url:
-            words = ("--snapshots", url)
+            args = ("--snapshots", url)
             with LocalCluster(
-                directory / "source", nodes=1, base_port=find_base_port(), extra_args=words
+                directory / "source", nodes=1, base_port=find_base_port(), extra_args=args
             ) as cluster:
                 state_hash = fill(cluster, keys, value_bytes)
             restore(url, directory / "restored", state_hash)

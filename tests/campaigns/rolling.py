@@ -1,9 +1,9 @@
 """Runs a rolling restart under load and reports any effect on clients.
 
-One node after another gets SIGTERM and, once it has ended, starts again; the leader always goes next while it
-has not been restarted, so leadership moves as often as it can. The clients do what `docs/running.md` asks
-of a client: repeat what was not applied, and repeat what is unknown under its idempotency key. A request that
-still gets no response is a failure of the cluster, not of the client.
+Each node in turn gets SIGTERM and is restarted once it has exited. The leader goes next unless it has been
+restarted already, so that leadership moves as often as possible. The clients follow `docs/running.md`: they
+retry requests that were not applied, and retry unknown outcomes under an idempotency key. A request that
+still gets no response is the cluster's failure.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ import click
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from tests.campaigns import history
 from tests.campaigns.history import Record, Recorder, Violation
-from tests.campaigns.plain_http import Connection, NoAnswer, NotSent, Response
+from tests.campaigns.plain_http import Connection, NoResponse, NotSent, Response
 from tests.campaigns.workload import Client, Load, endpoints
 
 CLIENTS = 12
 ATTEMPT_SECONDS = 2.0
 BETWEEN_SECONDS = 1.0  # load with all nodes healthy between two restarts
 WRITE_GAP_SECONDS_MAX = 1.0
-STOP_SECONDS_MAX = 10.0  # a SIGTERM's promise
+STOP_SECONDS_MAX = 10.0  # the documented limit for a graceful shutdown
 READY_SECONDS_MAX = 30.0
 PROBE_SECONDS = 0.01  # interval between readiness probes of a stopping node
 
 
 @dataclass(slots=True)
-class Leave:
+class Restart:
     """One node's restart. `ready_after_signal` and `unready` count its 200 and 503 responses to /readyz
     between SIGTERM and exit."""
 
@@ -62,20 +62,20 @@ class Leave:
 @dataclass(slots=True)
 class Report:
     seconds: float = 0.0
-    leaves: list[Leave] = field(default_factory=list)
+    restarts: list[Restart] = field(default_factory=list)
     operations: int = 0
     repeated: int = 0  # operations that took more than one attempt
     failed: list[Record] = field(default_factory=list)
-    write_gap: tuple[float, float] = (0.0, 0.0)  # (seconds, since when from the start)
+    write_gap: tuple[float, float] = (0.0, 0.0)  # (duration, start), in seconds into the run
     violations: list[Violation] = field(default_factory=list)
 
     @property
-    def promises_kept(self) -> bool:
+    def passed(self) -> bool:
         return not self.failed and not self.violations and self.write_gap[0] <= WRITE_GAP_SECONDS_MAX
 
     def lines(self) -> Iterator[str]:
-        for leave in self.leaves:
-            yield leave.line()
+        for restart in self.restarts:
+            yield restart.line()
         yield (
             f"operations {self.operations} in {self.seconds:.1f} s, "
             f"{self.repeated} took more than one attempt, failed {len(self.failed)}"
@@ -89,7 +89,7 @@ class Report:
 
 
 class Rolling:
-    """Restarts under one load. `cluster` runs and stays running; used once, inside one event loop."""
+    """Restarts the nodes of a running `cluster` under load. Use it once, within one event loop."""
 
     def __init__(
         self,
@@ -97,12 +97,12 @@ class Rolling:
         *,
         seed: int,
         clients: int = CLIENTS,
-        say: Callable[[str], None] = print,
+        echo: Callable[[str], None] = print,
         before_start: Callable[[str], None] = lambda name: None,
     ) -> None:
         """`before_start` is called while a node is stopped, for example to install a new release."""
         self._cluster = cluster
-        self._say = say
+        self._echo = echo
         self._before_start = before_start
         self._random = Random(f"rolling {seed}")
         self._recorder = Recorder(time.monotonic)
@@ -146,43 +146,43 @@ class Rolling:
             await self.restart(name, led=name == leader)
 
     async def restart(self, name: str, *, led: bool) -> None:
-        """SIGTERM, its end, a new process, ready."""
-        leave = Leave(name, led)
-        self.report.leaves.append(leave)
+        """Sends SIGTERM, waits for the exit, starts a new process and waits until it is ready."""
+        restart = Restart(name, led)
+        self.report.restarts.append(restart)
         async with asyncio.TaskGroup() as group:
             started = time.monotonic()
             self._cluster.terminate(name)
-            watch = group.create_task(self._watch_readiness(leave))
-            leave.exit_code = await asyncio.to_thread(self._cluster.wait_stopped, name)
-            leave.stop_s = time.monotonic() - started
+            watch = group.create_task(self._watch_readiness(restart))
+            restart.exit_code = await asyncio.to_thread(self._cluster.wait_stopped, name)
+            restart.stop_s = time.monotonic() - started
             watch.cancel()
-        leave.new_leader = await asyncio.to_thread(self._cluster.wait_leader) if led else None
+        restart.new_leader = await asyncio.to_thread(self._cluster.wait_leader) if led else None
         self._before_start(name)
         started = time.monotonic()
         self._cluster.start(name)
         await asyncio.to_thread(self._cluster.wait_ready, [name], READY_SECONDS_MAX)
-        leave.start_s = time.monotonic() - started
-        if leave.exit_code != 0 or leave.stop_s > STOP_SECONDS_MAX:
-            self._violate("stop", f"{name} ended with code {leave.exit_code} after {leave.stop_s:.1f} s")
-        if leave.ready_after_signal > 1:  # the first may have been asked before the signal was handled
-            self._violate("ready", f"{name} said {leave.ready_after_signal} times that it is ready")
-        self._say(f"{time.monotonic() - self._began:7.2f} s  {leave.line()}")
+        restart.start_s = time.monotonic() - started
+        if restart.exit_code != 0 or restart.stop_s > STOP_SECONDS_MAX:
+            self._violate("stop", f"{name} exited with code {restart.exit_code} after {restart.stop_s:.1f} s")
+        if restart.ready_after_signal > 1:  # The first probe may have raced with the signal.
+            self._violate("ready", f"{name} reported ready {restart.ready_after_signal} times after SIGTERM")
+        self._echo(f"{time.monotonic() - self._began:7.2f} s  {restart.line()}")
 
-    async def _watch_readiness(self, leave: Leave) -> None:
+    async def _watch_readiness(self, restart: Restart) -> None:
         """Uses a new connection for each check, as a probe does."""
         while True:
-            response = await self._probe(leave.name)
+            response = await self._probe(restart.name)
             if response is not None and response.status == 200:
-                leave.ready_after_signal += 1
+                restart.ready_after_signal += 1
             elif response is not None:
-                leave.unready += 1
+                restart.unready += 1
             await asyncio.sleep(PROBE_SECONDS)
 
     async def _probe(self, name: str) -> Response | None:
         connection = Connection(self._probes[name])
         try:
             return await connection.request("GET", "/readyz", timeout_s=1.0)
-        except (NotSent, NoAnswer):
+        except (NotSent, NoResponse):
             return None
         finally:
             connection.close()
@@ -200,7 +200,7 @@ class Rolling:
         report.failed = [record for record in records if record.outcome != "ok"]
         seconds, since = history.write_gap(records, self._began, self._began + report.seconds)
         report.write_gap = (seconds, since - self._began)
-        report.violations += await asyncio.to_thread(history.judge, records)
+        report.violations += await asyncio.to_thread(history.check, records)
         return report
 
 
@@ -211,19 +211,15 @@ def _repeats(record: Record) -> bool:
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--nodes", default=3, show_default=True, type=click.IntRange(3, 9))
-@click.option(
-    "--rounds", default=1, show_default=True, type=click.IntRange(1), help="Restarts of every node."
-)
+@click.option("--rounds", default=1, show_default=True, type=click.IntRange(1), help="Restarts per node.")
 @click.option("--clients", default=CLIENTS, show_default=True, type=click.IntRange(1, 500))
-@click.option(
-    "--drain-seconds", default="0", show_default=True, help="Of each node; see raftkv serve --help."
-)
+@click.option("--drain-seconds", default="0", show_default=True, help="See raftkv serve --help.")
 @click.option("--seed", default=None, type=int, help="Of the load.  [default: drawn]")
-@click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. Kept if you name it.")
+@click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. It is kept if given.")
 def main(
     nodes: int, rounds: int, clients: int, drain_seconds: str, seed: int | None, data_dir: Path | None
 ) -> None:
-    """Restarts every node of a local cluster, one by one, under load. Exit code 1: a client noticed."""
+    """Restarts every node of a local cluster in turn under load. Exits 1 if a client was affected."""
     seed = random.SystemRandom().randrange(2**32) if seed is None else seed
     directory = data_dir or Path(tempfile.mkdtemp(prefix="raftkv-rolling-"))
     if directory.exists() and any(directory.iterdir()):
@@ -238,12 +234,12 @@ def main(
     ) as cluster:
         cluster.start_all()
         report = asyncio.run(
-            _rounds(Rolling(cluster, seed=seed, clients=clients, say=click.echo), cluster, rounds)
+            _rounds(Rolling(cluster, seed=seed, clients=clients, echo=click.echo), cluster, rounds)
         )
         cluster.stop_all()
     for line in report.lines():
         click.echo(line)
-    if not report.promises_kept:
+    if not report.passed:
         history.save(directory / "failed.ndjson", report.failed)
         click.echo(f"logs are in {directory}")
         sys.exit(1)

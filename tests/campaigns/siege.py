@@ -4,20 +4,20 @@
     scripts/siege.py --minutes 1 --only large_transactions wrong_secrets
     scripts/siege.py --each                   what each attack costs the nodes
 
-`attacks.py` defines the attacks. The good clients send one request after another, with a short pause.
-They are measured alone and besieged in turns, and compared by the mean over all rounds.
+`attacks.py` defines the attacks. The good clients send one request after another, with a short pause. Each
+round measures them with and without the attackers, and the means over all rounds are compared.
 
-Everybody shares one machine here. What the attackers compute themselves is not the nodes' fault, nor is what
-other programs do. So with `--undisturbed` the nodes and the good clients run before the attackers, and these
-before everything else (SCHED_RR, which needs root). What the nodes do for the attackers still counts in full:
-CPU, disk and memory. If the attackers get too little CPU, the siege does not count.
+All processes share one machine, and the CPU that the attackers or other programs use is not the nodes' fault.
+With `--undisturbed`, the nodes and the good clients therefore get the highest priority, and the attackers the
+next (SCHED_RR, which needs root). The CPU, disk and memory that the nodes spend on the attackers still count
+in full. A run in which the attackers get too little CPU is invalid.
 
 Exits 1 unless
 - the good clients keep 80% of their rate, and their p99 stays within twice its value,
 - none of their requests fails,
 - no election is held,
-- no node uses more than --memory-bytes-max and 10%,
-- the attackers could attack.
+- no node uses more than --memory-bytes-max plus 10%,
+- the attackers got enough CPU.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ P99_TIMES_MAX = 2.0
 MEMORY_OVER_MAX = 1.1
 CLIENTS = 12
 PAUSE_S = 0.01
-LOOK_S = 0.25  # interval between samples of the nodes' memory
-SETTLE_S = 1.0  # after the attackers have begun or ended
+SAMPLE_S = 0.25  # interval between samples of the nodes' memory
+SETTLE_S = 1.0  # after the attackers have started or stopped
 WAITING_MAX = 0.5  # largest share of time that the attackers may wait for a CPU
 EACH_S = 5.0  # duration of each attack when run alone
 
 
 @dataclass
-class Measured:
+class Round:
     """One round of the good clients."""
 
     seconds: float = 0.0
@@ -79,24 +79,28 @@ class Measured:
 class Siege:
     """The measurements. Ratios compare means over all rounds."""
 
-    alone: list[Measured] = field(default_factory=list)
-    besieged: list[Measured] = field(default_factory=list)
+    alone: list[Round] = field(default_factory=list)
+    besieged: list[Round] = field(default_factory=list)
     elections: int = 0
     memory_bytes: int = 0  # peak of the node that used the most
-    attackers_cpu: float = 0.0  # cores, while they were there
-    attackers_waited: float = 0.0  # part of their time, for a CPU
+    attackers_cpu: float = 0.0  # cores, while they ran
+    attackers_waited: float = 0.0  # share of their time spent waiting for a CPU
 
     @property
     def rate_kept(self) -> float:
-        return fmean(each.rate for each in self.besieged) / fmean(each.rate for each in self.alone)
+        return fmean(measured.rate for measured in self.besieged) / fmean(
+            measured.rate for measured in self.alone
+        )
 
     @property
     def p99_times(self) -> float:
-        return fmean(each.p99_ms for each in self.besieged) / fmean(each.p99_ms for each in self.alone)
+        return fmean(measured.p99_ms for measured in self.besieged) / fmean(
+            measured.p99_ms for measured in self.alone
+        )
 
     @property
     def failures(self) -> list[str]:
-        return [text for each in (*self.alone, *self.besieged) for text in each.failures]
+        return [text for measured in (*self.alone, *self.besieged) for text in measured.failures]
 
     def problems(self, memory_bytes_max: int) -> Iterator[str]:
         if self.rate_kept < RATE_KEPT_MIN:
@@ -113,8 +117,8 @@ class Siege:
             yield f"the attackers waited for a CPU for {self.attackers_waited:.0%} of the time"
 
     def __str__(self) -> str:
-        rates = [fmean(each.rate for each in some) for some in (self.alone, self.besieged)]
-        p99s = [fmean(each.p99_ms for each in some) for some in (self.alone, self.besieged)]
+        rates = [fmean(measured.rate for measured in rounds) for rounds in (self.alone, self.besieged)]
+        p99s = [fmean(measured.p99_ms for measured in rounds) for rounds in (self.alone, self.besieged)]
         return (
             f"rate {rates[0]:.0f} -> {rates[1]:.0f}/s ({self.rate_kept:.0%}), "
             f"p99 {p99s[0]:.1f} -> {p99s[1]:.1f} ms ({self.p99_times:.2f} times), "
@@ -126,18 +130,18 @@ class Siege:
 # --- the good clients ------------------------------------------------------------------------------------
 
 
-async def work(addresses: Sequence[tuple[str, int]], tokens: dict[str, str], seconds: float) -> Measured:
-    """Each client has a token of its own. It writes a key and reads it, always at the same node."""
-    made = Measured()
+async def work(addresses: Sequence[tuple[str, int]], tokens: dict[str, str], seconds: float) -> Round:
+    """Runs the good clients. Each has its own token and node, and repeatedly writes and reads a key."""
+    measured = Round()
     began = time.monotonic()
     async with asyncio.TaskGroup() as group:
         for (name, token), address in zip(tokens.items(), cycle(addresses), strict=False):
-            group.create_task(_client(address, token, f"{name}/key", began + seconds, made))
-    made.seconds = time.monotonic() - began
-    return made
+            group.create_task(_client(address, token, f"{name}/key", began + seconds, measured))
+    measured.seconds = time.monotonic() - began
+    return measured
 
 
-async def _client(address: tuple[str, int], token: str, key: str, until: float, made: Measured) -> None:
+async def _client(address: tuple[str, int], token: str, key: str, until: float, measured: Round) -> None:
     head = f"/v1/kv/{key} HTTP/1.1\r\nHost: n\r\nAuthorization: Bearer {token}\r\n"
     requests = (f"PUT {head}Content-Length: 128\r\n\r\n{'v' * 128}".encode(), f"GET {head}\r\n".encode())
     reader, writer = await asyncio.open_connection(*address)
@@ -149,9 +153,9 @@ async def _client(address: tuple[str, int], token: str, key: str, until: float, 
             response = await reader.readuntil(b"\r\n\r\n")
             length = int(response.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0])
             body = await reader.readexactly(length)
-            made.latencies_s.append(time.monotonic() - began)
+            measured.latencies_s.append(time.monotonic() - began)
             if response[9:10] != b"2":
-                made.failures.append((response[:12] + b" " + body[:300]).decode())
+                measured.failures.append((response[:12] + b" " + body[:300]).decode())
             await asyncio.sleep(PAUSE_S)
     writer.close()
 
@@ -161,7 +165,7 @@ async def _client(address: tuple[str, int], token: str, key: str, until: float, 
 
 @contextmanager
 def attackers(plan: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Returns once all attacks have begun."""
+    """Starts the attackers, and yields once all attacks are running."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.campaigns.attacks", str(plan)],
         stdin=subprocess.PIPE,
@@ -172,10 +176,10 @@ def attackers(plan: Path) -> Iterator[subprocess.Popen[bytes]]:
     assert process.stdout is not None
     try:
         if not process.stdout.readline():
-            raise RuntimeError("the attackers did not begin: see above")
+            raise RuntimeError("the attackers did not start: see above")
         yield process
         if process.poll() is not None:
-            raise RuntimeError("an attacker ended by itself: see above")
+            raise RuntimeError("an attacker exited unexpectedly: see above")
     finally:
         process.kill()
         process.wait()
@@ -184,23 +188,23 @@ def attackers(plan: Path) -> Iterator[subprocess.Popen[bytes]]:
                 pipe.close()
 
 
-class Used(NamedTuple):
-    """`waited_s`: for a CPU."""
+class CpuUsage(NamedTuple):
+    """CPU time used, and time spent waiting for a CPU."""
 
     cpu_s: float
     waited_s: float
 
-    def since(self, before: Used, seconds: float) -> Used:
-        return Used((self.cpu_s - before.cpu_s) / seconds, (self.waited_s - before.waited_s) / seconds)
+    def since(self, before: CpuUsage, seconds: float) -> CpuUsage:
+        return CpuUsage((self.cpu_s - before.cpu_s) / seconds, (self.waited_s - before.waited_s) / seconds)
 
 
-def used(pid: int) -> Used:
-    """By all threads of the process."""
-    threads = [each.read_text().split() for each in Path(f"/proc/{pid}/task").glob("*/schedstat")]
-    return Used(*(sum(int(words[at]) for words in threads) / 1e9 for at in (0, 1)))
+def cpu_usage(pid: int) -> CpuUsage:
+    """Returns the usage of all threads of the process."""
+    threads = [schedstat.read_text().split() for schedstat in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    return CpuUsage(*(sum(int(args[at]) for args in threads) / 1e9 for at in (0, 1)))
 
 
-def run_first(pid: int, rank: int = 2, policy: int = os.SCHED_RR) -> None:
+def prioritize(pid: int, rank: int = 2, policy: int = os.SCHED_RR) -> None:
     """Schedules the process ahead of all but those of a higher rank. Its event loop outranks its other
     threads, which would otherwise hold a core for 100 ms at a time."""
     for thread in os.listdir(f"/proc/{pid}/task"):
@@ -209,16 +213,16 @@ def run_first(pid: int, rank: int = 2, policy: int = os.SCHED_RR) -> None:
             os.sched_setscheduler(int(thread), policy, os.sched_param(priority))
 
 
-async def watch(pids: Sequence[int], seen: Siege, *, undisturbed: bool) -> None:
+async def watch(pids: Sequence[int], result: Siege, *, undisturbed: bool) -> None:
     while True:
-        seen.memory_bytes = max(seen.memory_bytes, *map(resident_bytes, pids))
-        for pid in pids if undisturbed else ():  # they start threads now and then
-            run_first(pid)
-        await asyncio.sleep(LOOK_S)
+        result.memory_bytes = max(result.memory_bytes, *map(resident_bytes, pids))
+        for pid in pids if undisturbed else ():  # Repeat this, because the nodes start new threads.
+            prioritize(pid)
+        await asyncio.sleep(SAMPLE_S)
 
 
 def make_tokens(cluster: LocalCluster, kind: str, count: int) -> dict[str, str]:
-    """Each may read and write the keys below its own name."""
+    """Creates tokens that may read and write the keys under their own name."""
     with SyncClient(cluster.api_urls(), token=cluster.token) as admin:
         names = [f"{kind}-{number}" for number in range(count)]
         return {
@@ -257,52 +261,53 @@ async def besiege(
     only: Sequence[str] = (),
     undisturbed: bool = False,
 ) -> Siege:
-    """`seconds`: of each half of a round. `times`: how often each attack runs at once."""
+    """`seconds` is the length of each half of a round. `times` is the number of instances of each attack."""
     pids = pids_of(cluster)
     if undisturbed:
-        run_first(os.getpid(), policy=os.SCHED_RR | os.SCHED_RESET_ON_FORK)  # not what it starts
+        # Child processes don't inherit this.
+        prioritize(os.getpid(), policy=os.SCHED_RR | os.SCHED_RESET_ON_FORK)
         for pid in pids:
-            run_first(pid)
+            prioritize(pid)
     good = make_tokens(cluster, "good", CLIENTS)
     plan, addresses = plan_of(cluster, times, only), addresses_of(cluster)
-    seen = Siege()
+    result = Siege()
     term = _term(cluster)
-    watching = asyncio.create_task(watch(pids, seen, undisturbed=undisturbed))
+    watching = asyncio.create_task(watch(pids, result, undisturbed=undisturbed))
     await work(addresses, good, SETTLE_S)  # the nodes verify each token once
     cpu_s = waited_s = attacked_s = 0.0
     for number in range(rounds):
         await asyncio.sleep(SETTLE_S)
-        seen.alone.append(await work(addresses, good, seconds))
+        result.alone.append(await work(addresses, good, seconds))
         with attackers(plan) as process:
             if undisturbed:
-                run_first(process.pid, rank=1)
-            began, before = time.monotonic(), used(process.pid)
+                prioritize(process.pid, rank=1)
+            began, before = time.monotonic(), cpu_usage(process.pid)
             await asyncio.sleep(SETTLE_S)
-            seen.besieged.append(await work(addresses, good, seconds))
-            more = used(process.pid).since(before, 1)
-            cpu_s, waited_s = cpu_s + more.cpu_s, waited_s + more.waited_s
+            result.besieged.append(await work(addresses, good, seconds))
+            delta = cpu_usage(process.pid).since(before, 1)
+            cpu_s, waited_s = cpu_s + delta.cpu_s, waited_s + delta.waited_s
             attacked_s += time.monotonic() - began
-        seen.attackers_cpu, seen.attackers_waited = cpu_s / attacked_s, waited_s / attacked_s
-        seen.elections = _term(cluster) - term
-        print(f"round {number + 1}: {seen}", flush=True)
+        result.attackers_cpu, result.attackers_waited = cpu_s / attacked_s, waited_s / attacked_s
+        result.elections = _term(cluster) - term
+        print(f"round {number + 1}: {result}", flush=True)
     watching.cancel()
-    return seen
+    return result
 
 
 def cost_of_each(cluster: LocalCluster, times: int, only: Sequence[str]) -> None:
-    """Prints what each attack alone costs the nodes, beyond what they use without any."""
+    """Prints what each attack alone costs the nodes, beyond their idle usage."""
     pids = pids_of(cluster)
 
     def cores() -> float:
-        before = [used(pid) for pid in pids]
+        before = [cpu_usage(pid) for pid in pids]
         time.sleep(EACH_S)
-        return sum(used(pid).since(each, EACH_S).cpu_s for pid, each in zip(pids, before, strict=True))
+        return sum(cpu_usage(pid).since(usage, EACH_S).cpu_s for pid, usage in zip(pids, before, strict=True))
 
     idle, costs = cores(), {}
-    for name in only or [each.__name__ for each in ATTACKS]:
+    for name in only or [attack.__name__ for attack in ATTACKS]:
         with attackers(plan_of(cluster, times, [name])):
             costs[name] = cores() - idle
-    for name, cost in sorted(costs.items(), key=lambda each: -each[1]):
+    for name, cost in sorted(costs.items(), key=lambda item: -item[1]):
         print(f"{name:20} {cost:5.3f} cores of all nodes")
 
 
@@ -313,51 +318,53 @@ def cluster_of(directory: Path, memory_bytes_max: int) -> LocalCluster:
 
 def _term(cluster: LocalCluster) -> int:
     statuses = (cluster.status(name) for name in cluster.names)
-    return max(int(each["term"]) for each in statuses if each is not None)
+    return max(int(status["term"]) for status in statuses if status is not None)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    names = [each.__name__ for each in ATTACKS]
+    names = [attack.__name__ for attack in ATTACKS]
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seconds", type=float, default=10.0, help="of each half of a round; default 10")
-    parser.add_argument("--times", type=int, default=2, help="how often each attack runs at once; default 2")
     parser.add_argument(
-        "--memory-bytes-max", type=int, default=512 << 20, help="of each node; default 512 MiB"
+        "--seconds", type=float, default=10.0, help="length of each half of a round; default 10"
+    )
+    parser.add_argument("--times", type=int, default=2, help="concurrent instances of each attack; default 2")
+    parser.add_argument(
+        "--memory-bytes-max", type=int, default=512 << 20, help="memory limit per node; default 512 MiB"
     )
     parser.add_argument(
-        "--undisturbed", action="store_true", help="run the nodes and the good clients first; needs root"
+        "--undisturbed", action="store_true", help="prioritize the nodes and the good clients; needs root"
     )
     parser.add_argument("--each", action="store_true", help="only measure what each attack costs the nodes")
-    parser.add_argument("--directory", type=Path, help="for the nodes' data")
+    parser.add_argument("--directory", type=Path, help="where the nodes keep their data")
     parser.add_argument(
         "--only", nargs="+", choices=names, default=[], metavar="ATTACK", help=", ".join(names)
     )
-    chosen = parser.parse_args()
-    rounds = max(1, round(chosen.minutes * 60 / (2 * chosen.seconds + 2 * SETTLE_S)))
+    options = parser.parse_args()
+    rounds = max(1, round(options.minutes * 60 / (2 * options.seconds + 2 * SETTLE_S)))
     with (
-        tempfile.TemporaryDirectory(prefix="raftkv-siege-", dir=chosen.directory) as directory,
-        cluster_of(Path(directory), chosen.memory_bytes_max) as cluster,
+        tempfile.TemporaryDirectory(prefix="raftkv-siege-", dir=options.directory) as directory,
+        cluster_of(Path(directory), options.memory_bytes_max) as cluster,
     ):
         cluster.start_all()
         cluster.wait_ready()
-        if chosen.each:
-            cost_of_each(cluster, chosen.times, chosen.only)
+        if options.each:
+            cost_of_each(cluster, options.times, options.only)
             return
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            seen = runner.run(
+            result = runner.run(
                 besiege(
                     cluster,
                     rounds=rounds,
-                    seconds=chosen.seconds,
-                    times=chosen.times,
-                    only=chosen.only,
-                    undisturbed=chosen.undisturbed,
+                    seconds=options.seconds,
+                    times=options.times,
+                    only=options.only,
+                    undisturbed=options.undisturbed,
                 )
             )
-    problems = list(seen.problems(chosen.memory_bytes_max))
+    problems = list(result.problems(options.memory_bytes_max))
     print("\n".join(problems) or "held")
     sys.exit(bool(problems))
 

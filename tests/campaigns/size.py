@@ -8,7 +8,7 @@ values of 1 MiB, export everything, take a snapshot, delete a prefix with half o
 Exits 1 unless, in each of these situations,
 - 99.9% of the small puts take less than 50 ms,
 - none of them fails,
-- the leader stays.
+- the leader does not change.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from raftkv.client import ClientError, LineResult, SyncClient
 
 P999_MS_MAX = 50.0
 PAUSE_S = 0.002  # between small puts
-ALONE_S = 10.0
+IDLE_S = 10.0
 LARGE_VALUE = os.urandom(1 << 20)
 LARGE_VALUES = 200
 CLIENT_SECONDS_MAX = 100.0
-SHOWN = ((0.5, "p50"), (0.99, "p99"), (0.999, "p99.9"), (1.0, "longest"))
+PERCENTILES = ((0.5, "p50"), (0.99, "p99"), (0.999, "p99.9"), (1.0, "longest"))
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Measurement:
     """The measurements of one scenario. `terms` holds the terms before and after it."""
 
     situation: str
     seconds: float
-    latencies_ms: list[float]  # in their order of size
+    latencies_ms: list[float]  # sorted
     failures: list[str]
     terms: tuple[int, int]
 
@@ -58,18 +58,19 @@ class Seen:
 
     @property
     def problems(self) -> list[str]:
-        found = [f"a small put failed: {each}" for each in self.failures[:3]]
+        problems = [f"a small put failed: {failure}" for failure in self.failures[:3]]
         if self.at(0.999) >= P999_MS_MAX:
-            found.append(f"p99.9 of small puts was {self.at(0.999):.1f} ms, allowed are {P999_MS_MAX:g}")
+            problems.append(
+                f"p99.9 of small puts was {self.at(0.999):.1f} ms; the limit is {P999_MS_MAX:g} ms"
+            )
         if self.terms[0] != self.terms[1]:
-            found.append(f"the leader was deposed: term {self.terms[0]} became {self.terms[1]}")
-        return [f"{self.situation}: {each}" for each in found]
+            problems.append(f"the leader was deposed: term {self.terms[0]} became {self.terms[1]}")
+        return [f"{self.situation}: {problem}" for problem in problems]
 
     def __str__(self) -> str:
-        shown = ", ".join(f"{name} {self.at(share):.1f}" for share, name in SHOWN)
-        return (
-            f"{self.situation:28} {self.seconds:6.1f} s, {len(self.latencies_ms):6,} small puts, ms: {shown}"
-        )
+        percentiles = ", ".join(f"{name} {self.at(share):.1f}" for share, name in PERCENTILES)
+        count = len(self.latencies_ms)
+        return f"{self.situation:28} {self.seconds:6.1f} s, {count:6,} small puts, ms: {percentiles}"
 
 
 def put_small(url: str, token: str) -> None:
@@ -80,7 +81,7 @@ def put_small(url: str, token: str) -> None:
     with SyncClient(url, token=token, timeout_s=CLIENT_SECONDS_MAX) as client:
         client.put("small", b"")
         print("begins", flush=True)
-        while _goes_on():
+        while _stdin_is_open():
             began = time.perf_counter()
             try:
                 client.put("small", b"x" * 100)
@@ -91,7 +92,7 @@ def put_small(url: str, token: str) -> None:
     print(json.dumps({"latencies_ms": sorted(latencies), "failures": failures}))
 
 
-def _goes_on() -> bool:
+def _stdin_is_open() -> bool:
     with suppress(BlockingIOError):
         return os.read(0, 1) != b""
     return True
@@ -108,7 +109,7 @@ class Campaign:
     def _client(self) -> SyncClient:
         return SyncClient(self._cluster.api_urls(), token=self._cluster.token, timeout_s=CLIENT_SECONDS_MAX)
 
-    def watch(self, situation: str, work: Callable[[SyncClient], object]) -> Seen:
+    def watch(self, situation: str, work: Callable[[SyncClient], object]) -> Measurement:
         before = self._term()
         command = [sys.executable, "-m", "tests.campaigns.size", "--put-small", self._url, self._small]
         with subprocess.Popen(
@@ -124,20 +125,22 @@ class Campaign:
             with self._client() as client:
                 work(client)
             seconds = time.monotonic() - began
-            told = json.loads(process.communicate()[0])
-        seen = Seen(situation, seconds, told["latencies_ms"], told["failures"], (before, self._term()))
-        click.echo(seen)
-        return seen
+            report = json.loads(process.communicate()[0])
+        measurement = Measurement(
+            situation, seconds, report["latencies_ms"], report["failures"], (before, self._term())
+        )
+        click.echo(measurement)
+        return measurement
 
     def _term(self) -> int:
         status = self._cluster.status(self._cluster.wait_leader())
         assert status is not None
         return int(status["term"])
 
-    def play(self) -> Iterator[Seen]:
-        yield self.watch("alone", lambda _: time.sleep(ALONE_S))
+    def run(self) -> Iterator[Measurement]:
+        yield self.watch("alone", lambda _: time.sleep(IDLE_S))
         yield self.watch(f"fill with {self._keys:,} keys", self._fill)
-        yield self.watch("alone, beside all keys", lambda _: time.sleep(ALONE_S))
+        yield self.watch("idle, with all keys", lambda _: time.sleep(IDLE_S))
         yield self.watch("values of 1 MiB", self._put_large)
         yield self.watch("export", lambda _: self._export())
         yield self.watch("snapshot", lambda client: client.create_snapshot(self._url))
@@ -153,9 +156,9 @@ class Campaign:
     def _export(self) -> None:
         """Exports without parsing the lines, which would take longer than the node takes to send them."""
         headers = {"Authorization": f"Bearer {self._cluster.token}"}
-        asked = urllib.request.Request(f"{self._url}/v1/export", headers=headers)
-        with urllib.request.urlopen(asked, timeout=CLIENT_SECONDS_MAX) as answer:
-            while answer.read(1 << 20):
+        request = urllib.request.Request(f"{self._url}/v1/export", headers=headers)
+        with urllib.request.urlopen(request, timeout=CLIENT_SECONDS_MAX) as response:
+            while response.read(1 << 20):
                 pass
 
     def _put_large(self, client: SyncClient) -> None:
@@ -177,7 +180,7 @@ def _must_succeed(result: LineResult) -> None:
 @click.option("--keys", type=click.IntRange(min=2), default=2_000_000, show_default=True)
 @click.option("--put-small", "small", nargs=2, hidden=True)
 def main(keys: int, small: tuple[str, str] | None) -> None:
-    """Does what is large, and measures those who put small values meanwhile."""
+    """Runs large operations, and measures the latency of small writes meanwhile."""
     if small is not None:
         put_small(*small)
         return
@@ -185,7 +188,9 @@ def main(keys: int, small: tuple[str, str] | None) -> None:
     with LocalCluster(directory, base_port=find_base_port(), auth=True) as cluster:
         cluster.start_all()
         cluster.wait_ready()
-        problems = [problem for seen in Campaign(cluster, keys).play() for problem in seen.problems]
+        problems = [
+            problem for measurement in Campaign(cluster, keys).run() for problem in measurement.problems
+        ]
         cluster.stop_all()
     if problems:
         click.echo("\n".join(["FAILED", *problems, f"logs are in {directory}"]), err=True)

@@ -1,26 +1,25 @@
-"""Campaigns that look for what no single test run finds; `scripts/test` runs a share of each.
+"""Long-running campaigns that find what a single test run does not. `scripts/test` runs a little of each.
 
-    simulation   scripts/simulate.py: whole clusters from seeds, of 3 and of 5 nodes; changing members,
-                 the whole program, watches and leases in turn
-    backups      scripts/simulate.py --backups: all disks are lost, and a store with faults has the rest
-    load         tests/campaigns/backup_load.py: all disks are lost while clients write a lot
-    nemesis      scripts/nemesis.py: real processes under load, killed, paused, partitioned; members that
-                 come, go and are replaced
+    simulation   scripts/simulate.py with 3 and 5 nodes: membership changes, the whole program, and
+                 watches and leases in turn
+    backups      scripts/simulate.py --backups: restores from a faulty store after all disks are lost
+    load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
+    nemesis      scripts/nemesis.py: real processes under load are killed, paused, partitioned, added,
+                 removed and replaced
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
                  those of two etcd clients
     etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
-    cluster      the tests that are marked `soak`: real nodes, under more kinds of trouble than `scripts/test`
-                 tries
-    siege        scripts/siege.py: clients with few rights do their worst beside others
-    failover     tests/campaigns/failover.py: PostgreSQL clusters that Patroni keeps alive by raftkv
-    fuzz         scripts/fuzz.py: whatever reads bytes from outside, with inputs guided by coverage
+    cluster      the other tests that are marked `soak`: real nodes under more kinds of faults
+    siege        scripts/siege.py: abusive low-privilege clients alongside well-behaved ones
+    failover     tests/campaigns/failover.py: PostgreSQL failover with Patroni on raftkv
+    fuzz         scripts/fuzz.py: coverage-guided fuzzing of every parser of untrusted input
     crashes      tests/fault: a crash at every operation of the journal, with new workloads
     examples     tests/unit: every Hypothesis test with new examples
 
-Each campaign gets its share of the time and runs in rounds, each round with seeds of its own, drawn from
---seed: the same seed runs the same cases, as many as the time allows. Every round's output is in
-build/soak/; one that failed is printed with the command that repeats it. Exits 1 if any failed.
+Each campaign gets a share of the time and runs in rounds. Each round's seeds are derived from --seed, so the
+same seed runs the same cases, as far as time allows. The output of every round is saved in build/soak/, and a
+failed round is printed with the command that reproduces it. Exits 1 if any round failed.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.campaigns.stores import kinds_here
+from tests.campaigns.stores import installed_kinds
 from tests.seeds import FIRST_SEED
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -52,9 +51,9 @@ SIMULATIONS = (
     ("--program", "--nodes", "5"),
 )
 NEMESIS_MINUTES_MAX = 5.0
-FUZZ_INPUTS_A_MINUTE = 60_000  # on a busy machine
+FUZZ_INPUTS_PER_MINUTE = 60_000  # on a busy machine
 FUZZ_INPUTS_MAX = 1_000_000
-ROUND_OVERRUN_S = 1800  # a round that takes this much longer than the campaign had left is a hang
+ROUND_OVERRUN_S = 1800  # A round that overruns the campaign's time by this much counts as hung.
 INTERRUPTED_S = 30  # to clean up after an interrupt
 
 
@@ -90,8 +89,8 @@ def backups(rng: random.Random, _number: int, _minutes_left: float) -> list[str]
 
 
 def load(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
-    """To each kind of store in turn, at a rate that a busy machine can do."""
-    kinds = kinds_here()
+    """Uses each kind of store in turn, at a rate that a busy machine can sustain."""
+    kinds = installed_kinds()
     return [
         *(sys.executable, "-m", "tests.campaigns.backup_load", "--store", kinds[number % len(kinds)]),
         *("--mib-per-second", "5", "--seconds", "60", "--round-trip", "5"),
@@ -99,7 +98,9 @@ def load(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
 
 
 def nemesis(rng: random.Random, number: int, minutes_left: float) -> list[str]:
-    """Three nodes with TLS, tokens and workers, then without, then members that come and go, then five."""
+    """Cycles through three nodes with TLS, tokens and workers; three plain nodes; membership changes; five
+    nodes.
+    """
     kind = (["--secure", "--workers", "2"], ["--nodes", "3"], ["--membership"], ["--nodes", "5"])[number % 4]
     return [
         *(sys.executable, "scripts/nemesis.py"),
@@ -129,7 +130,7 @@ def failover(rng: random.Random, _number: int, _minutes_left: float) -> list[str
 
 def fuzz(rng: random.Random, number: int, minutes_left: float) -> list[str]:
     """Alternates the two engines, since random mutation reaches C decoders that coverage cannot see."""
-    inputs = max(10_000, min(FUZZ_INPUTS_MAX, int(minutes_left * FUZZ_INPUTS_A_MINUTE)))
+    inputs = max(10_000, min(FUZZ_INPUTS_MAX, int(minutes_left * FUZZ_INPUTS_PER_MINUTE)))
     engine = [] if number % 2 == 0 else ["--engine", "mutation"]
     seed = str(rng.randrange(1 << 31))
     return [sys.executable, "scripts/fuzz.py", "--inputs", str(inputs), "--seed", seed, *engine]
@@ -164,8 +165,8 @@ def campaigns() -> list[Campaign]:
 
 def main() -> int:
     options = _options()
-    chosen = [each for each in campaigns() if not options.only or each.name in options.only]
-    total = sum(each.share for each in chosen)
+    chosen = [campaign for campaign in campaigns() if not options.only or campaign.name in options.only]
+    total = sum(candidate.share for candidate in chosen)
     logs = ROOT / "build" / "soak" / time.strftime("%Y%m%d-%H%M%S")
     logs.mkdir(parents=True)
     print(f"soak: {options.minutes:g} minutes, seed {options.seed}, output in {logs}", flush=True)
@@ -183,16 +184,16 @@ def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=60.0, help="for all campaigns together (60)")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 31), help="of the seeds (drawn)")
+    parser.add_argument("--minutes", type=float, default=60.0, help="total time for all campaigns (60)")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 31), help="master seed (random)")
     parser.add_argument(
-        "--only", action="append", choices=[each.name for each in campaigns()], help="this one"
+        "--only", action="append", choices=[campaign.name for campaign in campaigns()], help="this one"
     )
     return parser.parse_args()
 
 
 def run(campaign: Campaign, minutes: float, rng: random.Random, logs: Path) -> None:
-    """Rounds until the time is over, and at least one."""
+    """Runs at least one round, and more until the time is up."""
     started = time.monotonic()
     while campaign.rounds == 0 or time.monotonic() - started < minutes * 60:
         left_s = max(0.0, minutes * 60 - (time.monotonic() - started))
@@ -217,14 +218,14 @@ def _round(command: list[str], log: Path, timeout_s: float) -> str:
         try:
             code = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            return f"no end after {timeout_s:.0f} s"
+            return f"timed out after {timeout_s:.0f} s"
         finally:
             _end(process)
     return "" if code == 0 else f"exit code {code}"
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """An interrupt first: a campaign has nodes to stop and namespaces to remove."""
+    """Sends SIGINT first, so that the campaign can stop its nodes and delete its namespaces."""
     for number in (signal.SIGINT, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, number)
@@ -239,12 +240,13 @@ def _last_line(log: Path) -> str:
 
 def summary(done: list[Campaign]) -> int:
     print("\ncampaign      rounds  minutes  failed")
-    for each in done:
-        print(f"{each.name:12}  {each.rounds:6}  {each.seconds / 60:7.1f}  {len(each.failures):6}")
-        for failure in each.failures:
+    for campaign in done:
+        minutes = campaign.seconds / 60
+        print(f"{campaign.name:12}  {campaign.rounds:6}  {minutes:7.1f}  {len(campaign.failures):6}")
+        for failure in campaign.failures:
             print(f"    {failure}")
-    failed = sum(len(each.failures) for each in done)
-    print(f"soak: {sum(each.rounds for each in done)} rounds, {failed} failed")
+    failed = sum(len(campaign.failures) for campaign in done)
+    print(f"soak: {sum(campaign.rounds for campaign in done)} rounds, {failed} failed")
     return 1 if failed else 0
 
 

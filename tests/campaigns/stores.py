@@ -25,13 +25,15 @@ store_option = click.option(
     type=click.Choice(KINDS),
     default="directory",
     show_default=True,
-    help="Where the backup goes. Starts a Ceph, or a server for S3.",
+    help="The kind of backup store. Ceph and S3 start a local server.",
 )
 
 
 @contextmanager
 def new_store(kind: str, directory: Path) -> Iterator[str]:
-    """Its URL. Servers run as long as the context, and nodes that start meanwhile can reach them."""
+    """Yields the URL of a new store. Its servers run during the block, and nodes started in it can reach
+    them.
+    """
     match kind:
         case "ceph":
             with _ceph() as url:
@@ -44,13 +46,13 @@ def new_store(kind: str, directory: Path) -> Iterator[str]:
             yield (directory / "store").as_uri()
 
 
-def kinds_here() -> list[str]:
-    """Those whose servers are installed."""
-    missing = {"ceph": not ceph_is_here(), "s3": not s3_is_installed()}
+def installed_kinds() -> list[str]:
+    """Returns the kinds of store whose servers are installed."""
+    missing = {"ceph": not ceph_is_installed(), "s3": not s3_is_installed()}
     return [kind for kind in KINDS if not missing.get(kind)]
 
 
-def ceph_is_here() -> bool:
+def ceph_is_installed() -> bool:
     return (
         shutil.which("ceph-mon", path="/usr/bin:/usr/sbin") is not None
         and importlib.util.find_spec("rados") is not None

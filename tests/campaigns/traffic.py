@@ -23,14 +23,14 @@ LIVE_SECONDS_MAX = 120.0  # After the faults. It only guards against a hang, sin
 
 
 class Traffic:
-    """A `tests.model.protocol.Cluster`. `members` returns the names of the current members."""
+    """Implements `tests.model.protocol.Cluster`. `members` returns the names of the current members."""
 
     pace = 1.0
     timeout_s_min = 0.0
 
     def __init__(self, cluster: LocalCluster, members: Callable[[], Sequence[str]], seed: int) -> None:
         self.history = History(time.monotonic, Limits().history_changes_max)
-        # A busy machine delays anything at any time, so the checker's rules for calm times never apply.
+        # A busy machine can delay anything, so the checker's rules for fault-free periods never apply.
         self.history.faults.append((-math.inf, math.inf))
         self.token = ""
         self.stopping = False
@@ -51,7 +51,7 @@ class Traffic:
         return self._contexts.get(alpn)
 
     def log(self, *words: object) -> None:
-        """The history has it all."""
+        """Does nothing, since the history records everything."""
 
     def may_be_late(self, client: str, node: str, since: float) -> bool:
         return True

@@ -22,17 +22,17 @@ import msgspec
 
 from cluster.local import LocalCluster
 from tests.campaigns.history import TOKEN_END, Kind, Outcome, Record, Recorder
-from tests.campaigns.plain_http import Address, Connection, NoAnswer, NotSent, Response
+from tests.campaigns.plain_http import Address, Connection, NoResponse, NotSent, Response
 
 TXN = "/v1/txn"
 SIDES = ("/left", "/right")
-Keying = Literal["none", "sequence", "free"]  # no idempotency key; <client>/<n>; any other
-REDIRECTS_MAX = 5  # a leader is one redirect away; more, only while leadership moves
+Keying = Literal["none", "sequence", "free"]  # no idempotency key; <client>/<n>; a free-form key
+REDIRECTS_MAX = 5  # More than one redirect happens only while leadership moves.
 PAUSE_SECONDS = (0.02, 0.1)  # between attempts: an election takes several times as long
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class LastRead:
     """A client's last read of a key, used for its next compare-and-set. No etag means absent."""
 
     value: str | None
@@ -53,16 +53,16 @@ class Reply:
 
     outcome: Outcome
     final: bool = False
-    answer: Response | None = None
+    response: Response | None = None
     redirect: str = ""
     detail: str = ""
 
 
 class Client:
-    """One operation at a time, each recorded.
+    """A client that runs one operation at a time and records it.
 
-    `endpoints` are where a node is reached, which may be through a proxy; `advertised` names the node behind
-    the address in a redirect. Requests go to any of `entries` first (default: every node).
+    `endpoints` are the addresses at which it reaches the nodes, possibly through a proxy. `advertised` maps
+    the address in a redirect to a node. Requests first go to one of `entries` (default: any node).
     """
 
     def __init__(
@@ -75,17 +75,17 @@ class Client:
         advertised: Mapping[Address, str] | None = None,
         entries: Sequence[str] | None = None,
         attempt_timeout_s: float = 2.0,
-        give_up_s: float = 15.0,
+        deadline_s: float = 15.0,
     ) -> None:
         self.name = name
-        self.seen: dict[str, Seen] = {}
+        self.last_read: dict[str, LastRead] = {}
         self._recorder = recorder
         self._random = random
         self._entries = list(endpoints if entries is None else entries)
         self._advertised = dict(advertised or {address: node for node, address in endpoints.items()})
         self._connections = {node: Connection(address) for node, address in endpoints.items()}
         self._attempt_timeout_s = attempt_timeout_s
-        self._give_up_s = give_up_s
+        self._deadline_s = deadline_s
         self._numbers = itertools.count(1)
         self._tokens = itertools.count(1)
 
@@ -100,9 +100,12 @@ class Client:
     # --- operations ---------------------------------------------------------------------------------
 
     async def get(self, key: str, *, node: str | None = None) -> Record:
-        """A linearizable read, tried again until the time is up: by `node` alone, or by any."""
+        """Retries a linearizable read until the deadline, at `node` or else at any node."""
         return await self._read(
-            key, _target(key), node, lambda answer: answer.body.decode() if answer.status == 200 else None
+            key,
+            _target(key),
+            node,
+            lambda response: response.body.decode() if response.status == 200 else None,
         )
 
     async def read(self, key: str, *, node: str | None = None) -> Record:
@@ -125,14 +128,14 @@ class Client:
         self, key: str, value: str, *, keying: Keying = "sequence", route: str = ""
     ) -> Record:
         """Compares against this client's last read of the key."""
-        seen = self.seen[key]
-        condition = {"If-Match": seen.etag} if seen.value is not None else {"If-None-Match": "*"}
+        last_read = self.last_read[key]
+        condition = {"If-Match": last_read.etag} if last_read.value is not None else {"If-None-Match": "*"}
         return await self._write(
-            "cas", key, "PUT", "", keying, route, value=value, expected=seen.value, headers=condition
+            "cas", key, "PUT", "", keying, route, value=value, expected=last_read.value, headers=condition
         )
 
     async def put_pair(self, key: str, value: str, *, keying: Keying = "sequence", route: str = "") -> Record:
-        """The value under two keys, in one transaction."""
+        """Writes the value to two keys in one transaction."""
         puts = [{"put": {"key": key + side, "value": value}} for side in SIDES]
         body = msgspec.json.encode({"compare": [], "success": puts, "failure": []})
         return await self._write("put", key, "POST", "", keying, route, value=value, target=TXN, body=body)
@@ -141,19 +144,19 @@ class Client:
         """Reads both keys in one list. If they differ, the result is a value that was never written."""
         return await self._read(key, f"/v1/kv?prefix={quote(key, safe='')}/", node, _pair)
 
-    # --- how ----------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------
 
     async def _read(
         self, key: str, target: str, node: str | None, value_of: Callable[[Response], str | None]
     ) -> Record:
         number = self._recorder.begin(self.name, key, "get")
         nodes: list[str] = []
-        reply = await self._ask(Request("GET", target), nodes, node, repeatable=True)
-        if reply.outcome != "ok" or reply.answer is None:
+        reply = await self._send_with_retries(Request("GET", target), nodes, node, repeatable=True)
+        if reply.outcome != "ok" or reply.response is None:
             return self._recorder.end(number, "not_applied", nodes=nodes, detail=reply.detail)
-        value = value_of(reply.answer)
-        self.seen[key] = Seen(value, reply.answer.headers.get("etag", ""))
-        revision = reply.answer.headers.get("raftkv-revision")
+        value = value_of(reply.response)
+        self.last_read[key] = LastRead(value, reply.response.headers.get("etag", ""))
+        revision = reply.response.headers.get("raftkv-revision")
         return self._recorder.end(
             number, "ok", result=value, store_revision=int(revision) if revision else None, nodes=nodes
         )
@@ -186,10 +189,10 @@ class Client:
         nodes: list[str] = []
         body = (value or "").encode() if body is None else body
         request = Request(method, target or _target(key) + query, body, sent)
-        reply = await self._ask(request, nodes, None, repeatable=idempotency_key is not None)
-        if reply.outcome != "ok" or reply.answer is None:
+        reply = await self._send_with_retries(request, nodes, None, repeatable=idempotency_key is not None)
+        if reply.outcome != "ok" or reply.response is None:
             return self._recorder.end(number, reply.outcome, nodes=nodes, detail=reply.detail)
-        result, revision = _result(kind, reply.answer)
+        result, revision = _result(kind, reply.response)
         if target:  # a transaction's response does not say whether its puts created keys
             result = None
         return self._recorder.end(number, "ok", result=result, revision=revision, nodes=nodes)
@@ -200,10 +203,12 @@ class Client:
         number = next(self._numbers)
         return f"{self.name}/{number}" if keying == "sequence" else f"{self.name} no. {number}"
 
-    async def _ask(self, request: Request, nodes: list[str], node: str | None, *, repeatable: bool) -> Reply:
+    async def _send_with_retries(
+        self, request: Request, nodes: list[str], node: str | None, *, repeatable: bool
+    ) -> Reply:
         """Retries until an attempt is final or the deadline passes. Appends each node tried to `nodes`."""
         clock = asyncio.get_running_loop().time
-        deadline = clock() + self._give_up_s
+        deadline = clock() + self._deadline_s
         may_have_happened = False
         target = node or self._random.choice(self._entries)
         redirects = 0
@@ -234,32 +239,32 @@ class Client:
             )
         except NotSent as error:
             return Reply("not_applied", detail=str(error))
-        except NoAnswer as error:
+        except NoResponse as error:
             return Reply("unknown", detail=str(error))
         return self._reply(response)
 
-    def _reply(self, answer: Response) -> Reply:
-        if answer.status in (200, 201, 304, 404, 412) and _is_ours(answer):
-            return Reply("ok", final=True, answer=answer)
-        if answer.status == 307:
-            parts = urlsplit(answer.headers["location"])
+    def _reply(self, response: Response) -> Reply:
+        if response.status in (200, 201, 304, 404, 412) and _is_key_rejection(response):
+            return Reply("ok", final=True, response=response)
+        if response.status == 307:
+            parts = urlsplit(response.headers["location"])
             return Reply("not_applied", redirect=self._advertised[parts.hostname or "", parts.port or 80])
-        problem = _document(answer)
+        problem = _document(response)
         outcome: Outcome = "not_applied" if problem.get("outcome") == "not_applied" else "unknown"
-        detail = f"{answer.status} {problem.get('code')}: {problem.get('detail')}"
-        return Reply(outcome, final=False, answer=answer, detail=detail)
+        detail = f"{response.status} {problem.get('code')}: {problem.get('detail')}"
+        return Reply(outcome, final=False, response=response, detail=detail)
 
 
-def _is_ours(answer: Response) -> bool:
+def _is_key_rejection(response: Response) -> bool:
     """Returns whether a rejection is about the key: it is missing or has another revision."""
-    if answer.status in (404, 412):
-        return _document(answer).get("code") in ("key_not_found", "precondition_failed")
+    if response.status in (404, 412):
+        return _document(response).get("code") in ("key_not_found", "precondition_failed")
     return True
 
 
-def _document(answer: Response) -> dict[str, object]:
+def _document(response: Response) -> dict[str, object]:
     try:
-        document = msgspec.json.decode(answer.body)
+        document = msgspec.json.decode(response.body)
     except msgspec.DecodeError:
         return {}
     return document if isinstance(document, dict) else {}
@@ -271,7 +276,7 @@ def _result(kind: Kind, response: Response) -> tuple[int | bool | None, int | No
         return False, None
     body = _document(response)
     revision = body.get("revision")
-    assert isinstance(revision, int), f"a write's answer without a revision: {response}"
+    assert isinstance(revision, int), f"a write's response has no revision: {response}"
     match kind:
         case "put":
             return response.status == 201, revision
@@ -307,30 +312,30 @@ def _target(key: str) -> str:
 
 # --- load ----------------------------------------------------------------------------------------------
 
-SLOTS = 4  # keys of each model in use at a time: few, so that clients meet on them
-OPERATIONS_A_KEY = 400  # then the slot takes a new key: unknown outcomes haunt a key for the rest of its life
-THINK_SECONDS = 0.02  # at most, between a client's operations: the load shares the machine with the nodes
+SLOTS = 4  # keys of each model in use at a time; few, so that clients contend
+OPERATIONS_PER_KEY = 400  # Keys are rotated, because unknown outcomes slow down the search on a key.
+THINK_SECONDS = 0.02  # maximum pause between a client's operations, to leave CPU for the nodes
 MODELS = ("register", "append", "counter", "pair")
 
 
 class Keys:
-    """Which keys are in use, shared by the clients of a load."""
+    """The keys in use, shared by the clients of a load."""
 
     def __init__(
-        self, random: Random, *, slots: int = SLOTS, operations_a_key: int = OPERATIONS_A_KEY
+        self, random: Random, *, slots: int = SLOTS, operations_per_key: int = OPERATIONS_PER_KEY
     ) -> None:
         self._random = random
         self._slots = slots
-        self._operations_a_key = operations_a_key
+        self._operations_per_key = operations_per_key
         self._uses: dict[str, int] = {}
         self._generation = {(model, slot): 0 for model in MODELS for slot in range(slots)}
 
     def pick(self) -> tuple[str, str]:
-        """(model, key)"""
+        """Returns a random (model, key) pair."""
         model = self._random.choice(MODELS)
         slot = self._random.randrange(self._slots)
         key = self._key(model, slot)
-        if self._uses.get(key, 0) >= self._operations_a_key:
+        if self._uses.get(key, 0) >= self._operations_per_key:
             self._generation[model, slot] += 1
             key = self._key(model, slot)
         self._uses[key] = self._uses.get(key, 0) + 1
@@ -344,7 +349,7 @@ class Keys:
 
 
 class Load:
-    """`clients` work side by side until `stop` is set; a write is keyed in one of the ways of `keyings`."""
+    """Runs `clients` concurrently until `stop` is set. Each write uses one of the `keyings`."""
 
     def __init__(
         self,
@@ -373,37 +378,37 @@ class Load:
         model, key = self.keys.pick()
         keying = self._random.choice(self._keyings)
         route = self._random.choice(("", "", "redirect"))
-        dice = self._random.random()
+        roll = self._random.random()
         if model == "pair":
-            if dice < 0.5:
+            if roll < 0.5:
                 await client.get_pair(key)
             else:
                 await client.put_pair(key, client.token(), keying=keying, route=route)
-        elif dice < 0.4:
+        elif roll < 0.4:
             await client.get(key)
         elif model == "append":
             await client.append(key, client.token(), keying=keying, route=route)
         elif model == "counter":
             await client.increment(key, self._random.choice((1, 2, 5)), keying=keying, route=route)
-        elif dice < 0.65:
+        elif roll < 0.65:
             await client.put(key, client.token(), keying=keying, route=route)
-        elif dice < 0.95:
-            if key not in client.seen or self._random.random() < 0.5:
+        elif roll < 0.95:
+            if key not in client.last_read or self._random.random() < 0.5:
                 await client.get(key)
-            if key in client.seen:
+            if key in client.last_read:
                 await client.compare_and_set(key, client.token(), keying=keying, route=route)
         else:
             await client.delete(key, keying=keying, route=route)
 
 
 def endpoints(cluster: LocalCluster) -> dict[str, Address]:
-    found = {}
+    addresses = {}
     for name in cluster.names:
         parts = urlsplit(cluster.api_url(name))
         assert parts.hostname is not None
         assert parts.port is not None
-        found[name] = (parts.hostname, parts.port)
-    return found
+        addresses[name] = (parts.hostname, parts.port)
+    return addresses
 
 
 def export(api_url: str, timeout_s: float = 60.0) -> tuple[int, int, str]:

@@ -16,7 +16,7 @@ from raftkv.node.restore import restore
 CLUSTER = "ad" * 16
 
 
-def a_state(value: bytes) -> Recovered:
+def state_with(value: bytes) -> Recovered:
     machine = Machine()
     machine.apply(9, 1, Put(b"a", value))
     return Recovered(machine, 1, CLUSTER, None, 0, 0, 0, Target())
@@ -25,7 +25,7 @@ def a_state(value: bytes) -> Recovered:
 def test_diverged_member_is_reported_in_status_metrics_and_log(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "nodes", base_port=find_base_port()) as cluster:
         for name in cluster.names:
-            state = a_state(b"2" if name == "n2" else b"1")
+            state = state_with(b"2" if name == "n2" else b"1")
             restore(state, {name: cluster.node_dir(name)}, local_members(cluster), cluster=CLUSTER)
         cluster.start_all()
         cluster.wait_ready()
@@ -34,7 +34,7 @@ def test_diverged_member_is_reported_in_status_metrics_and_log(tmp_path: Path) -
         with SyncClient(cluster.api_urls()) as client:
             deadline = time.monotonic() + 120
             while not all((cluster.status(name) or {})["agreement"]["divergence"] for name in wrong):
-                assert time.monotonic() < deadline, "no alarm came"
+                assert time.monotonic() < deadline, "no alarm was raised"
                 client.put("b", b"something to compare after")
                 time.sleep(0.1)
         for name in cluster.names:

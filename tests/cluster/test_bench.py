@@ -23,44 +23,44 @@ PUT = Case("put", 128, 16)
 needs_wrk = pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed")
 
 
-def bench(directory: Path, *words: str) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "bench.py"), "--directory", str(directory), *words],
+def bench(directory: Path, *args: str) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
+    result = subprocess.run(
+        [sys.executable, str(ROOT / "scripts" / "bench.py"), "--directory", str(directory), *args],
         capture_output=True,
         text=True,
         check=False,
     )
-    return done, json.loads((directory / "results.json").read_text())
+    return result, json.loads((directory / "results.json").read_text())
 
 
 @needs_wrk
 def test_bench_measures_raftkv_against_its_ceiling(tmp_path: Path) -> None:
-    done, document = bench(
+    result, document = bench(
         tmp_path,
         *("--systems", "raftkv", "ceiling", "--operations", "put", "get", "--connections", "16"),
         *("--value-bytes", "4096", "--seconds", "1", "--rounds", "1"),
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    samples = [from_document(each) for each in document["samples"]]
-    assert {(each.system, each.case.operation) for each in samples} == {
+    assert result.returncode == 0, result.stdout + result.stderr
+    samples = [from_document(sample) for sample in document["samples"]]
+    assert {(sample.system, sample.case.operation) for sample in samples} == {
         (system, operation) for system in ("raftkv", "ceiling") for operation in ("put", "get")
     }
-    assert all(each.operations > 0 and each.server_cpu_seconds > 0 for each in samples)
-    assert [each.name for each in tmp_path.iterdir() if each.name.startswith("data-")] == []
+    assert all(sample.operations > 0 and sample.server_cpu_seconds > 0 for sample in samples)
+    assert [path.name for path in tmp_path.iterdir() if path.name.startswith("data-")] == []
 
 
 @pytest.mark.soak
 @needs_wrk
 def test_bench_measures_raftkv_with_tls_and_tokens(tmp_path: Path) -> None:
-    done, document = bench(
+    result, document = bench(
         tmp_path,
         *("--systems", "raftkv-secured", "--operations", "put", "get", "batch", "--connections", "16"),
         *("--value-bytes", "128", "--seconds", "1", "--rounds", "1"),
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    samples = [from_document(each) for each in document["samples"]]
-    assert {each.case.operation for each in samples} == {"put", "get", "batch"}
-    assert all(each.operations > 0 for each in samples)
+    assert result.returncode == 0, result.stdout + result.stderr
+    samples = [from_document(sample) for sample in document["samples"]]
+    assert {sample.case.operation for sample in samples} == {"put", "get", "batch"}
+    assert all(sample.operations > 0 for sample in samples)
 
 
 @needs_wrk
@@ -74,18 +74,18 @@ def test_bench_measures_raftkv_with_tls_and_tokens(tmp_path: Path) -> None:
 )
 def test_probe_runs_its_scenarios(tmp_path: Path, name: str, situations: int) -> None:
     """The probe's bounds are not checked, since that needs an idle machine."""
-    words = ("--directory", str(tmp_path), "--probe", name, "--seconds", "1", "--rounds", "1")
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "bench.py"), *words],
+    args = ("--directory", str(tmp_path), "--probe", name, "--seconds", "1", "--rounds", "1")
+    result = subprocess.run(
+        [sys.executable, str(ROOT / "scripts" / "bench.py"), *args],
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode in (0, 1), done.stdout + done.stderr
+    assert result.returncode in (0, 1), result.stdout + result.stderr
     document = json.loads((tmp_path / f"probe-{name}.json").read_text())
-    assert len({each["situation"] for each in document["seen"]}) == situations
-    assert all(each["rate"] > 10 and not each["refused"] for each in document["seen"])
-    assert [each.name for each in tmp_path.iterdir() if each.name.startswith("data-")] == []
+    assert len({entry["situation"] for entry in document["seen"]}) == situations
+    assert all(entry["rate"] > 10 and not entry["refused"] for entry in document["seen"])
+    assert [path.name for path in tmp_path.iterdir() if path.name.startswith("data-")] == []
 
 
 @needs_wrk

@@ -72,8 +72,8 @@ def test_arguments_may_be_any_bytes(nodes: LocalCluster) -> None:
     assert raftkv(nodes, "kv", "get", "binary").stdout == 2 * value
     assert raftkv(nodes, "kv", "cas", "binary", argument, "--expected", 2 * argument).returncode == 0
     document = {"success": [{"get": {"key": "binary"}}]}
-    done = raftkv(nodes, "kv", "txn", "-", stdin=json.dumps(document).encode())
-    assert base64.b64decode(json.loads(done.stdout)["responses"][0]["base64"]) == value
+    result = raftkv(nodes, "kv", "txn", "-", stdin=json.dumps(document).encode())
+    assert base64.b64decode(json.loads(result.stdout)["responses"][0]["base64"]) == value
     assert raftkv(nodes, "kv", "put", argument, "a key").returncode == 0
     assert raftkv(nodes, "kv", "get", argument).stdout == b"a key"
     refused = raftkv(nodes, "lock", argument, "--", "true")
@@ -100,8 +100,8 @@ def test_append_incr_txn_list_and_del(nodes: LocalCluster) -> None:
         "compare": [{"key": "ops/n", "target": "value", "op": "==", "value": "5"}],
         "success": [{"put": {"key": "ops/done", "value": "yes"}}, {"get": {"key": "ops/done"}}],
     }
-    done = raftkv(nodes, "kv", "txn", "-", stdin=json.dumps(document).encode())
-    assert json.loads(done.stdout)["succeeded"] is True
+    result = raftkv(nodes, "kv", "txn", "-", stdin=json.dumps(document).encode())
+    assert json.loads(result.stdout)["succeeded"] is True
     listed = raftkv(nodes, "kv", "list", "ops/", "-o", "json")
     assert [json.loads(line)["key"] for line in listed.stdout.splitlines()] == [
         "ops/done",
@@ -116,20 +116,20 @@ def test_append_incr_txn_list_and_del(nodes: LocalCluster) -> None:
 def test_client_supports_every_operation(client: SyncClient) -> None:
     first = client.put("c/a//b ü", b"1", content_type="text/x", if_revision=0)
     assert first.created
-    again = client.put("c/a//b ü", b"2", if_revision=first.revision, previous=True)
-    assert (again.created, again.previous and again.previous.value) == (False, b"1")
+    second = client.put("c/a//b ü", b"2", if_revision=first.revision, previous=True)
+    assert (second.created, second.previous and second.previous.value) == (False, b"1")
     with pytest.raises(PreconditionFailed) as failed:
         client.put("c/a//b ü", b"3", if_revision=first.revision)
-    assert failed.value.current == again.revision
+    assert failed.value.current == second.revision
     with pytest.raises(PreconditionFailed):
         client.put("c/a//b ü", b"3", if_exists=False)
-    assert client.get("c/a//b ü", min_revision=again.revision).value == b"2"
-    assert client.get("c/a//b ü", stale=True, max_staleness_ms=60_000).revision == again.revision
+    assert client.get("c/a//b ü", min_revision=second.revision).value == b"2"
+    assert client.get("c/a//b ü", stale=True, max_staleness_ms=60_000).revision == second.revision
     item = client.get_item("c/a//b ü")
     assert (item.key, item.create_revision, item.mod_revision, item.version) == (
         "c/a//b ü",
         first.revision,
-        again.revision,
+        second.revision,
         2,
     )
     assert client.append("c/log", b"\xff").length == 1
@@ -157,9 +157,9 @@ def test_client_supports_every_operation(client: SyncClient) -> None:
 
 def test_repeated_idempotency_key_replays_the_response(client: SyncClient) -> None:
     first = client.append("idem", b"x", idempotency_key="once")
-    again = client.append("idem", b"x", idempotency_key="once")
-    assert (first.replayed, again.replayed) == (False, True)
-    assert again.revision == first.revision
+    second = client.append("idem", b"x", idempotency_key="once")
+    assert (first.replayed, second.replayed) == (False, True)
+    assert second.revision == first.revision
     assert client.get("idem").value == b"x"
     with pytest.raises(BadRequest, match="idempotency_mismatch"):
         client.append("idem", b"y", idempotency_key="once")
@@ -173,58 +173,61 @@ def test_status_and_snapshots_are_printed(nodes: LocalCluster) -> None:
         "follower",
         "leader",
     ]
-    made = raftkv(nodes, "snapshot", "create", "-o", "json", "--timeout", "60")
-    assert made.returncode == 0, made.stderr
+    created = raftkv(nodes, "snapshot", "create", "-o", "json", "--timeout", "60")
+    assert created.returncode == 0, created.stderr
     listed = raftkv(nodes, "snapshot", "list", "-o", "json", only="n1")
-    assert json.loads(made.stdout)["id"] in [json.loads(line)["id"] for line in listed.stdout.splitlines()]
+    assert json.loads(created.stdout)["id"] in [json.loads(line)["id"] for line in listed.stdout.splitlines()]
 
 
 def test_every_snapshot_command_works_through_a_node(nodes: LocalCluster, tmp_path: Path) -> None:
-    made = []
+    snapshots = []
     for value in "ab":
         assert raftkv(nodes, "kv", "put", "kept", value).returncode == 0
         assert raftkv(nodes, "kv", "get", "kept", only="n2").stdout == value.encode()
         result = raftkv(nodes, "snapshot", "create", "-o", "json", only="n2")
         assert result.returncode == 0, result.stderr
-        made.append(json.loads(result.stdout)["id"])
-    assert raftkv(nodes, "snapshot", "verify", made[0], only="n2").returncode == 0
-    for name in (made[0], "latest"):
+        snapshots.append(json.loads(result.stdout)["id"])
+    assert raftkv(nodes, "snapshot", "verify", snapshots[0], only="n2").returncode == 0
+    for name in (snapshots[0], "latest"):
         result = raftkv(nodes, "snapshot", "download", name, str(tmp_path / "copy"), only="n2")
         assert result.returncode == 0, result.stderr
     store = BackupStore(DirectoryBucket(tmp_path / "copy"))
     copy = PublishedSnapshots(store, *store.clusters())
-    assert [each.manifest.id for each in copy.list()] == made
+    assert [manifest.manifest.id for manifest in copy.list()] == snapshots
     inspected = json.loads(raftkv(nodes, "snapshot", "inspect", "latest", "-o", "json", only="n2").stdout)
-    assert copy.manifest(made[1]).sha256 == inspected["sha256"]
-    assert made[0].encode() in raftkv(nodes, "snapshot", "prune", "--keep", "1", only="n2").stdout
-    assert raftkv(nodes, "snapshot", "download", made[0], str(tmp_path / "none"), only="n2").returncode == 3
+    assert copy.manifest(snapshots[1]).sha256 == inspected["sha256"]
+    assert snapshots[0].encode() in raftkv(nodes, "snapshot", "prune", "--keep", "1", only="n2").stdout
+    assert (
+        raftkv(nodes, "snapshot", "download", snapshots[0], str(tmp_path / "none"), only="n2").returncode == 3
+    )
 
 
 def test_import_reports_rejected_lines_and_writes_the_rest(nodes: LocalCluster) -> None:
     lines = [{"key": "mixed/1", "value": "a"}, {"key": "mixed/2"}, {"key": "mixed/3", "value": "c"}]
-    done = raftkv(nodes, "kv", "import", "-", stdin="\n".join(map(json.dumps, lines)).encode())
-    assert done.returncode == 2
-    assert b"line 2" in done.stderr
-    assert b"2 written, 1 refused" in done.stdout
+    result = raftkv(nodes, "kv", "import", "-", stdin="\n".join(map(json.dumps, lines)).encode())
+    assert result.returncode == 2
+    assert b"line 2" in result.stderr
+    assert b"2 written, 1 refused" in result.stdout
     assert raftkv(nodes, "kv", "list", "mixed/", "--keys-only").stdout.count(b"mixed/") == 2
 
 
 def test_failed_import_reports_lines_written(nodes: LocalCluster) -> None:
     lines = b'{"key": "broken/1", "value": "a"}\n{"key": "broken/2", "value": "b"}\n{"key": \n'
-    done = raftkv(nodes, "kv", "import", "-", stdin=lines)
-    assert done.returncode == 2
-    assert b"failed after 2 lines were written: line 3 is not JSON" in done.stderr
+    result = raftkv(nodes, "kv", "import", "-", stdin=lines)
+    assert result.returncode == 2
+    assert b"failed after 2 lines were written: line 3 is not JSON" in result.stderr
     assert raftkv(nodes, "kv", "list", "broken/", "--keys-only").stdout.count(b"broken/") == 2
 
 
 def test_interrupted_import_reports_lines_written(nodes: LocalCluster, client: SyncClient) -> None:
-    words = ["kv", "import", "-", "--endpoints", nodes.api_url("n1")]
+    args = ["kv", "import", "-", "--endpoints", nodes.api_url("n1")]
     importing = subprocess.Popen(
-        [sys.executable, "-m", "raftkv", *words],
+        [sys.executable, "-m", "raftkv", *args],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # a job in the background ignores it
+        # A background job would ignore SIGINT.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
     assert importing.stdin is not None
     importing.stdin.write(b'{"key": "interrupted", "value": "a"}\n')
@@ -237,9 +240,10 @@ def test_interrupted_import_reports_lines_written(nodes: LocalCluster, client: S
 
 
 def test_lock_is_released_when_its_process_is_terminated(nodes: LocalCluster, client: SyncClient) -> None:
-    """Others waited until its lease ended. So a service that was restarted waited for itself."""
-    words = ["lock", "ended", "--ttl", "300", "--endpoints", ",".join(nodes.api_urls())]
-    with subprocess.Popen([sys.executable, "-m", "raftkv", *words], stdout=subprocess.PIPE) as holding:
+    """Regression test: the lock stayed held until its lease expired, so a restarted service blocked
+    itself."""
+    args = ["lock", "ended", "--ttl", "300", "--endpoints", ",".join(nodes.api_urls())]
+    with subprocess.Popen([sys.executable, "-m", "raftkv", *args], stdout=subprocess.PIPE) as holding:
         assert holding.stdout is not None
         assert b"is held" in holding.stdout.readline()
         holding.terminate()
@@ -265,10 +269,10 @@ print("interrupts:", count)
 
 def test_ctrl_c_reaches_a_command_under_a_lock_once(nodes: LocalCluster) -> None:
     """Many programs skip their cleanup on a second SIGINT."""
-    words = ["lock", "typed", "--endpoints", ",".join(nodes.api_urls()), "--", sys.executable, "-c", COUNTING]
+    args = ["lock", "typed", "--endpoints", ",".join(nodes.api_urls()), "--", sys.executable, "-c", COUNTING]
     terminal, inside = os.openpty()
     holding = subprocess.Popen(
-        [sys.executable, "-m", "raftkv", *words],
+        [sys.executable, "-m", "raftkv", *args],
         stdin=inside,
         stdout=inside,
         stderr=inside,
@@ -277,7 +281,7 @@ def test_ctrl_c_reaches_a_command_under_a_lock_once(nodes: LocalCluster) -> None
     )
     os.close(inside)
     output, typed = b"", 0
-    with suppress(OSError):  # the terminal's end
+    with suppress(OSError):  # EIO when the terminal closes
         while piece := os.read(terminal, 1000):
             output += piece
             if output.count(b"ready") > typed:
@@ -305,20 +309,21 @@ def source(path: Path) -> dict[str, bytes]:
 
 
 def test_import_survives_leader_failures_and_all_nodes_agree(nodes: LocalCluster, tmp_path: Path) -> None:
-    """Each line is written exactly once: every key is at version 1. The file is a pipe that gives the next
-    part once a leader was killed, so that no import is over before."""
+    """Each line is written exactly once, so every key is at version 1. The input is a pipe that holds back
+    the next part until a leader was killed, so that the import can't finish early.
+    """
     values = source(tmp_path / "load.ndjson")
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     killed = [threading.Event(), threading.Event()]
     feeding = threading.Thread(target=lambda: feed(pipe, tmp_path / "load.ndjson", killed))
-    done: list[subprocess.CompletedProcess[bytes]] = []
-    loading = threading.Thread(target=lambda: done.append(raftkv(nodes, "kv", "import", str(pipe))))
+    result: list[subprocess.CompletedProcess[bytes]] = []
+    loading = threading.Thread(target=lambda: result.append(raftkv(nodes, "kv", "import", str(pipe))))
     feeding.start()
     loading.start()
     for part, event in zip((0.2, 0.5), killed, strict=True):
         leader = wait_for_keys(nodes, int(LINES * part), loading)
-        assert leader is not None, done
+        assert leader is not None, result
         nodes.kill(leader)
         event.set()
         nodes.wait_leader()
@@ -326,23 +331,23 @@ def test_import_survives_leader_failures_and_all_nodes_agree(nodes: LocalCluster
         nodes.wait_ready([leader])
     loading.join()
     feeding.join()
-    assert done[0].returncode == 0, done[0].stderr
-    assert b"%d written in" % LINES in done[0].stdout
+    assert result[0].returncode == 0, result[0].stderr
+    assert b"%d written in" % LINES in result[0].stdout
     nodes.wait_ready()
     for name in nodes.names:
         exported = raftkv(nodes, "kv", "export", "--prefix", "load/", only=name)
         assert exported.returncode == 0
         items = [json.loads(line) for line in exported.stdout.splitlines()]
-        found = {
+        actual = {
             item["key"]: base64.b64decode(item["base64"]) if "base64" in item else item["value"].encode()
             for item in items
         }
-        assert found == values
+        assert actual == values
         assert {item["version"] for item in items} == {1}
 
 
 def feed(pipe: Path, path: Path, gates: Sequence[threading.Event]) -> None:
-    """The lines of `path`: two fifths, and as many behind each gate."""
+    """Writes the lines of `path` to the pipe: two fifths at first, and the same amount after each gate."""
     lines = path.read_text().splitlines(keepends=True)
     share = LINES * 2 // 5
     with pipe.open("w") as file:
@@ -353,12 +358,12 @@ def feed(pipe: Path, path: Path, gates: Sequence[threading.Event]) -> None:
                 gate.wait(60)
 
 
-def wait_for_keys(nodes: LocalCluster, least: int, loading: threading.Thread) -> str | None:
-    """The leader, once so many keys are there; None where the load ends before."""
+def wait_for_keys(nodes: LocalCluster, keys_min: int, loading: threading.Thread) -> str | None:
+    """Returns the leader once it has `keys_min` keys, or None if the load ends first."""
     while loading.is_alive():
         leader = nodes.leader()
         status = nodes.status(leader) if leader else None
-        if status is not None and status["keys"] >= least:
+        if status is not None and status["keys"] >= keys_min:
             return leader
         time.sleep(0.02)
     return None
@@ -382,10 +387,10 @@ def test_data_that_import_cannot_restore_is_reported(nodes: LocalCluster, client
     client.put("told/a", "1")
     client.put("told/b", "2", ttl_s=600)
     export = raftkv(nodes, "kv", "export", "--prefix", "told/", "--with-end").stdout.splitlines(keepends=True)
-    done = raftkv(nodes, "kv", "import", "-", stdin=b"".join(export[1:]))
-    assert (done.returncode, done.stdout.partition(b" ")[0]) == (1, b"1")
-    assert b"1 keys had a lease" in done.stderr
-    assert b"the file lacks 1 lines" in done.stderr
+    result = raftkv(nodes, "kv", "import", "-", stdin=b"".join(export[1:]))
+    assert (result.returncode, result.stdout.partition(b" ")[0]) == (1, b"1")
+    assert b"1 keys had a lease" in result.stderr
+    assert b"the file lacks 1 lines" in result.stderr
 
 
 def test_paused_leader_delays_a_write_without_failing_it(nodes: LocalCluster) -> None:

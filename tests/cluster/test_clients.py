@@ -58,14 +58,14 @@ CODE
 
 def cells() -> list[tuple[str, str, str]]:
     """Returns (client, payload kind, code) for each cell that contains code."""
-    found = []
+    rows = []
     table = PAGE.partition("| client | a whole value | a stream |")[2].partition("\n\n")[0]
     for row in table.splitlines()[2:]:
         client, *codes = (cell.strip() for cell in re.split(r"(?<!\\)\|", row)[1:-1])
         for what, code in zip(("value", "stream"), codes, strict=True):
             if code:
-                found.append((client, what, code.strip("`").replace("\\|", "|")))
-    return found
+                rows.append((client, what, code.strip("`").replace("\\|", "|")))
+    return rows
 
 
 def command(client: str, code: str) -> list[str]:
@@ -78,11 +78,11 @@ def command(client: str, code: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("clients"), base_port=find_base_port(), auth=True) as made:
-        made.start_all()
-        made.wait_ready()
-        yield made
-        made.stop_all()
+    with LocalCluster(tmp_path_factory.mktemp("clients"), base_port=find_base_port(), auth=True) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        yield cluster
+        cluster.stop_all()
 
 
 def test_the_table_has_every_client() -> None:
@@ -119,7 +119,7 @@ def test_a_follower_stores_what_a_client_sent(
             "NO_PROXY": "*",
             "no_proxy": "*",
         }
-        done = subprocess.run(command(client, code), env=environment, capture_output=True, check=False)
-        assert done.returncode == 0, done.stderr.decode()
+        result = subprocess.run(command(client, code), env=environment, capture_output=True, check=False)
+        assert result.returncode == 0, result.stderr.decode()
         with SyncClient(nodes.api_url(leader), token=nodes.token) as reader:
             assert reader.get(key).value == value

@@ -30,7 +30,7 @@ def needs(shell: str) -> pytest.MarkDecorator:
 
 
 def typed(shell: list[str], setup: str, keys: str) -> str:
-    """All that an interactive shell shows for these keys, up to the word DONE that a command then prints."""
+    """Types the keys into an interactive shell, and returns its output up to a final DONE marker."""
     keyboard, screen = pty.openpty()
     process = subprocess.Popen(
         shell, stdin=screen, stdout=screen, stderr=screen, env=ENVIRONMENT, cwd=ROOT, start_new_session=True
@@ -49,7 +49,7 @@ def typed(shell: list[str], setup: str, keys: str) -> str:
     return output
 
 
-# After Tab: to the beginning of the line, where echo makes it words to be printed.
+# After Tab, move to the start of the line and insert `echo`, so that the completed line is printed.
 SHOW = "\t\x01echo "
 
 
@@ -58,7 +58,7 @@ SHOW = "\t\x01echo "
 def test_bash_completes(line: str, completed: str) -> None:
     setup = "set +o history; source <(raftkv completion bash)"
     output = typed(["bash", "--norc", "--noprofile", "-i"], setup, line + SHOW)
-    assert completed in [each.strip() for each in output.splitlines()], output
+    assert completed in [candidate.strip() for candidate in output.splitlines()], output
 
 
 @needs("zsh")
@@ -66,17 +66,17 @@ def test_bash_completes(line: str, completed: str) -> None:
 def test_zsh_completes(line: str, completed: str) -> None:
     setup = "bindkey -e; autoload -Uz compinit; compinit -D -u; source <(raftkv completion zsh)"
     output = typed(["zsh", "-f", "-i"], setup, line + SHOW)
-    assert completed in [each.strip() for each in output.splitlines()], output
+    assert completed in [candidate.strip() for candidate in output.splitlines()], output
 
 
 @needs("fish")
 @pytest.mark.parametrize(("line", "completed"), CASES)
 def test_fish_completes(line: str, completed: str, tmp_path: Path) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         ["fish", "--no-config", "-c", f'raftkv completion fish | source; complete -C "{line}"'],
         env={**ENVIRONMENT, "HOME": str(tmp_path)},
         capture_output=True,
         text=True,
         check=True,
     )
-    assert [each.split("\t")[0] for each in done.stdout.splitlines()] == [completed.split()[-1]]
+    assert [candidate.split("\t")[0] for candidate in result.stdout.splitlines()] == [completed.split()[-1]]

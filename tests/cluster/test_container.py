@@ -1,7 +1,7 @@
 """Builds the image, starts the compose file, injects faults and reads the data back.
 
-All tests share one daemon (`tests/docker.py`). Their objects go with it, or are removed by name if
-the daemon is the machine's own. Sizes and times are printed in every run.
+All tests share one daemon (`tests/docker.py`). Their objects are deleted with it, or by name if the daemon is
+the machine's own. Sizes and times are printed in every run.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tests.docker import ROOT, Docker, running_docker
 
 SIZE_BYTES_MAX = 190_000_000
 NAMES = ("n1", "n2", "n3")
-WAIT_SECONDS = 300.0  # against hangs alone
+WAIT_SECONDS = 300.0  # only guards against hangs
 LOAD_CLIENTS = 6
 
 pytestmark = pytest.mark.slow
@@ -44,17 +44,17 @@ pytestmark = pytest.mark.slow
 
 def wait_for(what: str, condition: Callable[[], Any]) -> Any:
     deadline = time.monotonic() + WAIT_SECONDS
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"{what}: not within {WAIT_SECONDS:g} s"
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"{what}: timed out after {WAIT_SECONDS:g} s"
         time.sleep(0.05)
-    return found
+    return result
 
 
 _figures: list[str] = []
 
 
-def say(text: str) -> None:
-    """Figures belong into the output of every run: see `figures`."""
+def record_figure(text: str) -> None:
+    """Records a measurement, which the `figures` fixture prints even if the test passes."""
     _figures.append(text)
 
 
@@ -90,23 +90,23 @@ def docker() -> Iterator[Docker]:
 def image(docker: Docker) -> str:
     began = time.monotonic()
     name = docker.build_image()
-    say(f"image built in {time.monotonic() - began:.1f} s")
+    record_figure(f"image built in {time.monotonic() - began:.1f} s")
     return name
 
 
-def inspected(docker: Docker, name: str) -> dict[str, Any]:
-    (found,) = json.loads(docker.run("inspect", name))
-    assert isinstance(found, dict)
-    return found
+def inspect(docker: Docker, name: str) -> dict[str, Any]:
+    (details,) = json.loads(docker.run("inspect", name))
+    assert isinstance(details, dict)
+    return details
 
 
 def test_image_is_small_and_labeled(docker: Docker, image: str) -> None:
-    found = inspected(docker, image)
-    say(f"image of {found['Size'] / 1e6:.0f} MB")
-    assert found["Size"] < SIZE_BYTES_MAX
-    assert found["Config"]["User"] == "10001:10001"
+    details = inspect(docker, image)
+    record_figure(f"image of {details['Size'] / 1e6:.0f} MB")
+    assert details["Size"] < SIZE_BYTES_MAX
+    assert details["Config"]["User"] == "10001:10001"
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    labels = found["Config"]["Labels"]
+    labels = details["Config"]["Labels"]
     assert labels["org.opencontainers.image.version"] == version
     assert labels["org.opencontainers.image.created"]
     assert docker.run("run", "--rm", image, "--version").strip() == f"raftkv, version {version}"
@@ -124,8 +124,8 @@ for folder, _, names in os.walk("/"):
 
 
 def test_image_contains_only_what_nodes_and_operators_need(docker: Docker, image: str) -> None:
-    told = docker.run("run", "--rm", "--user=0", "--entrypoint=python3", image, "-c", LISTED)
-    files: dict[str, bool] = dict(json.loads(line) for line in told.splitlines())
+    output = docker.run("run", "--rm", "--user=0", "--entrypoint=python3", image, "-c", LISTED)
+    files: dict[str, bool] = dict(json.loads(line) for line in output.splitlines())
     assert [path for path, borrows_rights in files.items() if borrows_rights] == []
     programs = {Path(path).name for path in files if Path(path).parent.name in ("bin", "sbin")}
     assert programs.isdisjoint(
@@ -146,21 +146,21 @@ def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> No
     status = docker.run("run", "--rm", "--entrypoint", "cat", image, "/var/lib/dpkg/status")
     installed = re.findall(r"^Package: (.*)$", status, re.MULTILINE)
     debian = {f"pkg:deb/debian/{name.replace('+', '%2B')}" for name in installed}
-    assert debian == {each for each in addresses if each.startswith("pkg:deb/")}
+    assert debian == {address for address in addresses if address.startswith("pkg:deb/")}
     assert "pkg:deb/debian/librados2" in debian
     assert {"pkg:pypi/pysyncobj", "pkg:pypi/aiohttp", "pkg:pypi/uvloop"} <= addresses
-    assert "pkg:pypi/pip" not in addresses, "it names what only the build had"
+    assert "pkg:pypi/pip" not in addresses, "it lists a build-time dependency"
 
 
 # --- one node --------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def lone(docker: Docker, image: str) -> Iterator[tuple[str, str, float]]:
+def single_node(docker: Docker, image: str) -> Iterator[tuple[str, str, float]]:
     """Runs one fully locked-down node on the host network. Provides (container, URL, start time)."""
     name = f"raftkv-test-{secrets.token_hex(4)}"
     port = find_base_port(1)
-    words = ["--read-only", "--tmpfs=/tmp", "--cap-drop=ALL", "--security-opt=no-new-privileges"]
+    args = ["--read-only", "--tmpfs=/tmp", "--cap-drop=ALL", "--security-opt=no-new-privileges"]
     settings = {
         "RAFTKV_SECRET": secrets.token_hex(32),
         "RAFTKV_NAME": "n1",
@@ -170,19 +170,19 @@ def lone(docker: Docker, image: str) -> Iterator[tuple[str, str, float]]:
         "RAFTKV_MEMBER": f"n1=127.0.0.1:{port + 1},http://127.0.0.1:{port}",
     }
     for variable, value in settings.items():
-        words += ["--env", f"{variable}={value}"]
+        args += ["--env", f"{variable}={value}"]
     began = time.monotonic()
-    docker.run("run", "--detach", "--name", name, "--network=host", "--health-interval=1s", *words, image)
+    docker.run("run", "--detach", "--name", name, "--network=host", "--health-interval=1s", *args, image)
     yield name, f"http://127.0.0.1:{port}", began
     docker.run("rm", "--force", "--volumes", name)
 
 
 def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
-    docker: Docker, lone: tuple[str, str, float]
+    docker: Docker, single_node: tuple[str, str, float]
 ) -> None:
-    name, url, began = lone
+    name, url, began = single_node
     wait_for("ready", lambda: status_of(f"{url}/readyz") == 200)
-    say(f"docker run to ready: {time.monotonic() - began:.2f} s")
+    record_figure(f"docker run to ready: {time.monotonic() - began:.2f} s")
     with SyncClient(url) as client:
         client.put("hello", b"world")
     assert docker.run("exec", name, "id", "-u").strip() == "10001"
@@ -190,10 +190,10 @@ def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
     output = docker.run("exec", name, "sh", "-c", touch)
     assert output.count("Read-only file system") == 2
     assert output.rstrip().endswith("writable")
-    wait_for("healthy", lambda: inspected(docker, name)["State"]["Health"]["Status"] == "healthy")
+    wait_for("healthy", lambda: inspect(docker, name)["State"]["Health"]["Status"] == "healthy")
 
     docker.run("stop", "--time=300", name)
-    assert inspected(docker, name)["State"]["ExitCode"] == 0
+    assert inspect(docker, name)["State"]["ExitCode"] == 0
 
     docker.run("start", name)
     wait_for("ready again", lambda: status_of(f"{url}/readyz") == 200)
@@ -201,19 +201,19 @@ def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
         assert client.get("hello").value == b"world"
 
 
-def test_signal_is_handled_during_startup(docker: Docker, lone: tuple[str, str, float]) -> None:
+def test_signal_is_handled_during_startup(docker: Docker, single_node: tuple[str, str, float]) -> None:
     """PID 1 ignores signals that have no handler, and Python takes a moment to install one."""
-    name, _, _ = lone
+    name, _, _ = single_node
     docker.run("kill", "--signal=TERM", name)
-    wait_for("end", lambda: not inspected(docker, name)["State"]["Running"])
-    assert inspected(docker, name)["State"]["ExitCode"] in (0, 128 + 15)
+    wait_for("end", lambda: not inspect(docker, name)["State"]["Running"])
+    assert inspect(docker, name)["State"]["ExitCode"] in (0, 128 + 15)
 
 
 # --- three nodes -----------------------------------------------------------------------------------------
 
 
 class Compose:
-    """The compose file as a project of this test's own, with ports of its own."""
+    """The compose file, with a project name and ports that are unique to this test."""
 
     def __init__(self, docker: Docker, command: Sequence[str]) -> None:
         base = find_base_port(5)
@@ -226,7 +226,7 @@ class Compose:
             "PROMETHEUS_PORT": str(self.ports["prometheus"]),
             **{f"RAFTKV_PORT_{name.upper()}": str(self.ports[name]) for name in NAMES},
         }
-        self.words = [
+        self.args = [
             *command,
             "--file",
             "docker-compose.cluster.yml",
@@ -236,17 +236,17 @@ class Compose:
             "monitoring",
         ]
 
-    def run(self, *words: str) -> str:
-        return self.docker.shell(*self.words, *words, extra_env=self.environment)
+    def run(self, *args: str) -> str:
+        return self.docker.shell(*self.args, *args, extra_env=self.environment)
 
-    def build(self, image: str, *words: str) -> None:
+    def build(self, image: str, *args: str) -> None:
         if not self.docker.has_image("debian:bookworm-slim"):
             self.docker.shell("scripts/base-image")
-        self.docker.run("build", "--network=host", "--tag", image, *words)
+        self.docker.run("build", "--network=host", "--tag", image, *args)
 
-    def raftkv(self, *words: str) -> str:
-        """A command in the first node's container."""
-        return self.run("exec", "-T", "n1", "raftkv", *words)
+    def raftkv(self, *args: str) -> str:
+        """Runs `raftkv` in the first node's container."""
+        return self.run("exec", "-T", "n1", "raftkv", *args)
 
     def url(self, name: str) -> str:
         return f"http://127.0.0.1:{self.ports[name]}"
@@ -262,7 +262,7 @@ class Compose:
             container = self.container(name)
 
             def healthy(container: str = container) -> bool:
-                return bool(inspected(self.docker, container)["State"]["Health"]["Status"] == "healthy")
+                return bool(inspect(self.docker, container)["State"]["Health"]["Status"] == "healthy")
 
             wait_for(f"{name} healthy", healthy)
 
@@ -271,7 +271,7 @@ class Compose:
             wait_for(f"{name} ready", lambda name=name: status_of(f"{self.url(name)}/readyz") == 200)
 
     def pause(self, name: str) -> None:
-        """runc gives up where processes come and go while it freezes them, as health checks do."""
+        """Retries, because runc fails to freeze a container while health checks start and exit."""
 
         def paused() -> bool:
             try:
@@ -285,11 +285,11 @@ class Compose:
         wait_for(f"{name} paused", paused)
 
     def leader(self) -> str:
-        def asked() -> str | None:
+        def current_leader() -> str | None:
             with SyncClient(self.urls()) as client:
                 return client.status()["leader"]
 
-        return str(wait_for("leader", asked))
+        return str(wait_for("leader", current_leader))
 
     @property
     def network(self) -> str:
@@ -297,7 +297,7 @@ class Compose:
 
 
 def compose_commands() -> list[str]:
-    """Debian's docker-compose: 1.29 on 12, 2 on 13."""
+    """Returns the command for Debian's docker-compose, which is 1.29 on Debian 12 and 2 on Debian 13."""
     command = shutil.which("docker-compose", path="/usr/bin") or shutil.which("docker-compose")
     if command is None:
         pytest.skip("needs docker-compose: see scripts/requirements/apt")
@@ -317,7 +317,7 @@ def compose(docker: Docker, image: str) -> Iterator[Compose]:
                     continue  # another test took a port that was free when it was chosen
                 raise
             compose.wait_ready()
-            say(f"compose up to three nodes ready: {time.monotonic() - began:.2f} s")
+            record_figure(f"compose up to three nodes ready: {time.monotonic() - began:.2f} s")
             yield compose
             return
         finally:
@@ -326,9 +326,9 @@ def compose(docker: Docker, image: str) -> Iterator[Compose]:
 
 def test_three_nodes_are_healthy_and_share_a_generated_secret(compose: Compose) -> None:
     compose.wait_healthy(*NAMES)
-    found = {compose.run("exec", "-T", name, "cat", "/run/raftkv/secret") for name in NAMES}
-    assert len(found) == 1
-    assert re.fullmatch(r"[0-9a-f]{64}", found.pop())
+    secret_values = {compose.run("exec", "-T", name, "cat", "/run/raftkv/secret") for name in NAMES}
+    assert len(secret_values) == 1
+    assert re.fullmatch(r"[0-9a-f]{64}", secret_values.pop())
     assert compose.run("exec", "-T", "n1", "ls", "/run/raftkv").split() == ["secret"]
 
 
@@ -342,7 +342,7 @@ def test_any_node_accepts_writes_from_host_and_container(compose: Compose) -> No
         assert client.get("written-at/inside").value == b"there"
 
 
-@pytest.mark.soak  # the demo below kills a container, and tests/fault does the rest to processes
+@pytest.mark.soak  # The demo below also kills a container, and tests/fault covers the rest.
 async def test_cluster_survives_a_killed_paused_or_disconnected_container(compose: Compose) -> None:
     """The faults happen under load, then all nodes restart. The history must be linearizable and all nodes
     must agree."""
@@ -356,46 +356,46 @@ async def test_cluster_survives_a_killed_paused_or_disconnected_container(compos
     ]
     stop = asyncio.Event()
 
-    async def act(function: Callable[..., Any], *words: str) -> Any:
-        return await asyncio.to_thread(function, *words)
+    async def in_thread(function: Callable[..., Any], *args: str) -> Any:
+        return await asyncio.to_thread(function, *args)
 
-    async def writes_come_back(began: float, what: str) -> None:
-        """After the fault, before it is healed."""
+    async def wait_for_writes(began: float, what: str) -> None:
+        """Waits for a write to succeed while the fault is still active."""
         moment = time.monotonic()
         while recorder.resumed_after_s(moment) is None:
-            assert time.monotonic() < moment + WAIT_SECONDS, "no write was acknowledged any more"
+            assert time.monotonic() < moment + WAIT_SECONDS, "writes did not resume"
             await asyncio.sleep(0.02)
         gap_s, _ = history.write_gap(recorder.records(), began, time.monotonic())
-        say(f"{what}: {gap_s:.2f} s without an acknowledged write")
+        record_figure(f"{what}: {gap_s:.2f} s without an acknowledged write")
 
     async def faults() -> None:
         docker = compose.docker
-        leader = await act(compose.leader)
+        leader = await in_thread(compose.leader)
         began = time.monotonic()
-        await act(compose.run, "kill", leader)
-        await writes_come_back(began, f"killed {leader}, the leader")
-        await act(compose.run, "start", leader)
-        await act(compose.wait_ready)
+        await in_thread(compose.run, "kill", leader)
+        await wait_for_writes(began, f"killed {leader}, the leader")
+        await in_thread(compose.run, "start", leader)
+        await in_thread(compose.wait_ready)
 
-        leader = await act(compose.leader)
+        leader = await in_thread(compose.leader)
         began = time.monotonic()
-        await act(compose.pause, leader)
-        await writes_come_back(began, f"paused {leader}, the leader")
-        await act(compose.run, "unpause", leader)
-        await act(compose.wait_ready)
+        await in_thread(compose.pause, leader)
+        await wait_for_writes(began, f"paused {leader}, the leader")
+        await in_thread(compose.run, "unpause", leader)
+        await in_thread(compose.wait_ready)
 
-        leader = await act(compose.leader)
-        container = await act(compose.container, leader)
+        leader = await in_thread(compose.leader)
+        container = await in_thread(compose.container, leader)
         began = time.monotonic()
-        await act(docker.run, "network", "disconnect", compose.network, container)
-        await writes_come_back(began, f"disconnected {leader}, the leader")
-        await act(docker.run, "network", "connect", "--alias", leader, compose.network, container)
-        await act(compose.wait_ready)
+        await in_thread(docker.run, "network", "disconnect", compose.network, container)
+        await wait_for_writes(began, f"disconnected {leader}, the leader")
+        await in_thread(docker.run, "network", "connect", "--alias", leader, compose.network, container)
+        await in_thread(compose.wait_ready)
 
         began = time.monotonic()
-        await act(compose.run, "restart", *NAMES)
-        await writes_come_back(began, "restarted all")
-        await act(compose.wait_ready)
+        await in_thread(compose.run, "restart", *NAMES)
+        await wait_for_writes(began, "restarted all")
+        await in_thread(compose.wait_ready)
         stop.set()
 
     load = Load(clients, random)
@@ -411,9 +411,9 @@ async def test_cluster_survives_a_killed_paused_or_disconnected_container(compos
             client.close()
     records = recorder.records()
     acknowledged = history.acknowledged_writes(records)
-    say(f"{len(records)} operations, {len(acknowledged)} writes acknowledged")
+    record_figure(f"{len(records)} operations, {len(acknowledged)} writes acknowledged")
     assert len(acknowledged) > 100
-    assert history.judge(records) == []
+    assert history.check(records) == []
     exports = {await asyncio.to_thread(export, url) for url in compose.urls()}
     assert len(exports) == 1
 
@@ -422,8 +422,8 @@ def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
     if not (Path(sys.executable).parent / "k6").exists():
         pytest.skip("k6 comes with the bench extra")
     compose.wait_ready()
-    environment = {**compose.docker.environment, **compose.environment, "RAFTKV_COMPOSE": compose.words[0]}
-    done = subprocess.run(
+    environment = {**compose.docker.environment, **compose.environment, "RAFTKV_COMPOSE": compose.args[0]}
+    result = subprocess.run(
         ["scripts/demo_failover.sh", "--seconds", "9"],
         cwd=ROOT,
         env=environment,
@@ -431,11 +431,11 @@ def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     for name in NAMES:
-        assert f"lost writes, read back from {name}: 0" in done.stdout
-    for line in done.stdout.splitlines():
-        say(f"demo: {line}")
+        assert f"lost writes, read back from {name}: 0" in result.stdout
+    for line in result.stdout.splitlines():
+        record_figure(f"demo: {line}")
 
 
 # --- the profiles, whose images take minutes to build ----------------------------------------------------
@@ -448,17 +448,17 @@ def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     began = time.monotonic()
     compose.run("up", "--detach", "ceph")
     compose.wait_healthy("ceph")
-    say(f"ceph healthy after {time.monotonic() - began:.2f} s")
+    record_figure(f"ceph healthy after {time.monotonic() - began:.2f} s")
     compose.raftkv("kv", "put", "in/ceph", "yes")
-    assert "in/ceph" not in compose.raftkv("snapshot", "create")  # it prints what it made, not what is in it
+    assert "in/ceph" not in compose.raftkv("snapshot", "create")  # It prints the snapshot's ID, not its keys.
     output = compose.raftkv("snapshot", "verify", "latest", "--from", "rados://raftkv/cluster")
     assert "sound" in output
 
     compose.run("restart", "--timeout", "30", "ceph")
     compose.wait_healthy("ceph")
     compose.raftkv("kv", "put", "in/ceph", "again")
-    wait_for("a second snapshot", lambda: _made(compose))
-    assert len(compose.raftkv("snapshot", "list").strip().splitlines()) >= 3  # a line of titles, and two
+    wait_for("a second snapshot", lambda: _snapshot_created(compose))
+    assert len(compose.raftkv("snapshot", "list").strip().splitlines()) >= 3  # a header and two snapshots
 
 
 @pytest.mark.soak
@@ -467,22 +467,22 @@ def test_postman_collection_passes(compose: Compose) -> None:
     targets the leader, which serves the publishing operations."""
     if shutil.which("node") is None or shutil.which("npm") is None:
         pytest.skip("needs node and npm")
-    wait_for("the store answers", lambda: _made(compose))
+    wait_for("the store answers", lambda: _snapshot_created(compose))
     leader = compose.leader()
     follower = next(name for name in NAMES if name != leader)
-    done = subprocess.run(
+    result = subprocess.run(
         [ROOT / "loadtest" / "postman" / "run", compose.url(leader)],
         env={**os.environ, "FOLLOWER_URL": compose.url(follower), "REQUIRE_FOLLOWER": "true"},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout[-8000:] + done.stderr
-    (asserted,) = re.findall(r"assertions \|\s+(\d+) \|\s+0 \|", done.stdout)
-    say(f"newman against the containers: {asserted} assertions, none failed")
+    assert result.returncode == 0, result.stdout[-8000:] + result.stderr
+    (asserted,) = re.findall(r"assertions \|\s+(\d+) \|\s+0 \|", result.stdout)
+    record_figure(f"newman against the containers: {asserted} assertions, none failed")
 
 
-def _made(compose: Compose) -> bool:
+def _snapshot_created(compose: Compose) -> bool:
     try:
         compose.raftkv("snapshot", "create")
     except AssertionError:
@@ -501,7 +501,7 @@ def test_prometheus_profile_scrapes_every_node(compose: Compose) -> None:
     def up() -> bool:
         with urllib.request.urlopen(f"{url}/query?query=up", timeout=5) as response:
             result = json.load(response)["data"]["result"]
-        return [each["value"][1] for each in result] == ["1"] * len(NAMES)
+        return [series["value"][1] for series in result] == ["1"] * len(NAMES)
 
     wait_for("three targets up", up)
     with urllib.request.urlopen(f"{url}/rules", timeout=5) as response:

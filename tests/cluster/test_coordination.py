@@ -1,4 +1,4 @@
-"""Watches, locks and a queue against real nodes that die and pause, as a program in Python sees them."""
+"""Tests watches, locks and queues through the Python client, while real nodes are killed and paused."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Change, Client, LockHeld, LockLost, NotFound
 from tests.campaigns.plain_http import Connection
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory: Path = tmp_path_factory.mktemp("coordination")
-    with LocalCluster(directory, base_port=find_base_port()) as made:
-        made.start_all()
-        made.wait_ready()
-        yield made
+    with LocalCluster(directory, base_port=find_base_port()) as local:
+        local.start_all()
+        local.wait_ready()
+        yield local
 
 
 @pytest.fixture
@@ -37,23 +37,23 @@ def revive(cluster: LocalCluster) -> None:
     for name in cluster.names:
         if not cluster.alive(name):
             cluster.start(name)
-    cluster.wait_ready(timeout_s=PATIENCE_S)
+    cluster.wait_ready(timeout_s=TIMEOUT_S)
 
 
 def client_of(cluster: LocalCluster) -> Client:
-    return Client(cluster.api_urls(), timeout_s=PATIENCE_S)
+    return Client(cluster.api_urls(), timeout_s=TIMEOUT_S)
 
 
 async def read_until(cluster: LocalCluster, prefix: str, last: str, after: int) -> list[Change]:
-    found: list[Change] = []
+    received: list[Change] = []
     async with client_of(cluster) as client, aclosing(client.watch(prefix=prefix, after=after)) as changes:
-        while not found or found[-1].key != last:
-            found.append(await anext(changes))
-    return found
+        while not received or received[-1].key != last:
+            received.append(await anext(changes))
+    return received
 
 
 async def test_a_watch_misses_and_repeats_nothing_while_nodes_die(ready: LocalCluster) -> None:
-    async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
+    async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
         begin = await client.revision()
         readers = [asyncio.create_task(read_until(ready, "w/", "w/end", begin)) for _ in range(3)]
         written = []
@@ -66,32 +66,35 @@ async def test_a_watch_misses_and_repeats_nothing_while_nodes_die(ready: LocalCl
             written.append((done.revision, f"w/{n % 7}", str(n).encode()))
         done = await client.put("w/end", "")
         written.append((done.revision, "w/end", b""))
-        for found in await asyncio.gather(*readers):
-            assert [(each.revision, each.key, each.value) for each in found] == written
+        for changes in await asyncio.gather(*readers):
+            assert [(change.revision, change.key, change.value) for change in changes] == written
 
 
 async def test_watch_sends_initial_state_then_changes(ready: LocalCluster) -> None:
-    async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
+    async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
         await client.put("i/1", "1")
         await client.put("i/2", "2")
         changes = client.watch(prefix="i/", initial=True)
         first = [await anext(changes) for _ in range(2)]
         await client.delete("i/1")
         last = await anext(changes)
-        assert [each.key for each in first] == ["i/1", "i/2"]
+        assert [change.key for change in first] == ["i/1", "i/2"]
         assert (last.type, last.key, last.cause) == ("delete", "i/1", "deleted")
 
 
 async def test_lock_survives_failover_and_is_granted_in_order(ready: LocalCluster) -> None:
-    async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
+    async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
         order: list[tuple[str, int]] = []
 
         async def work(name: str) -> None:
-            async with client_of(ready) as mine, mine.lock("jobs", ttl_s=PATIENCE_S, value=name) as lock:
+            async with (
+                client_of(ready) as own_client,
+                own_client.lock("jobs", ttl_s=TIMEOUT_S, value=name) as lock,
+            ):
                 order.append((name, lock.token))
-                await mine.put("l/last", name, lock=lock)
+                await own_client.put("l/last", name, lock=lock)
 
-        async with client.lock("jobs", ttl_s=PATIENCE_S) as lock:
+        async with client.lock("jobs", ttl_s=TIMEOUT_S) as lock:
             waiting = []
             for n in range(4):
                 waiting.append(asyncio.create_task(work(f"n{n}")))
@@ -113,20 +116,20 @@ async def test_lock_survives_failover_and_is_granted_in_order(ready: LocalCluste
 
 
 async def test_plain_http_waiter_resumes_on_the_next_leader(ready: LocalCluster) -> None:
-    """Its claim stayed behind, and held up everybody else until its lease ended."""
-    async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
+    """Regression test: its claim stayed queued and blocked everyone else until its lease expired."""
+    async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
         leader = ready.wait_leader()
-        async with client.lock("plain", ttl_s=PATIENCE_S):
+        async with client.lock("plain", ttl_s=TIMEOUT_S):
             parts = urlsplit(ready.api_url(leader))
             connection = Connection((parts.hostname or "", parts.port or 0))
             body = b'{"ttl": "300s", "wait": "60s"}'
             headers = {"Content-Type": "application/json"}
-            asked = connection.request("POST", "/v1/locks/plain", headers, body, timeout_s=PATIENCE_S)
-            waiting = asyncio.create_task(asked)
+            request = connection.request("POST", "/v1/locks/plain", headers, body, timeout_s=TIMEOUT_S)
+            waiting = asyncio.create_task(request)
             while not (await client.lock_holder("plain"))["waiting"]:
                 pass
             await client.transfer_leadership()
-            while ready.leader() in (None, leader):  # noqa: ASYNC110  # it tells nobody
+            while ready.leader() in (None, leader):  # noqa: ASYNC110  # there is no event to wait on
                 await asyncio.sleep(0.05)
             assert len((await client.lock_holder("plain"))["waiting"]) == 1
         response = await waiting
@@ -139,7 +142,7 @@ async def test_waiter_that_disconnects_from_a_follower_is_dequeued(ready: LocalC
     """The waiter used to stay queued until its lease expired, blocking everyone behind it."""
     leader = ready.wait_leader()
     follower = next(name for name in ready.names if name != leader)
-    async with client_of(ready) as client, client.lock("left", ttl_s=PATIENCE_S), asyncio.timeout(PATIENCE_S):
+    async with client_of(ready) as client, client.lock("left", ttl_s=TIMEOUT_S), asyncio.timeout(TIMEOUT_S):
         _, writer = await asyncio.open_connection(ready.host(follower), ready.api_port(follower))
         body = b'{"ttl": "300s", "wait": "60s"}'
         head = f"POST /v1/locks/left?timeout=60s HTTP/1.1\r\nHost: n\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -152,12 +155,12 @@ async def test_waiter_that_disconnects_from_a_follower_is_dequeued(ready: LocalC
 
 
 async def test_holder_is_interrupted_when_its_lock_is_lost(ready: LocalCluster) -> None:
-    async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
+    async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
 
         async def lose() -> None:
             async with client.lock("mine", ttl_s=5) as lock:
                 await client.end_lease(lock.lease)
-                await asyncio.sleep(PATIENCE_S)
+                await asyncio.sleep(TIMEOUT_S)
 
         with pytest.raises(LockLost):
             await lose()
@@ -165,14 +168,14 @@ async def test_holder_is_interrupted_when_its_lock_is_lost(ready: LocalCluster) 
 
 
 async def test_an_election_is_announced(ready: LocalCluster) -> None:
-    async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
+    async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
         async with client.election("db", "node-a"):
             assert await client.leader_of("db") == "node-a"
         assert await client.leader_of("db") is None
 
 
 async def test_key_with_a_ttl_expires(ready: LocalCluster) -> None:
-    async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
+    async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
         await client.put("t", "1", ttl_s=0.5)
         async for change in client.watch("t", initial=True):
             if change.type == "delete":
@@ -184,24 +187,24 @@ async def test_key_with_a_ttl_expires(ready: LocalCluster) -> None:
 
 async def test_each_queued_job_completes_once_despite_a_worker_crash(ready: LocalCluster) -> None:
     jobs, workers = 200, 4
-    async with client_of(ready) as client, asyncio.timeout(4 * PATIENCE_S):
+    async with client_of(ready) as client, asyncio.timeout(4 * TIMEOUT_S):
         queue = client.queue("q")
         await asyncio.gather(*(queue.put(str(n)) for n in range(jobs)))
         done: list[bytes] = []
         races = []
 
         async def work(dies_after: int | None) -> None:
-            async with client_of(ready) as mine:
-                own, last = (mine.queue("q", ttl_s=ttl_s) for ttl_s in (PATIENCE_S, 2))
+            async with client_of(ready) as own_client:
+                long_lived, last = (own_client.queue("q", ttl_s=ttl_s) for ttl_s in (TIMEOUT_S, 2))
                 while len(done) < jobs:
                     dies = dies_after is not None and len(done) >= dies_after
-                    async with (last if dies else own).take() as job:
+                    async with (last if dies else long_lived).take() as job:
                         if dies:
-                            vars(mine).update(end_lease=_nothing, keep_lease=_nothing)
-                            vars(last).update(_fail=_nothing)
+                            vars(own_client).update(end_lease=_skip_renewal, keep_lease=_skip_renewal)
+                            vars(last).update(_fail=_skip_renewal)
                             raise ConnectionError("killed")
                         done.append(job.value)
-                    races.append(own.races_lost)
+                    races.append(long_lived.races_lost)
 
         tasks = [asyncio.create_task(work(50 if n == 0 else None)) for n in range(workers)]
         finished, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -214,5 +217,5 @@ async def test_each_queued_job_completes_once_despite_a_worker_crash(ready: Loca
         assert max(races) < jobs // 4
 
 
-async def _nothing(*_: object, **__: object) -> None:
+async def _skip_renewal(*_: object, **__: object) -> None:
     """Does not renew the lease, like a dead process."""

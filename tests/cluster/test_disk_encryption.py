@@ -1,4 +1,4 @@
-"""Real nodes that encrypt their data directories: turned on and off node by node, with keys that change."""
+"""Real nodes turn disk encryption on and off one by one, and rotate their keys."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ VALUE = b"nobody reads this on a disk"
 
 
 class Nodes(LocalCluster):
-    """Their settings are in a file, which counts from the next start of each on."""
+    """A cluster whose settings are in a file, which each node reads when it starts."""
 
     def __init__(self, directory: Path) -> None:
         self.keys_path = directory / "backup-keys"
@@ -23,7 +23,7 @@ class Nodes(LocalCluster):
             directory / "nodes", base_port=find_base_port(), extra_args=("--config", str(self._settings))
         )
 
-    def keep(self, *keys: str, encrypts: bool) -> None:
+    def set_keys(self, *keys: str, encrypts: bool) -> None:
         self.keys_path.write_text("\n".join(keys))
         self.keys_path.chmod(0o600)
         switch = str(encrypts).lower()
@@ -35,8 +35,8 @@ class Nodes(LocalCluster):
             self.start(name)
             self.wait_ready([name])
 
-    def in_the_clear(self, name: str) -> set[str]:
-        """The files of a node in which the value can be read."""
+    def plaintext_files(self, name: str) -> set[str]:
+        """Returns the node's files that contain the value in plaintext."""
         files = (path for path in self.node_dir(name).rglob("*") if path.is_file())
         return {path.parent.name for path in files if VALUE in path.read_bytes()}
 
@@ -45,46 +45,46 @@ class Nodes(LocalCluster):
         return key
 
 
-def raftkv(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-m", "raftkv", *words], capture_output=True, text=True)
+def raftkv(*args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, "-m", "raftkv", *args], capture_output=True, text=True)
 
 
 def test_rolling_encryption_and_key_rotation(tmp_path: Path) -> None:
     old, new = secrets.token_hex(32), secrets.token_hex(32)
     with Nodes(tmp_path) as nodes:
-        nodes.keep(old, encrypts=False)
+        nodes.set_keys(old, encrypts=False)
         nodes.start_all()
         nodes.wait_ready()
         with SyncClient(nodes.api_urls()) as client:
             client.put("one", VALUE)
             client.create_snapshot()
-            assert nodes.in_the_clear("n1") >= {"journal"}
+            assert nodes.plaintext_files("n1") >= {"journal"}
             assert nodes.disk_key("n1") is None
 
-            nodes.keep(old, encrypts=True)
+            nodes.set_keys(old, encrypts=True)
             nodes.restart(*nodes.names)
             client.put("two", VALUE)
             client.create_snapshot()
-            assert [nodes.in_the_clear(name) for name in nodes.names] == [set()] * 3
+            assert [nodes.plaintext_files(name) for name in nodes.names] == [set()] * 3
             first = {nodes.disk_key(name) for name in nodes.names}
             assert len(first - {None}) == 1
 
-            nodes.keep(new, old, encrypts=True)
+            nodes.set_keys(new, old, encrypts=True)
             nodes.restart("n1")
             assert nodes.disk_key("n1") not in first
-            nodes.keep(new, encrypts=True)  # what n1 has needs the old key no more
+            nodes.set_keys(new, encrypts=True)  # n1's data no longer needs the old key.
             nodes.restart("n1")
             nodes.stop("n2")
             nodes.start("n2")
             assert nodes.wait_stopped("n2") == 2
             assert "--backup-key-file" in "\n".join(nodes.last_log_lines("n2"))
 
-            nodes.keep(new, old, encrypts=False)
+            nodes.set_keys(new, old, encrypts=False)
             nodes.start("n2")
             nodes.wait_ready(["n2"])
-            assert "journal" in nodes.in_the_clear("n2")
-            with SyncClient([nodes.api_url("n2")]) as there:
-                assert [there.get(key).value for key in ("one", "two")] == [VALUE] * 2
+            assert "journal" in nodes.plaintext_files("n2")
+            with SyncClient([nodes.api_url("n2")]) as n2_client:
+                assert [n2_client.get(key).value for key in ("one", "two")] == [VALUE] * 2
         nodes.stop_all()
         check_commands(nodes, tmp_path)
 
@@ -97,12 +97,14 @@ def check_commands(nodes: Nodes, tmp_path: Path) -> None:
     assert (without.returncode, "--backup-key-file" in without.stderr) == (1, True), without
     verified = raftkv("journal", "verify", str(directory / "journal"), *keys)
     assert (verified.returncode, "verdict       whole" in verified.stdout) == (0, True), verified
-    alone = ("--member", f"n1={nodes.raft_address('n1')},{nodes.api_url('n1')}")
-    made = tmp_path / "recovered"
+    single_member = ("--member", f"n1={nodes.raft_address('n1')},{nodes.api_url('n1')}")
+    recovered_dir = tmp_path / "recovered"
     recovered = raftkv(
-        *("cluster", "recover", "--unsafe", "--from", str(directory), "--data-dir", str(made)),
-        *(*alone, *keys, "--encrypt-data-dir"),
+        *("cluster", "recover", "--unsafe", "--from", str(directory), "--data-dir", str(recovered_dir)),
+        *(*single_member, *keys, "--encrypt-data-dir"),
     )
     assert recovered.returncode == 0, recovered
-    assert not any(VALUE in path.read_bytes() for path in made.rglob("*") if path.is_file())
-    assert "encrypted with the key" in raftkv("journal", "inspect", str(made / "journal"), *keys).stdout
+    assert not any(VALUE in path.read_bytes() for path in recovered_dir.rglob("*") if path.is_file())
+    assert (
+        "encrypted with the key" in raftkv("journal", "inspect", str(recovered_dir / "journal"), *keys).stdout
+    )

@@ -1,4 +1,4 @@
-"""The documentation's examples, run as they stand, each page on a cluster of its own; the ports differ."""
+"""Runs the documentation's examples verbatim, except for the ports. Each page gets its own cluster."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tests.documentation.examples import examples
 from tests.documentation.walk import NODES, PATH, RAFTKV_RUNS, UP, Walk
 
 DOCS = Path(__file__).parents[2] / "docs"
-# The trial of a Ceph needs a checkout: test_readme.py walks through it in a fresh clone. That of Patroni
-# needs PostgreSQL, and a user for it: tests/etcd/test_patroni.py. Those that start etcd or Kubernetes need
-# the usual ports: tests/etcd/test_moving.py and test_kubernetes.py. Embedded nodes need no cluster:
-# tests/embedded/test_page.py. The page about production needs hosts: test_init.py.
+# Other tests cover these pages. The Ceph example needs a checkout (test_readme.py). Patroni needs PostgreSQL
+# and its user (tests/etcd/test_patroni.py). Pages that start etcd or Kubernetes need the default ports
+# (tests/etcd/test_moving.py and test_kubernetes.py). Embedded nodes need no cluster
+# (tests/embedded/test_page.py). The production page needs several hosts (test_init.py).
 ELSEWHERE = {
     "ceph.md",
     "embedded.md",

@@ -13,10 +13,10 @@ from tests.waiting import wait_until
 INTERVAL_S = 2
 
 
-def drills_of(cluster: LocalCluster, what: str) -> dict[str, Any]:
-    """By node, of those that have any. Which one does them changes with the leader, on a busy machine."""
-    found = {name: (cluster.status(name) or {}).get("drill") or {} for name in cluster.names}
-    return {name: drill[what] for name, drill in found.items() if drill.get(what)}
+def drills_of(cluster: LocalCluster, field: str) -> dict[str, Any]:
+    """Returns the drill status of each node that has one. On a busy machine, elections move the drills."""
+    drills = {name: (cluster.status(name) or {}).get("drill") or {} for name in cluster.names}
+    return {name: drill[field] for name, drill in drills.items() if drill.get(field)}
 
 
 def test_follower_restores_the_backup_and_reports_corruption(tmp_path: Path) -> None:
@@ -26,8 +26,8 @@ def test_follower_restores_the_backup_and_reports_corruption(tmp_path: Path) -> 
     with LocalCluster(
         tmp_path / "nodes", base_port=find_base_port(), extra_args=arguments, env=key
     ) as cluster:
-        (tmp_path / "asyncio.py").write_text("raise SystemExit('this is not ours')")
-        with chdir(tmp_path):  # a drill takes no modules from there
+        (tmp_path / "asyncio.py").write_text("raise SystemExit('the wrong module')")
+        with chdir(tmp_path):  # A drill must not import from the working directory.
             cluster.start_all()
         cluster.wait_ready()
         leader = cluster.wait_leader()
@@ -52,6 +52,6 @@ def test_follower_restores_the_backup_and_reports_corruption(tmp_path: Path) -> 
         assert chunk.name in error
         status = cluster.status(name)
         assert status is not None
-        assert [each["name"] for each in status["alarms"]] == ["drill_failing"]
+        assert [alarm["name"] for alarm in status["alarms"]] == ["drill_failing"]
         metrics = get(cluster.api_url(name) + "/metrics")[1].decode()
         assert 'raftkv_alarm{alarm="drill_failing"} 1.0' in metrics

@@ -1,6 +1,6 @@
 """A real node bounds idle and slow connections, over HTTP and TLS, without harming other clients.
 
-`loadtest/bench/flood.py` does the same with thousands, and measures how late they are cut.
+`loadtest/bench/flood.py` does the same with thousands of connections, and measures when they are closed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CUT = re.compile(rb'^raftkv_http_requests_total\{[^}]*status="408"[^}]*\} ([0-9.
 
 
 def count_cut(cluster: LocalCluster) -> int:
-    return sum(int(float(each)) for each in CUT.findall(cluster.get("n1", "/metrics")[1]))
+    return sum(int(float(count)) for count in CUT.findall(cluster.get("n1", "/metrics")[1]))
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
@@ -43,12 +43,12 @@ def test_slow_requests_are_closed_and_idle_connections_are_kept(tmp_path: Path, 
                 # A replacement connection opens only after the first was seen to close.
                 while count_cut(cluster) < 2 * DRIPPING:
                     for _ in range(100):
-                        client.put("a", b"v")  # raises where it fails
+                        client.put("a", b"v")  # raises on failure
                     assert time.monotonic() - began < HANG_S
                 after = resident_bytes(pid)
-                seen = flood.end()
-        assert len(seen.cut_after_s) >= DRIPPING
-        assert min(seen.cut_after_s) >= HEADER_SECONDS - 0.5  # none was closed early
-        assert (seen.idle_lost, seen.failed) == (0, 0)
+                stats = flood.end()
+        assert len(stats.cut_after_s) >= DRIPPING
+        assert min(stats.cut_after_s) >= HEADER_SECONDS - 0.5  # none was closed early
+        assert (stats.idle_lost, stats.failed) == (0, 0)
         assert after - before < (IDLE + DRIPPING) * CONNECTION_BYTES_MAX
         assert cluster.stop("n1") == 0

@@ -1,4 +1,4 @@
-"""`raftkv init`: what it generates, and the page about production, run on hosts in namespaces."""
+"""Tests the files that `raftkv init` generates, and runs the production guide on hosts in namespaces."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def in_empty_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
 
 
-def run(*words: str) -> Result:
-    return CliRunner().invoke(cli, words, catch_exceptions=False)
+def run(*args: str) -> Result:
+    return CliRunner().invoke(cli, args, catch_exceptions=False)
 
 
 def files_in(directory: Path) -> dict[Path, bytes]:
@@ -66,7 +66,7 @@ def test_each_folder_is_a_complete_secured_configuration(hosts: list[str], membe
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         ([], "give 1 to 9 hosts"),
         (["kv1", "KV1"], "given twice"),
@@ -83,8 +83,8 @@ def test_each_folder_is_a_complete_secured_configuration(hosts: list[str], membe
         (["--renew", "--port", "9400"], "only to a new cluster"),
     ],
 )
-def test_bad_input_is_reported_and_nothing_is_written(words: list[str], message: str) -> None:
-    result = run("init", *words)
+def test_bad_input_is_reported_and_nothing_is_written(args: list[str], message: str) -> None:
+    result = run("init", *args)
     assert result.exit_code == 2
     assert message in result.stderr
     assert list(Path().iterdir()) == []
@@ -128,7 +128,7 @@ def test_systemd_accepts_the_unit_and_rates_it_as_hardened() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("whole", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_documented_setup_and_restore_work(tmp_path: Path, whole: bool) -> None:
-    """Only the `whole` page includes the rolling restart, and the second addition of the fourth node."""
+    """Only the `whole` run includes the rolling restart, and adds the fourth node a second time."""
     if reason := network.unavailable():
         pytest.skip(reason)
     names = ("kv1", "kv2", "kv3", "kv4")

@@ -1,7 +1,7 @@
-"""Clients append, put and get over HTTP on real nodes, retrying forever, while links are unreliable, the
-cluster is partitioned and nodes are killed.
+"""Clients append, put and get on real nodes with unlimited retries, under lossy links, partitions and
+crashes.
 
-The scenarios are those of the kvraft lab of MIT's course 6.824, written anew for this store. Every write
+The scenarios are those of the kvraft lab of MIT's course 6.824, reimplemented for this store. Every write
 carries an idempotency key and is retried until it gets a response, so in the end each one must have taken
 effect exactly once, and each client's appends appear in the order that it sent them. Every history must be
 linearizable.
@@ -28,13 +28,13 @@ from tests.campaigns.plain_http import Address
 from tests.campaigns.workload import Client, endpoints
 from tests.cluster.unreliable import unreliable_endpoints
 
-WHY_NO_PARTITIONS = network.unavailable()
-needs_partitions = pytest.mark.skipif(WHY_NO_PARTITIONS is not None, reason=str(WHY_NO_PARTITIONS))
+NO_PARTITIONS_REASON = network.unavailable()
+needs_partitions = pytest.mark.skipif(NO_PARTITIONS_REASON is not None, reason=str(NO_PARTITIONS_REASON))
 
 WORK_SECONDS = 4.0
 CALM_SECONDS = 0.5
-OPERATIONS_MIN = 50  # fewer prove little
-PATIENCE_SECONDS = 30.0  # a client that waits longer for one operation has found a cluster that hangs
+OPERATIONS_MIN = 50  # the minimum for a meaningful run
+DEADLINE_SECONDS = 30.0  # An operation that takes longer means that the cluster hangs.
 SHORT_WAIT_SECONDS = 1.5  # longer than an election, so a majority would have committed by then
 
 
@@ -61,7 +61,7 @@ class World:
             advertised={address: node for node, address in self._direct.items()},
             entries=entries,
             attempt_timeout_s=1.0,
-            give_up_s=PATIENCE_SECONDS,
+            deadline_s=DEADLINE_SECONDS,
         )
         self._clients.append(client)
         return client
@@ -79,17 +79,17 @@ class World:
     async def work(self, clients: int, until: asyncio.Event) -> None:
         """Each client works on a key of its own and on two that all share."""
 
-        async def one(client: Client) -> None:
+        async def run_client(client: Client) -> None:
             while not until.is_set():
-                own = f"append/{client.name}"
-                await client.append(own, client.token())
+                own_key = f"append/{client.name}"
+                await client.append(own_key, client.token())
                 await client.append("append/shared", client.token())
                 await client.put("register/shared", client.token())
-                await client.get(self.random.choice((own, "append/shared", "register/shared")))
+                await client.get(self.random.choice((own_key, "append/shared", "register/shared")))
 
         async with asyncio.TaskGroup() as group:
             for number in range(clients):
-                group.create_task(one(self.client(f"c{number}")))
+                group.create_task(run_client(self.client(f"c{number}")))
 
     async def check(self) -> list[Record]:
         """Reads every key on every node and checks the full history."""
@@ -100,22 +100,22 @@ class World:
                 await reader.get(key, node=name)
         records = self.recorder.records()
         failed = [record for record in records if record.outcome != "ok"]
-        assert failed == [], "every operation is answered in the end"
-        violations = await asyncio.to_thread(history.judge, records)
-        assert [(each.rule, each.key, each.evidence) for each in violations] == []
+        assert failed == [], "every operation must eventually get a response"
+        violations = await asyncio.to_thread(history.check, records)
+        assert [(violation.rule, violation.key, violation.evidence) for violation in violations] == []
         return records
 
 
 @asynccontextmanager
-async def world(
+async def running_world(
     directory: Path, *, nodes: int = 3, unreliable: bool = False, extra_args: Sequence[str] = ()
 ) -> AsyncIterator[World]:
-    """In namespaces where there can be any, else on loopback: then without partitions."""
+    """Runs a cluster in network namespaces if possible, or else on loopback without partitions."""
     random = Random(str(directory.name))
     names = [f"n{number}" for number in range(1, nodes + 1)]
     async with AsyncExitStack() as stack:
         links: Network | None = None
-        if WHY_NO_PARTITIONS is None:
+        if NO_PARTITIONS_REASON is None:
             links = stack.enter_context(Network(names))
             stack.enter_context(links.entered())
         cluster = stack.enter_context(
@@ -132,14 +132,14 @@ async def world(
         if unreliable:
             host = HUB_ADDRESS if links else "127.0.0.1"
             proxies = await stack.enter_async_context(unreliable_endpoints(endpoints(cluster), host, random))
-        made = World(cluster, links, proxies, random)
-        stack.callback(made.close)
+        world = World(cluster, links, proxies, random)
+        stack.callback(world.close)
         cluster.start_all()
-        await made.ready()
-        yield made
+        await world.ready()
+        yield world
 
 
-# --- the battery: load, with everything that a scenario adds to it ------------------------------------------
+# --- load under each scenario's faults ----------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -153,13 +153,13 @@ class Scenario:
     snapshots: bool = False
 
 
-BATTERY = [  # everything at once, and most of it where there are no namespaces
+COMBINED = [  # all faults at once, and a variant that needs no namespaces
     Scenario(
         "snapshots-and-all-together", 5, unreliable=True, partitions=True, restarts=True, snapshots=True
     ),
     Scenario("unreliable-links-and-restarts", 5, unreliable=True, restarts=True),
 ]
-PARTS = [  # which tell what it was where the battery fails
+SINGLE_FAULTS = [  # single faults, to narrow down a failure
     Scenario("one-client", 1),
     Scenario("many-clients", 5),
     Scenario("unreliable-links-many-clients", 5, unreliable=True),
@@ -176,59 +176,59 @@ SNAPSHOT_OFTEN = ("--snapshot-entries-max", "50")
 
 @pytest.mark.parametrize(
     "scenario",
-    [*BATTERY, *(pytest.param(each, marks=pytest.mark.soak) for each in PARTS)],
+    [*COMBINED, *(pytest.param(fault, marks=pytest.mark.soak) for fault in SINGLE_FAULTS)],
     ids=lambda scenario: scenario.name,
 )
 async def test_appends_apply_exactly_once_and_history_is_linearizable(
     scenario: Scenario, tmp_path: Path
 ) -> None:
-    if scenario.partitions and WHY_NO_PARTITIONS is not None:
-        pytest.skip(WHY_NO_PARTITIONS)
+    if scenario.partitions and NO_PARTITIONS_REASON is not None:
+        pytest.skip(NO_PARTITIONS_REASON)
     extra_args = SNAPSHOT_OFTEN if scenario.snapshots else ()
-    async with world(
+    async with running_world(
         tmp_path, nodes=scenario.nodes, unreliable=scenario.unreliable, extra_args=extra_args
-    ) as made:
+    ) as world:
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
-            group.create_task(made.work(scenario.clients, stop))
-            await _trouble(made, scenario)
-            await until(partial(_is_enough, made, compacted=scenario.snapshots))
+            group.create_task(world.work(scenario.clients, stop))
+            await _inject_faults(world, scenario)
+            await until(partial(_is_enough, world, compacted=scenario.snapshots))
             stop.set()
-        await made.check()
+        await world.check()
 
 
-async def _is_enough(made: World, *, compacted: bool) -> bool:
-    """`compacted`: every node must have dropped the beginning of its journal."""
-    statuses = await asyncio.to_thread(made.cluster.statuses) if compacted else {}
+async def _is_enough(world: World, *, compacted: bool) -> bool:
+    """Returns whether the run has done enough. With `compacted`, every node must have compacted its log."""
+    statuses = await asyncio.to_thread(world.cluster.statuses) if compacted else {}
     shortened = (status is not None and status["journal"]["first_index"] > 1 for status in statuses.values())
-    return len(made.recorder.records()) >= OPERATIONS_MIN and all(shortened)
+    return len(world.recorder.records()) >= OPERATIONS_MIN and all(shortened)
 
 
-async def _trouble(made: World, scenario: Scenario) -> None:
+async def _inject_faults(world: World, scenario: Scenario) -> None:
     """Injects faults for the scenario's duration, then heals everything and runs a little longer."""
     end = time.monotonic() + WORK_SECONDS
     while time.monotonic() < end:
         if scenario.partitions:
-            await _partition_for_a_while(made)
+            await _partition_for_a_while(world)
         else:
             await asyncio.sleep(1.0)
         if scenario.restarts:
-            made.cluster.kill_all()
-            await asyncio.sleep(made.random.uniform(0, 0.5))
-            made.cluster.start_all()
-            await asyncio.sleep(2.0)  # some rounds get going again, others die while they elect
-    if made.links is not None:
-        made.links.heal()
-    await made.ready()
+            world.cluster.kill_all()
+            await asyncio.sleep(world.random.uniform(0, 0.5))
+            world.cluster.start_all()
+            await asyncio.sleep(2.0)  # Some rounds recover, and others are killed during the election.
+    if world.links is not None:
+        world.links.heal()
+    await world.ready()
     await asyncio.sleep(CALM_SECONDS)
 
 
-async def _partition_for_a_while(made: World) -> None:
-    assert made.links is not None
+async def _partition_for_a_while(world: World) -> None:
+    assert world.links is not None
     for _ in range(3):
-        side = [name for name in made.cluster.names if made.random.random() < 0.5]
-        made.links.cut(both_ways(side, [name for name in made.cluster.names if name not in side]))
-        await asyncio.sleep(made.random.uniform(0.3, 1.5))
+        side = [name for name in world.cluster.names if world.random.random() < 0.5]
+        world.links.cut(both_ways(side, [name for name in world.cluster.names if name not in side]))
+        await asyncio.sleep(world.random.uniform(0.3, 1.5))
 
 
 # --- one partition, step by step ----------------------------------------------------------------------------
@@ -236,79 +236,81 @@ async def _partition_for_a_while(made: World) -> None:
 
 @needs_partitions
 async def test_progress_in_the_majority_and_none_in_the_minority(tmp_path: Path) -> None:
-    async with world(tmp_path, nodes=5) as made:
-        assert made.links is not None
-        leader = await made.leader()
-        others = [name for name in made.cluster.names if name != leader]
+    async with running_world(tmp_path, nodes=5) as world:
+        assert world.links is not None
+        leader = await world.leader()
+        others = [name for name in world.cluster.names if name != leader]
         minority, majority = [leader, others[0]], others[1:]
-        anyone = made.client("anyone")
+        anyone = world.client("anyone")
         await anyone.append("append/a", anyone.token())
 
-        made.links.cut(both_ways(minority, majority))
-        lonely = made.client("lonely", entries=minority)
-        reader = made.client("reader", entries=minority)
+        world.links.cut(both_ways(minority, majority))
+        lonely = world.client("lonely", entries=minority)
+        reader = world.client("reader", entries=minority)
         stuck_write = asyncio.create_task(lonely.append("append/a", lonely.token()))
         stuck_read = asyncio.create_task(reader.get("append/a"))
-        happy = made.client("happy", entries=majority)
+        happy = world.client("happy", entries=majority)
         for _ in range(5):
             assert (await happy.append("append/a", happy.token())).outcome == "ok"
         assert (await happy.get("append/a")).outcome == "ok"
         done, _ = await asyncio.wait((stuck_write, stuck_read), timeout=SHORT_WAIT_SECONDS)
-        assert done == set(), "the minority answered"
+        assert done == set(), "the minority responded"
 
-        made.links.heal()
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        world.links.heal()
+        async with asyncio.timeout(DEADLINE_SECONDS):
             assert (await stuck_write).outcome == "ok"
             assert (await stuck_read).outcome == "ok"
-        await made.check()
+        await world.check()
 
 
 @needs_partitions
 async def test_partitioned_leader_steps_down_without_acknowledging_its_tail(tmp_path: Path) -> None:
     """The old leader accepts a write that it cannot commit. The writes of the majority survive."""
-    async with world(tmp_path) as made:
-        assert made.links is not None
-        leader = await made.leader()
-        others = [name for name in made.cluster.names if name != leader]
-        before = made.client("before")
+    async with running_world(tmp_path) as world:
+        assert world.links is not None
+        leader = await world.leader()
+        others = [name for name in world.cluster.names if name != leader]
+        before = world.client("before")
         await before.append("append/a", before.token())
-        made.links.cut(both_ways([leader], others))
-        lonely = made.client("lonely", entries=[leader])
+        world.links.cut(both_ways([leader], others))
+        lonely = world.client("lonely", entries=[leader])
         stuck = asyncio.create_task(lonely.append("append/a", lonely.token()))
-        happy = made.client("happy", entries=others)
+        happy = world.client("happy", entries=others)
         for _ in range(3):
             await happy.append("append/a", happy.token())
-        await until(lambda: _role_is_not(made, leader, "leader"))
+        await until(lambda: _role_is_not(world, leader, "leader"))
         assert not stuck.done()
-        made.links.heal()
+        world.links.heal()
         assert (await stuck).outcome == "ok"
-        await made.check()
+        await world.check()
 
 
 @needs_partitions
-@pytest.mark.parametrize("way", ["deaf", "mute"])
-async def test_one_way_partition_of_the_leader_does_not_stop_the_cluster(way: str, tmp_path: Path) -> None:
-    async with world(tmp_path) as made:
-        assert made.links is not None
-        leader = await made.leader()
-        others = [name for name in made.cluster.names if name != leader]
-        made.links.cut({(other, leader) if way == "deaf" else (leader, other) for other in others})
-        client = made.client("client", entries=others)
+@pytest.mark.parametrize("direction", ["deaf", "mute"])
+async def test_one_way_partition_of_the_leader_does_not_stop_the_cluster(
+    direction: str, tmp_path: Path
+) -> None:
+    async with running_world(tmp_path) as world:
+        assert world.links is not None
+        leader = await world.leader()
+        others = [name for name in world.cluster.names if name != leader]
+        world.links.cut({(other, leader) if direction == "deaf" else (leader, other) for other in others})
+        client = world.client("client", entries=others)
         for _ in range(5):
             await client.append("append/a", client.token())
-        made.links.heal()
-        await made.check()
+        world.links.heal()
+        await world.check()
 
 
-async def _role_is_not(made: World, name: str, role: str) -> bool:
-    status = await asyncio.to_thread(made.cluster.status, name)
+async def _role_is_not(world: World, name: str, role: str) -> bool:
+    status = await asyncio.to_thread(world.cluster.status, name)
     return status is not None and status["role"] != role
 
 
 async def until(condition: Callable[[], Awaitable[bool]], timeout_s: float = 120.0) -> None:
     deadline = time.monotonic() + timeout_s
     while not await condition():
-        assert time.monotonic() < deadline, f"not within {timeout_s} s"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s} s"
         await asyncio.sleep(0.05)
 
 
@@ -320,11 +322,11 @@ WATCH_EVERY = 8  # values per client between checks, which take longer than a wr
 SNAPSHOT_BY_SIZE = ("--snapshot-log-bytes-max", str(LOG_BYTES_MAX))
 
 
-async def _write_much(made: World, total_bytes: int, watch: Callable[[], None]) -> None:
-    """Large values over a few keys: the journal grows, the state does not."""
+async def _write_bulk(world: World, total_bytes: int, watch: Callable[[], None]) -> None:
+    """Overwrites a few keys with large values, so that the journal grows but the state does not."""
     count = total_bytes // VALUE_BYTES
 
-    async def one(client: Client, times: int) -> None:
+    async def run_client(client: Client, times: int) -> None:
         for number in range(times):
             token = client.token()
             await client.put(f"register/{client.name}", token * (VALUE_BYTES // len(token)))
@@ -333,12 +335,12 @@ async def _write_much(made: World, total_bytes: int, watch: Callable[[], None]) 
 
     async with asyncio.TaskGroup() as group:
         for number in range(8):
-            group.create_task(one(made.client(f"w{number}"), count // 8))
+            group.create_task(run_client(world.client(f"w{number}"), count // 8))
 
 
-def _journal_bytes(made: World, name: str) -> int:
+def _journal_bytes(world: World, name: str) -> int:
     """Returns the journal's size on disk, including preallocated space."""
-    journal = made.cluster.node_dir(name) / "journal"
+    journal = world.cluster.node_dir(name) / "journal"
     total = 0
     for path in journal.rglob("*"):
         try:
@@ -349,56 +351,56 @@ def _journal_bytes(made: World, name: str) -> int:
 
 
 async def test_the_journal_stays_under_eight_times_the_snapshot_threshold(tmp_path: Path) -> None:
-    async with world(tmp_path, extra_args=SNAPSHOT_BY_SIZE) as made:
+    async with running_world(tmp_path, extra_args=SNAPSHOT_BY_SIZE) as world:
         most = 0
 
         def watch() -> None:
             nonlocal most
-            most = max(most, *(_journal_bytes(made, name) for name in made.cluster.names))
+            most = max(most, *(_journal_bytes(world, name) for name in world.cluster.names))
 
-        await _write_much(made, 10 * LOG_BYTES_MAX, watch)
+        await _write_bulk(world, 10 * LOG_BYTES_MAX, watch)
         assert most < 8 * LOG_BYTES_MAX
-        made.cluster.kill_all()
-        made.cluster.start_all()
-        await made.ready()
-        await made.check()
+        world.cluster.kill_all()
+        world.cluster.start_all()
+        await world.ready()
+        await world.check()
 
 
 async def test_a_follower_far_behind_catches_up_by_snapshot(tmp_path: Path) -> None:
-    async with world(tmp_path, extra_args=SNAPSHOT_BY_SIZE) as made:
-        leader = await made.leader()
-        late = next(name for name in made.cluster.names if name != leader)
-        status = await asyncio.to_thread(made.cluster.status, late)
+    async with running_world(tmp_path, extra_args=SNAPSHOT_BY_SIZE) as world:
+        leader = await world.leader()
+        late = next(name for name in world.cluster.names if name != leader)
+        status = await asyncio.to_thread(world.cluster.status, late)
         assert status is not None
         had = status["journal"]["last_index"]
-        made.cluster.kill(late)
-        await _write_much(made, 3 * LOG_BYTES_MAX, lambda: None)
+        world.cluster.kill(late)
+        await _write_bulk(world, 3 * LOG_BYTES_MAX, lambda: None)
 
         async def compacted() -> bool:
-            status = await asyncio.to_thread(made.cluster.status, leader)
+            status = await asyncio.to_thread(world.cluster.status, leader)
             return status is not None and status["journal"]["first_index"] > had + 1
 
         await until(compacted)
-        made.cluster.start(late)
-        await made.ready()
-        await made.check()
-        # It must stand on its own feet: with another node gone, it is one half of the majority.
-        made.cluster.kill(leader)
-        client = made.client("after")
+        world.cluster.start(late)
+        await world.ready()
+        await world.check()
+        # With the leader gone, the majority depends on this follower.
+        world.cluster.kill(leader)
+        client = world.client("after")
         await client.append("append/after", client.token())
-        made.cluster.start(leader)
-        await made.ready()
-        await made.check()
+        world.cluster.start(leader)
+        await world.ready()
+        await world.check()
 
 
 async def test_a_small_state_makes_a_small_snapshot(tmp_path: Path) -> None:
-    """The size of a snapshot is that of the state, not of the writes that led to it."""
-    async with world(tmp_path, extra_args=("--snapshot-entries-max", "50")) as made:
-        client = made.client("client")
+    """A snapshot's size depends on the state, not on the number of writes."""
+    async with running_world(tmp_path, extra_args=("--snapshot-entries-max", "50")) as world:
+        client = world.client("client")
         for _ in range(400):
             await client.put("register/a", client.token())
-        leader = await made.leader()
-        status = await asyncio.to_thread(made.cluster.status, leader)
+        leader = await world.leader()
+        status = await asyncio.to_thread(world.cluster.status, leader)
         assert status is not None
         assert 0 < status["snapshot"]["bytes"] < 64 << 10
-        await made.check()
+        await world.check()

@@ -26,8 +26,8 @@ def test_follower_accepts_a_large_value_and_another_node_resumes_its_download(tm
                 nodes.kill(follower)
                 assert start + file.read() == value
 
-            def cli(*words):
-                return run(*words, "--endpoints", nodes.api_url(other), "--timeout", "90")
+            def cli(*args):
+                return run(*args, "--endpoints", nodes.api_url(other), "--timeout", "90")
 
             assert "in memory\tin store\thit rate\tgarbage" in cli("status").stdout
             assert "\t32 MiB\t-\t0 B" in cli("status").stdout

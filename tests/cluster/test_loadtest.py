@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(
     ],
 )
 def test_a_script_passes(name: str, duration: str, words: str, tmp_path: Path) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -42,8 +42,8 @@ def test_a_script_passes(name: str, duration: str, words: str, tmp_path: Path) -
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert words in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert words in result.stdout
     metrics = json.loads((tmp_path / f"{name}.json").read_text())["metrics"]
     assert metrics["checks"]["passes"] > 0
     assert metrics["checks"]["fails"] == 0

@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 def test_no_module_needs_a_name_that_python_lacks_on_macos() -> None:
-    words = [
+    args = [
         "--platform",
         "darwin",
         "--cache-dir",
@@ -27,10 +27,10 @@ def test_no_module_needs_a_name_that_python_lacks_on_macos() -> None:
         "--package",
         "cluster",
     ]
-    done = subprocess.run(
-        [sys.executable, "-m", "mypy", *words], cwd=ROOT, capture_output=True, text=True, check=False
+    result = subprocess.run(
+        [sys.executable, "-m", "mypy", *args], cwd=ROOT, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_cluster_runs_without_linux_only_features(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,9 +47,9 @@ def test_cluster_runs_without_linux_only_features(tmp_path: Path, monkeypatch: p
         assert up.interrupt() == 0
 
 
-def run(*words: str) -> str:
-    done = subprocess.run(
-        [sys.executable, *words], env=os.environ, capture_output=True, text=True, check=False
+def run(*args: str) -> str:
+    result = subprocess.run(
+        [sys.executable, *args], env=os.environ, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout

@@ -1,4 +1,4 @@
-"""The cluster's calls and `raftkv member …` against real nodes."""
+"""Tests the membership API and `raftkv member …` against real nodes."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ from raftkv.peers.transport import split_address
 from tests.unit.raft_port import BarePeer
 from tests.waiting import wait_until
 
-ANSWERS_MIN = 21  # fewer prove little
+RESPONSES_MIN = 21  # the minimum for a meaningful run
 
 
-class OwnSecrets(LocalCluster):
-    """Each node has its own secret file, as on machines of their own."""
+class PerNodeSecrets(LocalCluster):
+    """A cluster in which each node has its own secret file, as on separate machines."""
 
     def secret_of(self, name: str) -> Path:
         return self.data_dir / f"{name}.secret"
 
-    def give_secrets(self, name: str, *secrets: str) -> None:
-        """Returns once the node has read them."""
+    def set_secrets(self, name: str, *secrets: str) -> None:
+        """Writes the node's secrets, and waits until it has reloaded them."""
         fresh = self.data_dir / "secret.new"
         fresh.write_text("\n".join(secrets))
         fresh.chmod(0o600)
@@ -44,15 +44,15 @@ class OwnSecrets(LocalCluster):
         wait_until(lambda: (self.status(name) or {}).get("cluster_secrets") == len(secrets))
 
     def command(self, name: str) -> list[str]:
-        own = self.secret_of(name)
-        if not own.exists():
-            shutil.copy(self.secret_path, own)
-        return [*super().command(name), "--secret-file", str(own)]
+        path = self.secret_of(name)
+        if not path.exists():
+            shutil.copy(self.secret_path, path)
+        return [*super().command(name), "--secret-file", str(path)]
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnSecrets]:
-    with OwnSecrets(tmp_path_factory.mktemp("members"), base_port=find_base_port()) as cluster:
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PerNodeSecrets]:
+    with PerNodeSecrets(tmp_path_factory.mktemp("members"), base_port=find_base_port()) as cluster:
         cluster.start_all()
         cluster.wait_ready()
         yield cluster
@@ -64,18 +64,18 @@ def member(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProces
     return subprocess.run([*command, "--endpoints", endpoints], capture_output=True, text=True)
 
 
-def changed(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
-    assert done.returncode == 0, done.stderr
-    document: dict[str, Any] = json.loads(done.stdout)
+def changed(result: subprocess.CompletedProcess[str]) -> dict[str, Any]:
+    assert result.returncode == 0, result.stderr
+    document: dict[str, Any] = json.loads(result.stdout)
     return document
 
 
 def test_leadership_transfers_to_the_target(nodes: LocalCluster) -> None:
     for name in (*nodes.names, *reversed(nodes.names)):
         before = nodes.wait_leader()
-        done = member(nodes, "transfer-leader", "--to", name, "-o", "json")
-        assert done.returncode == 0, done.stderr
-        assert json.loads(done.stdout)["leader"] == name
+        result = member(nodes, "transfer-leader", "--to", name, "-o", "json")
+        assert result.returncode == 0, result.stderr
+        assert json.loads(result.stdout)["leader"] == name
         assert nodes.wait_leader() == name, f"{before} led"
 
 
@@ -101,29 +101,29 @@ def test_transfer_applies_only_to_the_expected_leader(nodes: LocalCluster) -> No
 def test_transfer_to_an_unknown_or_unreachable_member_fails(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     assert member(nodes, "transfer-leader", "--to", "n9").returncode == 3
-    away = next(name for name in nodes.names if name != leader)
-    nodes.pause(away)
+    unreachable = next(name for name in nodes.names if name != leader)
+    nodes.pause(unreachable)
     try:
-        refused = member(nodes, "transfer-leader", "--to", away)
+        refused = member(nodes, "transfer-leader", "--to", unreachable)
         assert (refused.returncode, "did not take over" in refused.stderr) == (2, True), refused.stderr
         with SyncClient([nodes.api_url(leader)]) as client:
             client.put("still", b"led")
     finally:
-        nodes.resume(away)  # and it may still campaign: the leader's word has been waiting for it
+        nodes.resume(unreachable)  # It may still campaign, because TimeoutNow is in its socket.
     nodes.wait_ready()
 
 
 def test_members_are_listed_as_the_leader_sees_them(nodes: LocalCluster) -> None:
     nodes.wait_ready()
     leader = nodes.wait_leader()
-    shown = member(nodes, "list")
-    assert shown.returncode == 0, shown.stderr
-    rows = dict(line.split("\t", 1) for line in shown.stdout.splitlines())
+    listing = member(nodes, "list")
+    assert listing.returncode == 0, listing.stderr
+    rows = dict(line.split("\t", 1) for line in listing.stdout.splitlines())
     assert set(rows) == {"name", *nodes.names}
     assert [name for name in nodes.names if rows[name].startswith("leader\t")] == [leader]
     assert nodes.raft_address("n2") in rows["n2"]
-    assert "\t-\t-\t" not in rows["n1"], "how far it is, only the leader knows"
-    assert "3 of 3 voters respond" in shown.stderr
+    assert "\t-\t-\t" not in rows["n1"], "the leader must report each member's progress"
+    assert "3 of 3 voters respond" in listing.stderr
 
 
 def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
@@ -145,8 +145,8 @@ def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
             assert promoted["after"]["voters"] == ["n1", "n2", "n3", "n4"]
             assert (promoted["after"]["quorum"], promoted["after"]["tolerance"]) == (3, 1)
             cluster.wait_ready(["n4"])
-            with SyncClient([cluster.api_url("n4")]) as there:
-                assert there.get("before").value == b"it came"
+            with SyncClient([cluster.api_url("n4")]) as n4_client:
+                assert n4_client.get("before").value == b"it came"
 
             leader = cluster.wait_leader()
             removed = changed(member(cluster, "remove", leader, "-o", "json"))
@@ -154,7 +154,7 @@ def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
             assert cluster.wait_stopped(leader) == 1
             assert "To rejoin, add it" in "\n".join(cluster.last_log_lines(leader))
             client.put("after", b"it went")
-            assert leader not in [each["name"] for each in client.cluster()["members"]]
+            assert leader not in [member["name"] for member in client.cluster()["members"]]
 
 
 def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
@@ -163,11 +163,13 @@ def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
     status = nodes.status(target)
     assert status is not None
     removed = Identity("n9", "9" * 32, status["cluster_id"])
-    alone = (Member("n9", "127.0.0.1:1", "http://127.0.0.1:1"),)
-    claimed = Membership(removed.cluster, alone, ((removed.name, removed.instance),), term=2**40, index=2**40)
+    only_member = (Member("n9", "127.0.0.1:1", "http://127.0.0.1:1"),)
+    claimed = Membership(
+        removed.cluster, only_member, ((removed.name, removed.instance),), term=2**40, index=2**40
+    )
 
     async def call() -> None:
-        hello = AdmissionState(removed, claimed, alone).hello(target=target, release="")
+        hello = AdmissionState(removed, claimed, only_member).hello(target=target, release="")
         peer = BarePeer(*await asyncio.open_connection(*split_address(nodes.raft_address(target))))
         try:
             await peer.introduce(hello, secret)
@@ -178,7 +180,7 @@ def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
 
 
 def test_removed_member_claiming_a_newer_membership_stops_no_node(nodes: LocalCluster) -> None:
-    """It still has the secret."""
+    """The removed member still has the cluster secret."""
     nodes.wait_ready()
     for name in nodes.names:
         call_as_removed(nodes, name, nodes.secret_path.read_bytes().strip())
@@ -186,11 +188,11 @@ def test_removed_member_claiming_a_newer_membership_stops_no_node(nodes: LocalCl
         with SyncClient([nodes.api_url(name)]) as client:
             client.put("still", name.encode())
             assert client.get("still").value == name.encode()
-            assert [each["name"] for each in client.cluster()["members"]] == list(nodes.names)
+            assert [member["name"] for member in client.cluster()["members"]] == list(nodes.names)
 
 
-def test_secret_rotates_under_load_and_locks_out_a_removed_member(nodes: OwnSecrets) -> None:
-    """Without an election. A busy machine may cause one, but not each time."""
+def test_secret_rotates_under_load_and_locks_out_a_removed_member(nodes: PerNodeSecrets) -> None:
+    """The rotation causes no election. A busy machine may cause one, but not on every attempt."""
     for _ in range(3):
         nodes.wait_ready()
         leader = nodes.wait_leader()
@@ -210,38 +212,38 @@ def test_secret_rotates_under_load_and_locks_out_a_removed_member(nodes: OwnSecr
         if [(nodes.status(name) or {}).get("term") for name in nodes.names] == [term] * 3:
             assert statuses <= {200, 201}
             return
-    raise AssertionError("there was an election each time")
+    raise AssertionError("every attempt had an election")
 
 
 def write_until(port: int, ended: threading.Event) -> list[int]:
-    """Returns the statuses of writes to one node, without retries. There are at least `ANSWERS_MIN`,
+    """Returns the statuses of writes to one node, without retries. There are at least `RESPONSES_MIN`,
     however slow the machine is."""
-    answers: list[int] = []
+    statuses: list[int] = []
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
-    while not ended.is_set() or len(answers) < ANSWERS_MIN:
+    while not ended.is_set() or len(statuses) < RESPONSES_MIN:
         connection.request("PUT", "/v1/kv/load", b"v")
-        answer = connection.getresponse()
-        answer.read()
-        answers.append(answer.status)
+        response = connection.getresponse()
+        response.read()
+        statuses.append(response.status)
     connection.close()
-    return answers
+    return statuses
 
 
-def change_secret(nodes: OwnSecrets, old: str, new: str) -> None:
+def change_secret(nodes: PerNodeSecrets, old: str, new: str) -> None:
     """Rotates the secret as described in `docs/security.md`."""
 
     def with_old(name: str) -> set[str]:
         return {peer["name"] for peer in (nodes.status(name) or {})["peers"] if peer["old_secret"]}
 
     first, *others = nodes.names
-    nodes.give_secrets(first, new, old)
+    nodes.set_secrets(first, new, old)
     assert with_old(first) == set(others)
     for name in others:
         call_as_removed(nodes, name, old.encode())
-        nodes.give_secrets(name, new, old)
+        nodes.set_secrets(name, new, old)
     wait_until(lambda: not any(with_old(name) for name in nodes.names))
     for name in nodes.names:
-        nodes.give_secrets(name, new)
+        nodes.set_secrets(name, new)
     nodes.secret_path.write_text(new)
 
 
@@ -251,7 +253,7 @@ def test_a_lost_disk_is_replaced_under_its_old_name(nodes: LocalCluster) -> None
     nodes.kill(lost)
     shutil.rmtree(nodes.node_dir(lost))
     nodes.start(lost)
-    assert nodes.wait_stopped(lost) == 1, "an empty disk under a known name neither votes nor counts"
+    assert nodes.wait_stopped(lost) == 1, "an empty disk under a known name must be rejected"
     assert "empty" in "\n".join(nodes.last_log_lines(lost))
     replaced = changed(member(nodes, "replace", lost, "-o", "json"))
     assert replaced["after"]["learners"] == [lost]
@@ -260,12 +262,12 @@ def test_a_lost_disk_is_replaced_under_its_old_name(nodes: LocalCluster) -> None
     nodes.start(lost)
     nodes.wait_ready([lost])
     with SyncClient(nodes.api_urls()) as client:
-        wait_until(lambda: all(each["role"] != "learner" for each in client.cluster()["members"]))
+        wait_until(lambda: all(member["role"] != "learner" for member in client.cluster()["members"]))
         assert len(client.cluster()["members"]) == 3
 
 
 def test_moved_member_is_reached_at_its_new_address(tmp_path: Path) -> None:
-    """Its name is its identity: started with other addresses, it calls the others, and they take note."""
+    """A member is identified by name. After it restarts with new addresses, its peers learn them."""
     with LocalCluster(tmp_path, base_port=find_base_port(4)) as cluster:
         cluster.start_all()
         cluster.wait_ready()
@@ -285,21 +287,22 @@ def test_moved_member_is_reached_at_its_new_address(tmp_path: Path) -> None:
                 others = [cluster.api_url(name) for name in cluster.names if name != moving]
                 with SyncClient(others) as client:
 
-                    def found() -> bool:
-                        seen = {each["name"]: each for each in client.cluster()["members"]}[moving]
-                        return seen["peer"].endswith(f":{port + 1}") and seen["reachable"]
+                    def has_moved() -> bool:
+                        entry = {member["name"]: member for member in client.cluster()["members"]}[moving]
+                        return entry["peer"].endswith(f":{port + 1}") and entry["reachable"]
 
-                    wait_until(found)
+                    wait_until(has_moved)
                     client.put("after", b"the move")
-                with SyncClient([f"http://127.0.0.1:{port}"]) as there:
-                    assert there.get("after").value == b"the move"
+                with SyncClient([f"http://127.0.0.1:{port}"]) as n4_client:
+                    assert n4_client.get("after").value == b"the move"
             finally:
                 process.terminate()
 
 
 def test_no_leader_lacks_acknowledged_writes_after_a_disk_loss(tmp_path: Path) -> None:
-    """One follower is behind, the other comes back wiped under its name, the leader is gone: the two could
-    elect one of them, and lose what the leader and the wiped one had acknowledged together."""
+    """One follower lags, the other returns with a wiped disk, and the leader is down. If the two could elect
+    a leader, they would lose the writes that only the old leader and the wiped disk had.
+    """
     with LocalCluster(tmp_path, base_port=find_base_port()) as cluster:
         cluster.start_all()
         cluster.wait_ready()
@@ -313,7 +316,7 @@ def test_no_leader_lacks_acknowledged_writes_after_a_disk_loss(tmp_path: Path) -
         cluster.kill(wiped)
         shutil.rmtree(cluster.node_dir(wiped))
         cluster.start(behind)
-        cluster.joining.add(wiped)  # it waits, and does not give up: so it is there to be counted by mistake
+        cluster.joining.add(wiped)  # It keeps waiting, so it could be counted by mistake.
         cluster.start(wiped)
         wait_until(lambda: (cluster.status(behind) or {}).get("term", 0) > 0)
         refusals = 0
@@ -329,8 +332,8 @@ def test_no_leader_lacks_acknowledged_writes_after_a_disk_loss(tmp_path: Path) -
         cluster.start(leader)
         cluster.wait_ready([leader, behind])
         with SyncClient([cluster.api_url(behind)]) as client:
-            found = client.get("late/19")
-            assert (found.value, found.revision) == (b"two have it", acknowledged[-1].revision)
+            item = client.get("late/19")
+            assert (item.value, item.revision) == (b"two have it", acknowledged[-1].revision)
             assert len(list(client.list("late/"))) == 20
         replaced = changed(member(cluster, "replace", wiped, "-o", "json"))
         assert replaced["after"]["learners"] == [wiped]
@@ -361,12 +364,12 @@ def test_two_members_removed_together_rejoin_with_their_disks(tmp_path: Path) ->
                 cluster.start(name)
             wait_until(
                 lambda: (
-                    sorted(each["role"] for each in client.cluster()["members"])
+                    sorted(member["role"] for member in client.cluster()["members"])
                     == ["follower", "follower", "leader"]
                 )
             )
         cluster.wait_ready()
         for name, disk in disks.items():
             assert (cluster.node_dir(name) / "identity.json").read_bytes() == disk
-            with SyncClient(cluster.api_url(name)) as there:
-                assert there.get("meanwhile").value == b"n1 alone"
+            with SyncClient(cluster.api_url(name)) as n4_client:
+                assert n4_client.get("meanwhile").value == b"n1 alone"

@@ -1,8 +1,8 @@
-"""Breaks a working cluster the way operators do. Either everything works, or a check names the cause.
+"""Misconfigures a working cluster the way operators do. Either everything works, or a check names the cause.
 
-Each case starts two real nodes in this process, with TLS and tokens. A mistake must show in the running
-cluster: a node doesn't start, or `raftkv status` and `doctor` report it. Where the case says so, `serve
---check` must find it beforehand, and `/readyz` must fail.
+Each case starts two real nodes in this process, with TLS and tokens. A mistake must be visible in the running
+cluster: a node doesn't start, or `raftkv status` and `doctor` report it. Some cases also require that `serve
+--check` finds it beforehand, and that `/readyz` fails.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class Site:
         self.settings["n2"].update(settings)
 
     def both(self, **settings: object) -> None:
-        for each in self.settings.values():
-            each.update(settings)
+        for setting in self.settings.values():
+            setting.update(settings)
 
     def url(self, template: str, use: str = "api") -> None:
         """Changes both client URLs, so that the leader's is wrong whoever is elected."""
@@ -103,11 +103,11 @@ class Site:
             )
 
     def flags(self, name: str) -> dict[str, object]:
-        members = [f"{each}={self.peers[each]},{self.urls[each]}" for each in NAMES]
+        members = [f"{name}={self.peers[name]},{self.urls[name]}" for name in NAMES]
         return {"member": members, **self.settings[name]}
 
     def client(self, *names: str) -> Client:
-        """An administrator who uses the right addresses and trusts both CAs, whatever the nodes think."""
+        """Returns an admin client that uses the right addresses and trusts both CAs."""
         ca = self.file(self.authority.pair.certificate + self.other_authority.pair.certificate)
         pair = self.authority.client()
         tls = tls_context(ca, self.file(pair.certificate), self.file(pair.key))
@@ -121,7 +121,10 @@ class Site:
 
 @dataclass(frozen=True)
 class Mistake:
-    """`cause` is a regular expression. `check`: `serve --check` finds it. `unready`: `/readyz` names it."""
+    """A misconfiguration whose message must match the regular expression `cause`.
+
+    `check` means that `serve --check` finds it, and `unready` that `/readyz` reports it.
+    """
 
     name: str
     make: Callable[[Site], object]
@@ -356,7 +359,7 @@ async def readyz(site: Site, name: str) -> tuple[int, str]:
     return status, body.decode()
 
 
-async def complaints(client: Client) -> tuple[str, str]:
+async def reported_problems(client: Client) -> tuple[str, str]:
     """Returns the problems that `raftkv status` prints, and the checks of `raftkv doctor` that aren't ok."""
     nodes = await survey(client, timeout_s=0.5)
     doctor = [check.detail for check in node_checks(nodes, {}) if check.state != "ok"]
@@ -369,23 +372,23 @@ async def test_check_identifies_the_misconfiguration(site: Site, mistake: Mistak
     if mistake.check:
         assert re.search(mistake.cause, "\n".join(await check_errors(site)))
     async with running(site) as stopped, site.client(*NAMES) as client:
-        seen: object = None
+        observed: object = None
         with suppress(TimeoutError):
             async with asyncio.timeout(HANG_S):
                 while not re.search(mistake.cause, "\n".join(stopped.values())):
                     if mistake.unready:
-                        seen = responses = [await readyz(site, name) for name in NAMES]
+                        observed = responses = [await readyz(site, name) for name in NAMES]
                         if any(
                             status == 503 and re.search(mistake.cause, body) for status, body in responses
                         ):
                             return
                     else:
-                        seen = reports = await complaints(client)
+                        observed = reports = await reported_problems(client)
                         if all(re.search(mistake.cause, report) for report in reports):
                             return
                     await asyncio.sleep(0.05)
                 return
-        pytest.fail(f"no check names the cause: {seen}, {stopped}")
+        pytest.fail(f"no check names the cause: {observed}, {stopped}")
 
 
 @pytest.mark.parametrize("change", HARMLESS)
@@ -399,6 +402,6 @@ async def test_everything_works_and_every_check_passes(site: Site, change: str) 
             async with site.client(name) as client:
                 await client.put(name, b"written")
                 await client.create_token(f"via-{name}", [("read", "")])
-        while (await complaints(both))[0]:  # noqa: ASYNC110
+        while (await reported_problems(both))[0]:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-        assert await check_errors(site) == []  # also beside the running nodes
+        assert await check_errors(site) == []  # The check also passes while the nodes run.

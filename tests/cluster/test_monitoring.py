@@ -58,23 +58,23 @@ def families(nodes: LocalCluster, name: str) -> dict[str, Metric]:
     return {family.name: family for family in text_string_to_metric_families(body.decode())}
 
 
-def value(found: dict[str, Metric], name: str, sample: str = "", **labels: str) -> float:
+def value(metrics: dict[str, Metric], name: str, sample: str = "", **labels: str) -> float:
     """Returns the value of the family's only sample with these labels."""
     (only,) = (
-        each.value
-        for each in found[name].samples
-        if each.name == (sample or each.name) and labels.items() <= each.labels.items()
+        candidate.value
+        for candidate in metrics[name].samples
+        if candidate.name == (sample or candidate.name) and labels.items() <= candidate.labels.items()
     )
     return only
 
 
-def exposed(found: dict[str, Metric]) -> set[str]:
+def exposed(metrics: dict[str, Metric]) -> set[str]:
     """Returns the metric names as users search for them: counters with their suffix, histograms without."""
-    return {name + "_total" if family.type == "counter" else name for name, family in found.items()}
+    return {name + "_total" if family.type == "counter" else name for name, family in metrics.items()}
 
 
 # Nodes without `--workers` have none of these.
-OF_WORKERS = {"raftkv_workers", "raftkv_worker_restarts_total", "raftkv_workers_cpu_seconds_total"}
+WORKER_METRICS = {"raftkv_workers", "raftkv_worker_restarts_total", "raftkv_workers_cpu_seconds_total"}
 
 
 def documented() -> set[str]:
@@ -90,7 +90,7 @@ def test_the_reference_lists_exactly_what_nodes_expose(nodes: LocalCluster) -> N
     for name in nodes.names:
         exported |= exposed(families(nodes, name))
     assert {"etcd_server_has_leader", "process_resident_memory_bytes"} <= exported
-    assert {name for name in exported if name.startswith("raftkv_")} | OF_WORKERS == documented()
+    assert {name for name in exported if name.startswith("raftkv_")} | WORKER_METRICS == documented()
     assert {"raftkv_peer_lag", "raftkv_archive_age_seconds"} <= exposed(families(nodes, leader))
 
 
@@ -105,25 +105,25 @@ def test_operations_are_counted(nodes: LocalCluster) -> None:
             nodes.get(leader, f"/v1/kv/counted/{number}")
     after = families(nodes, leader)
 
-    def grown(name: str, sample: str = "", **labels: str) -> float:
+    def increase(name: str, sample: str = "", **labels: str) -> float:
         return value(after, name, sample, **labels) - value(before, name, sample, **labels)
 
     key = {"route": "/v1/kv/{key}"}
-    assert grown("raftkv_commands_applied") == 20
-    assert grown("raftkv_batch_commands", "raftkv_batch_commands_sum") == 20
-    assert grown("raftkv_keys") == 20
-    assert grown("raftkv_journal_sync_seconds", "raftkv_journal_sync_seconds_count") >= 20
-    assert grown("raftkv_journal_sync_bytes", "raftkv_journal_sync_bytes_sum") > 20 * 100
-    assert grown("raftkv_read_rounds") >= 20
-    assert grown("raftkv_http_received_bytes") > 20 * 100
-    assert grown("raftkv_http_sent_bytes") > 20 * 100
-    assert grown("raftkv_http_requests", method="PUT", status="201", **key) == 20
+    assert increase("raftkv_commands_applied") == 20
+    assert increase("raftkv_batch_commands", "raftkv_batch_commands_sum") == 20
+    assert increase("raftkv_keys") == 20
+    assert increase("raftkv_journal_sync_seconds", "raftkv_journal_sync_seconds_count") >= 20
+    assert increase("raftkv_journal_sync_bytes", "raftkv_journal_sync_bytes_sum") > 20 * 100
+    assert increase("raftkv_read_rounds") >= 20
+    assert increase("raftkv_http_received_bytes") > 20 * 100
+    assert increase("raftkv_http_sent_bytes") > 20 * 100
+    assert increase("raftkv_http_requests", method="PUT", status="201", **key) == 20
     counted = "raftkv_http_request_seconds_count"
-    assert grown("raftkv_http_request_seconds", counted, method="GET", **key) == 20
+    assert increase("raftkv_http_request_seconds", counted, method="GET", **key) == 20
 
 
 def test_restart_does_not_count_replayed_commands(nodes: LocalCluster) -> None:
-    """The node applies its journal again, which would be one for Prometheus."""
+    """The node replays its journal, which must not count as new operations."""
     _, follower = (
         name for name in nodes.names if name != nodes.wait_leader()
     )  # the first one does the drills
@@ -131,35 +131,35 @@ def test_restart_does_not_count_replayed_commands(nodes: LocalCluster) -> None:
     assert nodes.stop(follower) == 0
     nodes.start(follower)
     nodes.wait_ready()
-    found = families(nodes, follower)
-    assert value(found, "raftkv_applied_index") >= before
-    assert value(found, "raftkv_commands_applied") < 5
+    metrics = families(nodes, follower)
+    assert value(metrics, "raftkv_applied_index") >= before
+    assert value(metrics, "raftkv_commands_applied") < 5
 
 
 def test_metrics_agree_with_the_status(nodes: LocalCluster) -> None:
     for name in nodes.names:
         status = nodes.status(name)
         assert status is not None
-        found = families(nodes, name)
-        assert value(found, "raftkv_role", role=status["role"]) == 1
-        assert sum(each.value for each in found["raftkv_role"].samples) == 1
-        assert value(found, "raftkv_members", role="voter") == 3
-        assert value(found, "raftkv_keys") == status["keys"]
-        peers = {each.labels["peer"]: each.value for each in found["raftkv_peer_reachable"].samples}
+        metrics = families(nodes, name)
+        assert value(metrics, "raftkv_role", role=status["role"]) == 1
+        assert sum(sample.value for sample in metrics["raftkv_role"].samples) == 1
+        assert value(metrics, "raftkv_members", role="voter") == 3
+        assert value(metrics, "raftkv_keys") == status["keys"]
+        peers = {sample.labels["peer"]: sample.value for sample in metrics["raftkv_peer_reachable"].samples}
         assert peers == {other: 1.0 for other in nodes.names if other != name}
-        round_trips = found["raftkv_peer_round_trip_seconds"].samples
-        assert {each.labels["peer"] for each in round_trips} == set(nodes.names) - {name}
-        assert all(0 < each.value < 1 for each in round_trips)
-        assert value(found, "raftkv_disk_free_bytes") > 0
-        assert status["journal"]["disk_bytes"] == value(found, "raftkv_disk_bytes")
-        assert sum(each.value for each in found["raftkv_alarm"].samples) == len(status["alarms"]) == 0
+        round_trips = metrics["raftkv_peer_round_trip_seconds"].samples
+        assert {trip.labels["peer"] for trip in round_trips} == set(nodes.names) - {name}
+        assert all(0 < trip.value < 1 for trip in round_trips)
+        assert value(metrics, "raftkv_disk_free_bytes") > 0
+        assert status["journal"]["disk_bytes"] == value(metrics, "raftkv_disk_bytes")
+        assert sum(sample.value for sample in metrics["raftkv_alarm"].samples) == len(status["alarms"]) == 0
 
 
 # --- the dashboard and the rules --------------------------------------------------------------------------
 
 
 def expressions() -> list[tuple[str, str]]:
-    """(where it stands, PromQL) of every panel and rule."""
+    """Returns (location, PromQL) for every panel and rule."""
     panel_queries = [(panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]]
     return panel_queries + [(rule["alert"], rule["expr"]) for rule in RULES]
 
@@ -168,17 +168,17 @@ def test_every_metric_in_a_panel_or_rule_exists(nodes: LocalCluster) -> None:
     with SyncClient(nodes.api_urls(), tls=nodes.client_tls) as client:
         client.put("a", b"1")
         client.create_snapshot()
-    there = set[str]()
+    known = set[str]()
     for name in nodes.names:
         for family in families(nodes, name).values():
-            there |= {sample.name for sample in family.samples}
+            known |= {sample.name for sample in family.samples}
     named = {(where, name) for where, text in expressions() for name in re.findall(r"\braftkv_\w+", text)}
     assert len(named) > 80
-    assert {(where, name) for where, name in named if name not in there} == set()
+    assert {(where, name) for where, name in named if name not in known} == set()
 
 
 class Prometheus:
-    """A real one, that scrapes the nodes every second and evaluates the rules."""
+    """A real Prometheus that scrapes the nodes every second and evaluates the rules."""
 
     def __init__(self, nodes: LocalCluster, directory: Path) -> None:
         self._port = find_base_port(1)
@@ -213,7 +213,7 @@ class Prometheus:
         self._process.wait(10)
         self._log.close()
 
-    def ask(self, path: str) -> Any:
+    def get(self, path: str) -> Any:
         """Returns None if Prometheus does not respond yet."""
         status, body = _get(self._port, path)
         document = None if status in (0, 503) else json.loads(body)
@@ -221,17 +221,17 @@ class Prometheus:
         return document and document["data"]
 
     def query(self, expression: str) -> list[Any]:
-        found = self.ask(f"/api/v1/query?query={quote(expression, safe='')}")
-        return [] if found is None else list(found["result"])
+        result = self.get(f"/api/v1/query?query={quote(expression, safe='')}")
+        return [] if result is None else list(result["result"])
 
     def wait(self, expression: str, timeout_s: float = 60) -> list[Any]:
         """Returns the first non-empty result."""
         deadline = time.monotonic() + timeout_s
-        while not (found := self.query(expression)):
-            assert time.monotonic() < deadline, f"no answer to {expression} in {timeout_s} s"
+        while not (result := self.query(expression)):
+            assert time.monotonic() < deadline, f"no result for {expression} in {timeout_s} s"
             assert self._process.poll() is None, "Prometheus ended"
             time.sleep(0.2)
-        return found
+        return result
 
 
 def _get(port: int, target: str) -> tuple[int, bytes]:
@@ -252,7 +252,7 @@ def put(nodes: LocalCluster, name: str, key: str, **headers: str) -> int:
     )
     try:
         connection.request(
-            "PUT", f"/v1/kv/{key}", b"x", {each.replace("_", "-"): headers[each] for each in headers}
+            "PUT", f"/v1/kv/{key}", b"x", {header.replace("_", "-"): headers[header] for header in headers}
         )
         response = connection.getresponse()
         response.read()
@@ -293,7 +293,7 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
             and not prometheus.query(filled_in(expression))
         ]
         assert empty == []
-        (group,) = prometheus.ask("/api/v1/rules")["groups"]
+        (group,) = prometheus.get("/api/v1/rules")["groups"]
         assert [rule["name"] for rule in group["rules"]] == [rule["alert"] for rule in RULES]
         assert {rule["name"]: rule["lastError"] for rule in group["rules"] if rule["health"] != "ok"} == {}
         assert [rule["name"] for rule in group["rules"] if rule["state"] == "firing"] == []

@@ -1,4 +1,4 @@
-"""A share of the Debian package index in and out, byte for byte, while leaders die."""
+"""Round-trips a sample of the Debian package index, byte for byte, while leaders are killed."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ RECORDS = 1000
 
 def test_package_index_sample_survives_leader_kills(tmp_path: Path) -> None:
     if shutil.which("apt-cache") is None:
-        pytest.skip("needs apt-cache, of Debian")
+        pytest.skip("needs Debian's apt-cache")
     index = packages.read_index(RECORDS)
-    said: list[str] = []
-    packages.run(index, tmp_path, say=said.append)
-    assert len([line for line in said if line.startswith("killed the leader")]) == 2
-    assert len([line for line in said if line.startswith("export from")]) == 6
+    output: list[str] = []
+    packages.run(index, tmp_path, echo=output.append)
+    assert len([line for line in output if line.startswith("killed the leader")]) == 2
+    assert len([line for line in output if line.startswith("export from")]) == 6

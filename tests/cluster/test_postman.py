@@ -1,4 +1,5 @@
-"""The Postman collection, by newman, on a live cluster: every request is made, every assertion holds."""
+"""Runs the Postman collection with newman on a live cluster. Every request is sent and every assertion
+holds."""
 
 from __future__ import annotations
 
@@ -36,14 +37,14 @@ def local(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     with LocalCluster(directory, base_port=find_base_port(), tls=secure, auth=secure) as cluster:
         cluster.start_all()
         cluster.wait_ready()
-        deadline = time.monotonic() + 120  # the leader makes the first token once it leads
+        deadline = time.monotonic() + 120  # The leader creates the first token after its election.
         while any(cluster.status(name) is None for name in cluster.names):
             assert time.monotonic() < deadline
             time.sleep(0.05)
         yield cluster
 
 
-def walk(url: str, *options: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_collection(url: str, *options: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [ROOT / "loadtest" / "postman" / "run", url, *options],
         env={**os.environ, **environment},
@@ -57,32 +58,32 @@ def walk(url: str, *options: str, **environment: str) -> subprocess.CompletedPro
     ("local", "role"),
     [pytest.param("open", "leader", marks=pytest.mark.soak), ("secure", "follower")],
     indirect=["local"],
-    ids=lambda each: str(each),
+    ids=lambda value: str(value),
 )
 def test_collection_passes_on_a_live_cluster(local: LocalCluster, role: str, tmp_path: Path) -> None:
     leader = local.wait_leader()
-    name = leader if role == "leader" else next(each for each in local.names if each != leader)
+    name = leader if role == "leader" else next(name for name in local.names if name != leader)
     report = tmp_path / "report.json"
-    done = walk(
+    result = run_collection(
         local.api_url(name),
         *("--reporters", "cli,json", "--reporter-json-export", str(report)),
         REQUIRE_FOLLOWER="true",
         **({"RAFTKV_TOKEN_FILE": str(local.token_path)} if local.auth else {}),
         **({"RAFTKV_CA_FILE": str(local.tls_dir / "ca.pem")} if local.tls else {}),
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     run = json.loads(report.read_text())["run"]
     assert run["failures"] == []
-    made = {execution["item"]["name"] for execution in run["executions"] if "response" in execution}
-    assert made == {each["name"] for each in ALL}
+    sent = {execution["item"]["name"] for execution in run["executions"] if "response" in execution}
+    assert sent == {operation["name"] for operation in ALL}
     assert run["stats"]["assertions"]["total"] > 3 * len(ALL)
     assert run["stats"]["assertions"]["failed"] == 0
-    answers = [each for each in run["executions"] if "response" in each]
-    wrong = [sentence for each in answers for sentence in disagreements(each)]
+    responses = [execution for execution in run["executions"] if "response" in execution]
+    wrong = [sentence for response in responses for sentence in mismatches(response)]
     assert not wrong, "\n".join(wrong)
 
 
-# --- the answers against the OpenAPI document -------------------------------------------------------------
+# --- responses against the OpenAPI document ----------------------------------------------------------------
 
 # What HTTP and proxies need, and what belongs to pages alone.
 PAGES = {"docs", "console", "console_file"}
@@ -100,15 +101,15 @@ PAGE = {"content-encoding", "content-security-policy", "referrer-policy", "vary"
 def closed(part: Any) -> Any:
     """Returns the schema with additional properties forbidden."""
     if isinstance(part, list | tuple):
-        return [closed(each) for each in part]
+        return [closed(item) for item in part]
     if not isinstance(part, dict):
         return part
-    made = {name: part[name] if name == "allOf" else closed(part[name]) for name in part}
+    copy = {name: part[name] if name == "allOf" else closed(part[name]) for name in part}
     if "allOf" in part:
-        made["unevaluatedProperties"] = False
+        copy["unevaluatedProperties"] = False
     elif part.get("type") == "object" and "properties" in part:
-        made.setdefault("additionalProperties", False)
-    return made
+        copy.setdefault("additionalProperties", False)
+    return copy
 
 
 DOCUMENT = document("1")
@@ -119,30 +120,30 @@ SCHEMAS = {
 }
 
 
-def disagreements(execution: Mapping[str, Any]) -> Iterator[str]:
+def mismatches(execution: Mapping[str, Any]) -> Iterator[str]:
     """Returns the differences between a response and the document in status, headers and fields."""
     request, response = execution["request"], execution["response"]
     path = unquote("/" + "/".join(request["url"]["path"])).encode()
-    names = [each["key"].encode() for each in request["url"]["query"]]
+    names = [parameter["key"].encode() for parameter in request["url"]["query"]]
     try:
         route = match(request["method"], path, names).route
-    except Exception:  # noqa: BLE001  # the refusals: no such route, or no such method there
+    except Exception:  # noqa: BLE001  # an unknown route or method
         return
     what = f"{execution['item']['name']}: {request['method']} {route.template} {response['code']}"
     described = DOCUMENT["paths"][route.template][request["method"].lower()]["responses"]
     if str(response["code"]) not in described:
         yield f"{what}: the status is not described"
         return
-    answer = described[str(response["code"])]
-    sent = {each["key"].lower() for each in response["header"]}
-    known = {name.lower() for name in answer["headers"]}
+    documented = described[str(response["code"])]
+    sent = {header["key"].lower() for header in response["header"]}
+    known = {name.lower() for name in documented["headers"]}
     if unknown := sent - known - UNDESCRIBED - (PAGE if route.name in PAGES else set()):
         yield f"{what}: {unknown} are not described"
-    kinds = [each["value"] for each in response["header"] if each["key"].lower() == "content-type"]
+    kinds = [header["value"] for header in response["header"] if header["key"].lower() == "content-type"]
     kind = kinds[0] if kinds else ""
-    if "json" not in kind or "ndjson" in kind or request["method"] == "HEAD" or "content" not in answer:
+    if "json" not in kind or "ndjson" in kind or request["method"] == "HEAD" or "content" not in documented:
         return
-    content = answer["content"].get(kind)
+    content = documented["content"].get(kind)
     if content is None:
         yield f"{what}: {kind} is not described"
         return
@@ -164,14 +165,14 @@ def test_injected_mismatch_is_detected() -> None:
             },
         }
 
-    assert list(disagreements(execution(200, {"limits": []}, "Request-Id"))) == []
-    assert list(disagreements(execution(201, {"limits": []})))
-    assert list(disagreements(execution(200, {"limits": []}, "X-Planted")))
-    assert list(disagreements(execution(200, {"limits": [], "more": 1})))
-    assert list(disagreements(execution(200, {})))
+    assert list(mismatches(execution(200, {"limits": []}, "Request-Id"))) == []
+    assert list(mismatches(execution(201, {"limits": []})))
+    assert list(mismatches(execution(200, {"limits": []}, "X-Planted")))
+    assert list(mismatches(execution(200, {"limits": [], "more": 1})))
+    assert list(mismatches(execution(200, {})))
 
 
-class Wrong(BaseHTTPRequestHandler):
+class WrongHandler(BaseHTTPRequestHandler):
     """Responds to every request with 200 and an incorrect body."""
 
     def do_GET(self) -> None:
@@ -185,13 +186,13 @@ class Wrong(BaseHTTPRequestHandler):
 
 
 def test_nonconforming_server_fails_the_collection() -> None:
-    with ThreadingHTTPServer(("127.0.0.1", 0), Wrong) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), WrongHandler) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()
         try:
-            done = walk(f"http://127.0.0.1:{server.server_port}", "--folder", "Node and cluster")
+            result = run_collection(f"http://127.0.0.1:{server.server_port}", "--folder", "Node and cluster")
         finally:
             server.shutdown()
             thread.join()
-    assert done.returncode == 1, done.stdout + done.stderr
-    assert "AssertionError" in done.stdout
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert "AssertionError" in result.stdout

@@ -19,13 +19,13 @@ def test_written_files_are_unreadable_by_other_users(tmp_path: Path) -> None:
     root.mkdir(mode=0o700)
     data, port = tmp_path / "data", find_base_port()
 
-    def raftkv(*words: str) -> None:
+    def raftkv(*args: str) -> None:
         environment = {
             **os.environ,
             "RAFTKV_ENDPOINTS": f"http://127.0.0.1:{port}",
             "RAFTKV_TOKEN_FILE": str(data / "admin-token"),
         }
-        command = [sys.executable, "-m", "raftkv", *words]
+        command = [sys.executable, "-m", "raftkv", *args]
         subprocess.run(command, env=environment, cwd=root, umask=USUAL_UMASK, check=True)
 
     before = os.umask(USUAL_UMASK)
@@ -43,8 +43,8 @@ def test_written_files_are_unreadable_by_other_users(tmp_path: Path) -> None:
         raftkv("certs", "dev", "--out", "certificates", "--member", "n1")
         raftkv("debug", "bundle", "--file", "bundle.tar.gz")
         assert up.interrupt() == 0
-    found = [data, *data.rglob("*"), *root.rglob("*")]
-    names = {path.name for path in found}
+    paths = [data, *data.rglob("*"), *root.rglob("*")]
+    names = {path.name for path in paths}
     assert {"exported", "downloaded", "token", "ca.key", "bundle.tar.gz", "journal", "objects"} <= names
-    open_to_others = [str(path) for path in found if stat.S_IMODE(path.lstat().st_mode) & 0o077]
+    open_to_others = [str(path) for path in paths if stat.S_IMODE(path.lstat().st_mode) & 0o077]
     assert not open_to_others

@@ -1,4 +1,4 @@
-"""Real nodes that publish to a real Ceph: while it is well, while it is away, and while they die."""
+"""Real nodes publish snapshots to a real Ceph, including during Ceph outages and node crashes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAUSE_S = 0.003  # the writer's pause after each write
 
 
 class Published:
-    """A cluster of three on `rados://`, its client, and the store seen from outside."""
+    """A three-node cluster on `rados://`, with a client and direct access to the store."""
 
     def __init__(self, ceph: Ceph, location: Location, directory: Path) -> None:
         self.ceph = ceph
@@ -39,7 +39,7 @@ class Published:
                 *("--snapshot-entries-max", "200"),
                 *("--snapshot-spacing-seconds", "1"),
                 *("--backup-window", "3s"),
-                *("--archive-backlog-bytes-max", "40000"),  # some 300 entries
+                *("--archive-backlog-bytes-max", "40000"),  # about 300 entries
             ],
         )
         self.nodes.start_all()
@@ -59,23 +59,25 @@ class Published:
 
 @pytest.fixture
 def published(ceph: Ceph, tmp_path: Path) -> Iterator[Published]:
-    made = Published(ceph, ceph.new_location(), tmp_path / "nodes")
+    instance = Published(ceph, ceph.new_location(), tmp_path / "nodes")
     try:
-        yield made
+        yield instance
     finally:
         ceph.resume_osd()
-        made.close()
+        instance.close()
 
 
 class Writer:
-    """Puts some hundred keys a second until it is stopped; more would only keep Ceph from working. Notes how
-    many were acknowledged, and the longest time that one took."""
+    """Puts a few hundred keys per second until stopped. A higher rate would starve Ceph of CPU.
+
+    It records the number of acknowledged writes and the highest latency.
+    """
 
     def __init__(self, urls: list[str]) -> None:
         self.acknowledged = 0
         self.longest_s = 0.0
         self._urls = urls
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._work)
 
     def __enter__(self) -> Writer:
@@ -83,13 +85,13 @@ class Writer:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
 
     def _work(self) -> None:
         with SyncClient(self._urls, timeout_s=20) as client:
             for number in itertools.count():
-                if self._over.wait(PAUSE_S):
+                if self._stopped.wait(PAUSE_S):
                     return
                 began = time.monotonic()
                 try:
@@ -106,12 +108,15 @@ def test_leader_publishes_automatically_and_on_demand_through_any_node(published
         wait_until(lambda: writer.acknowledged > 450, "writes go through")
         wait_until(lambda: len(published.store.list()) >= 2, "snapshots arrive by themselves")
     follower = next(name for name in nodes.names if name != nodes.wait_leader())
-    made = client.create_snapshot(nodes.api_url(follower), timeout_s=60)
+    snapshot = client.create_snapshot(nodes.api_url(follower), timeout_s=60)
     newest = published.store.list()[-1].manifest
-    assert (newest.id, newest.revision) == (made["id"], client.status(nodes.api_url(follower))["revision"])
-    assert client.verify_snapshot(made["id"], nodes.api_url(follower), timeout_s=60)["verified"]
+    assert (newest.id, newest.revision) == (
+        snapshot["id"],
+        client.status(nodes.api_url(follower))["revision"],
+    )
+    assert client.verify_snapshot(snapshot["id"], nodes.api_url(follower), timeout_s=60)["verified"]
     for name in nodes.names:
-        assert made["id"] in [each["id"] for each in client.snapshots(nodes.api_url(name))]
+        assert snapshot["id"] in [snapshot["id"] for snapshot in client.snapshots(nodes.api_url(name))]
     states = [published.archive(name)["state"] for name in nodes.names]
     assert sorted(set(states)) in (["idle", "standby"], ["publishing", "standby"])
     assert states.count("standby") == 2
@@ -146,7 +151,7 @@ def test_nodes_stop_in_time_while_the_store_hangs(published: Published) -> None:
     leader = nodes.wait_leader()
     published.client.start_snapshot(nodes.api_url(leader))
     wait_until(lambda: published.archive(leader)["state"] == "publishing", "a publication hangs")
-    assert [nodes.stop(name, timeout_s=60) for name in nodes.names] == [0, 0, 0]  # and the store still hangs
+    assert [nodes.stop(name, timeout_s=60) for name in nodes.names] == [0, 0, 0]  # The store still hangs.
 
 
 def test_killed_publisher_leaves_no_partial_snapshot_and_the_next_leader_resumes(
@@ -155,13 +160,13 @@ def test_killed_publisher_leaves_no_partial_snapshot_and_the_next_leader_resumes
     with Writer(published.nodes.api_urls()):
         for _ in range(2):
             kill_while_publishing(published)
-    made = published.client.create_snapshot(timeout_s=60)
+    snapshot = published.client.create_snapshot(timeout_s=60)
     wait_until(lambda: published.archive().get("state") == "idle", "it is done")
     snapshots = published.store.catalogue().snapshots
-    assert made["id"] in [each.snapshot for each in snapshots]
-    whole = {name for each in snapshots for name in each.objects() if name != each.pin_object}
+    assert snapshot["id"] in [snapshot.snapshot for snapshot in snapshots]
+    expected = {name for snapshot in snapshots for name in snapshot.objects() if name != snapshot.pin_object}
     names = published.ceph.object_names(published.location)
-    assert {each for each in names if snapshot_of(each)} == whole
+    assert {name for name in names if snapshot_of(name)} == expected
 
 
 def snapshot_of(name: str) -> str:
@@ -177,8 +182,8 @@ def kill_while_publishing(published: Published) -> None:
     wait_until(lambda: published.archive(leader).get("uploads", 0) != uploads, "it publishes")
     wait_until(lambda: published.archive(leader).get("state") == "publishing", "and again")
     nodes.kill(leader)
-    for each in store.list():
-        verify(store, each.manifest.id)
+    for manifest in store.list():
+        verify(store, manifest.manifest.id)
     newest = store.list()[-1].manifest.index
     successor = nodes.wait_leader()
     wait_until(lambda: published.archive(successor).get("index", 0) > newest, "the next leader publishes")

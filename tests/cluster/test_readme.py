@@ -1,4 +1,4 @@
-"""A newcomer's walk: a fresh clone, and every command of README in it, top to bottom, as it stands there."""
+"""Runs every command in the README verbatim and in order, in a fresh clone."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_every_readme_command_prints_its_documented_output(tmp_path: Path) -> None:
-    told: list[str] = []
+    output: list[str] = []
     try:
-        walk = newcomer(tmp_path, told.append)
+        walk = newcomer(tmp_path, output.append)
     except Failed as failure:
-        pytest.fail("\n".join([*told, str(failure)]))
+        pytest.fail("\n".join([*output, str(failure)]))
     assert {reason for _, reason in walk.left_out} <= set(LEFT_OUT.values())
-    assert sum(line.startswith("$ ") for line in told) >= 10
+    assert sum(line.startswith("$ ") for line in output) >= 10
 
 
 def test_quick_start_has_at_most_eight_steps() -> None:
@@ -47,11 +47,11 @@ def test_incorrect_page_is_detected(tmp_path: Path) -> None:
 
 
 def test_skipped_commands_are_reported_with_a_reason(tmp_path: Path) -> None:
-    told: list[str] = []
-    with Walk(tmp_path, left_out={r"^rm\b": "it deletes"}, say=told.append) as walk:
+    output: list[str] = []
+    with Walk(tmp_path, left_out={r"^rm\b": "it deletes"}, say=output.append) as walk:
         walk.through(page("rm -rf nothing", "echo b  # b"))
         assert walk.left_out == [("rm -rf nothing", "it deletes")]
-    assert told == ["left out: rm -rf nothing\n    it deletes", "$ echo b"]
+    assert output == ["left out: rm -rf nothing\n    it deletes", "$ echo b"]
 
 
 def test_busy_ports_are_replaced_with_free_ones(tmp_path: Path) -> None:

@@ -23,8 +23,8 @@ def old(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
-def recover(*words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "raftkv", "cluster", "recover", *words]
+def recover(*args: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "raftkv", "cluster", "recover", *args]
     return subprocess.run(command, capture_output=True, text=True)
 
 
@@ -43,12 +43,12 @@ def test_cluster_recovers_from_the_newest_surviving_disk(
     lagging = next(name for name in old.names if name != leader)
     new = LocalCluster(tmp_path / "new", nodes=1, base_port=find_base_port())
     member = f"n1={new.raft_address('n1')},{new.api_url('n1')}"
-    words = [
+    args = [
         *("--from", str(old.node_dir(lagging)), "--from", str(old.node_dir(leader))),
         *("--data-dir", str(new.node_dir("n1")), "--member", member),
     ]
 
-    running = recover("--unsafe", *words)
+    running = recover("--unsafe", *args)
     assert running.returncode == 1
     assert "another process uses the journal" in running.stderr
     old.kill(lagging)
@@ -58,14 +58,14 @@ def test_cluster_recovers_from_the_newest_surviving_disk(
     shutil.rmtree(old.node_dir(next(name for name in old.names if name not in (leader, lagging))))
     assert read_salvaged(old.node_dir(leader)).last > read_salvaged(old.node_dir(lagging)).last
 
-    refused = recover(*words)
+    refused = recover(*args)
     assert refused.returncode == 2
     assert "--unsafe" in refused.stderr
     assert "may be missing" in refused.stderr
     assert not new.node_dir("n1").exists()
-    done = recover("--unsafe", *words)
-    assert done.returncode == 0, done.stderr
-    assert f"taken: {old.node_dir(leader)}" in done.stdout
+    result = recover("--unsafe", *args)
+    assert result.returncode == 0, result.stderr
+    assert f"taken: {old.node_dir(leader)}" in result.stdout
     with new:
         new.start_all()
         new.wait_ready()
@@ -75,6 +75,6 @@ def test_cluster_recovers_from_the_newest_surviving_disk(
             assert client.get("last").value == b"one"
             assert client.get("counter").value == b"7"
             assert client.put("on", b"it goes").revision > revision
-    again = recover("--unsafe", *words)
-    assert again.returncode == 2
-    assert "is not empty" in again.stderr
+    second = recover("--unsafe", *args)
+    assert second.returncode == 2
+    assert "is not empty" in second.stderr

@@ -1,6 +1,8 @@
-"""Checks that the artifacts of `scripts/release` work when installed: nodes with each supported Python, and
-the client without a node's libraries. `scripts/release` tries all that are on the machine, `scripts/test` the
-newest."""
+"""Checks that the artifacts of `scripts/release` work when installed: a node on each supported Python, and
+the client without the server's dependencies.
+
+`scripts/release` tests every Python on the machine, and `scripts/test` only the newest.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory with the packages."""
+    """Returns the directory with the packages."""
     if RELEASED is not None:
         return ROOT / RELEASED
     directory = tmp_path_factory.mktemp("release")
@@ -53,14 +55,14 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def python(version: str) -> str | None:
-    """The path of such a Python, also where pyenv has it but doesn't use it."""
-    for found in (
+    """Returns the path of that Python version, including inactive pyenv installations."""
+    for path in (
         shutil.which(f"python{version}"),
         *Path.home().glob(f".pyenv/versions/{version}.*/bin/python"),
     ):
-        works = found and subprocess.run([found, "-c", ""], capture_output=True, check=False).returncode == 0
+        works = path and subprocess.run([path, "-c", ""], capture_output=True, check=False).returncode == 0
         if works:
-            return str(found)
+            return str(path)
     return None
 
 
@@ -86,12 +88,14 @@ def test_the_wheel_has_every_file_that_the_code_needs(release: Path) -> None:
 
 def test_a_cluster_runs_from_the_wheel_alone(release: Path, tmp_path: Path) -> None:
     (wheel,) = release.glob("raftkv-*.whl")
-    there = {version: found for version in reversed(PYTHONS) if (found := python(version)) is not None}
-    assert there, f"none of Python {', '.join(PYTHONS)} is on this machine"
-    for version in list(there)[: None if RELEASED else 1]:
+    installed = {
+        version: executable for version in reversed(PYTHONS) if (executable := python(version)) is not None
+    }
+    assert installed, f"none of Python {', '.join(PYTHONS)} is on this machine"
+    for version in list(installed)[: None if RELEASED else 1]:
         directory = tmp_path / version
         directory.mkdir()
-        install(wheel, there[version], directory / "installed")
+        install(wheel, installed[version], directory / "installed")
         path = {"PATH": f"{directory}/installed/bin:{os.environ['PATH']}"}
         with Walk(directory, environment=path, base_port=find_base_port(NODES)) as walk:
             assert walk.through(FIRST_STEPS) == 3
@@ -101,7 +105,7 @@ def test_client_only_install_has_few_dependencies_and_works_as_documented(
     release: Path, tmp_path: Path
 ) -> None:
     (wheel,) = release.glob("raftkv_client-*.whl")
-    venv = tmp_path / ".venv"  # in which Walk runs the programs of a page
+    venv = tmp_path / ".venv"  # Walk runs a page's commands in this environment.
     install(wheel, sys.executable, venv)
     packages = {path.name.partition("-")[0] for path in venv.glob("lib/*/site-packages/*.dist-info")}
     assert {"raftkv_client", "aiohttp", "msgspec"} <= packages
@@ -117,7 +121,7 @@ def test_client_only_install_has_few_dependencies_and_works_as_documented(
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The file with the image for all kinds of machines."""
+    """Returns the multi-architecture image file."""
     if RELEASED is None:
         directory = tmp_path_factory.mktemp("image")
         command = [sys.executable, "-m", "scripts.image_build", "--newest", "--release", str(directory)]
@@ -132,8 +136,8 @@ def unpack(image: Path, machine: str, root: Path) -> None:
     """Unpacks the image as a container engine does."""
     with tarfile.open(image) as tar:
 
-        def blob(described: dict[str, Any]) -> IO[bytes]:
-            file = tar.extractfile(f"blobs/{described['digest'].replace(':', '/')}")
+        def blob(descriptor: dict[str, Any]) -> IO[bytes]:
+            file = tar.extractfile(f"blobs/{descriptor['digest'].replace(':', '/')}")
             assert file is not None
             return file
 
@@ -141,13 +145,13 @@ def unpack(image: Path, machine: str, root: Path) -> None:
         assert index is not None
         (named,) = json.load(index)["manifests"]
         (manifest,) = (
-            each
-            for each in json.load(blob(named))["manifests"]
-            if each["platform"] == {"architecture": machine, "os": "linux"}
+            manifest
+            for manifest in json.load(blob(named))["manifests"]
+            if manifest["platform"] == {"architecture": machine, "os": "linux"}
         )
         for layer in json.load(blob(manifest))["layers"]:
-            words = ["tar", "--extract", "--gzip", "--directory", str(root)]
-            subprocess.run(words, input=blob(layer).read(), check=True)
+            args = ["tar", "--extract", "--gzip", "--directory", str(root)]
+            subprocess.run(args, input=blob(layer).read(), check=True)
 
 
 def wait_ready(url: str) -> None:
@@ -163,7 +167,7 @@ def wait_ready(url: str) -> None:
 
 @contextmanager
 def node(root: Path, machine: str) -> Iterator[SyncClient]:
-    """In the image's files. A processor that isn't there is emulated."""
+    """Runs a node in the image's root directory, emulating a foreign processor if necessary."""
     emulator = []
     if MACHINES[machine] != os.uname().machine:
         shutil.copy(f"/usr/bin/qemu-{MACHINES[machine]}-static", root / "emulator")

@@ -1,4 +1,4 @@
-"""Every disk lost, and the cluster back from its store, with real processes."""
+"""Restores clusters of real processes from their store after every disk was lost."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ def wait(condition: Callable[[], bool], what: str, timeout_s: float = 120.0) -> 
         time.sleep(0.05)
 
 
-def raftkv(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-m", "raftkv", *words], capture_output=True, text=True)
+def raftkv(*args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, "-m", "raftkv", *args], capture_output=True, text=True)
 
 
 def end_to_end(url: str, tmp_path: Path, **environment: str) -> list[packages.Package]:
     if shutil.which("apt-cache") is None:
-        pytest.skip("needs apt-cache, of Debian")
-    said: list[str] = []
+        pytest.skip("needs Debian's apt-cache")
+    output: list[str] = []
     index = packages.read_index(RECORDS)
-    backup_restore.run(index, url, tmp_path, environment=environment, say=said.append)
-    assert len([line for line in said if "equal, byte for byte, on each node" in line]) == 2
+    backup_restore.run(index, url, tmp_path, environment=environment, echo=output.append)
+    assert len([line for line in output if "equal, byte for byte, on each node" in line]) == 2
     return packages.packages_of(index)
 
 
@@ -71,13 +71,13 @@ def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) 
     keys, url = tmp_path / "backup-keys", (tmp_path / "store").as_uri()
     keys.touch(0o600)
     keys.write_text(raftkv("backup", "new-key").stdout)
-    there = end_to_end(url, tmp_path, RAFTKV_BACKUP_KEY_FILE=str(keys))
+    records = end_to_end(url, tmp_path, RAFTKV_BACKUP_KEY_FILE=str(keys))
     stored = [path.read_bytes() for path in (tmp_path / "store" / "objects").iterdir()]
     assert all(data.startswith(b"rkv-enc\x01") for data in stored)
-    for package in there[:100]:
+    for package in records[:100]:
         assert not any(package.key.encode() in data for data in stored)
-    for words in (("restore", "--data-dir", str(tmp_path / "without")), ("backup", "status")):
-        refused = raftkv(*words, "--from", url)
+    for args in (("restore", "--data-dir", str(tmp_path / "without")), ("backup", "status")):
+        refused = raftkv(*args, "--from", url)
         assert refused.returncode == 5
         assert "is encrypted: give its key with --backup-key-file FILE or RAFTKV_BACKUP_KEY" in refused.stderr
     assert raftkv("backup", "status", "--from", url, "--backup-key-file", str(keys)).returncode == 0
@@ -87,7 +87,7 @@ def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) 
 
 @pytest.fixture
 def store(tmp_path: Path) -> str:
-    """A snapshot of some keys, published."""
+    """Returns a store with a published snapshot of a few keys."""
     return published(a_machine(1), tmp_path)
 
 
@@ -100,12 +100,12 @@ def published(machine: Machine, tmp_path: Path) -> str:
 
 def test_up_restores_before_starting_when_requested(tmp_path: Path, store: str) -> None:
     base_port = find_base_port()
-    words = ("--data-dir", str(tmp_path / "up"), "--base-port", str(base_port), "--restore-from", store)
+    args = ("--data-dir", str(tmp_path / "up"), "--base-port", str(base_port), "--restore-from", store)
     output = (tmp_path / "up.out").open("wb")
     with (
         output,
         subprocess.Popen(
-            [sys.executable, "-m", "raftkv", "up", *words], stdout=output, stderr=subprocess.STDOUT
+            [sys.executable, "-m", "raftkv", "up", *args], stdout=output, stderr=subprocess.STDOUT
         ) as up,
     ):
         try:
@@ -117,14 +117,15 @@ def test_up_restores_before_starting_when_requested(tmp_path: Path, store: str) 
         finally:
             up.terminate()
             up.wait(30)
-    again = raftkv("up", *words)
-    assert again.returncode == 2
-    assert "is not empty" in again.stderr
+    second = raftkv("up", *args)
+    assert second.returncode == 2
+    assert "is not empty" in second.stderr
 
 
 def test_drill_confirms_that_a_backup_is_restorable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new nodes' first entry removes outcomes that were kept for long enough, and a lock ends soon. The
-    settings of a node beside them don't matter."""
+    """The drill passes although the restored nodes' first entry expires old outcomes and a lock expires soon.
+    It ignores the settings of a node on the same machine.
+    """
     machine = a_machine(1)
     for command in (
         KeepHistory(1000, 1 << 20, 60_000, 0),
@@ -136,10 +137,10 @@ def test_drill_confirms_that_a_backup_is_restorable(tmp_path: Path, monkeypatch:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         monkeypatch.setenv("RAFTKV_OPS_LISTEN", f"127.0.0.1:{taken.getsockname()[1]}")
         monkeypatch.setenv("RAFTKV_AUTH", "tokens")
-        done = raftkv("snapshot", "drill", "--from", published(machine, tmp_path), "--nodes", "1")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "DIFFERS" not in done.stdout
-    assert "sha256 of the state" in done.stdout
+        result = raftkv("snapshot", "drill", "--from", published(machine, tmp_path), "--nodes", "1")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "DIFFERS" not in result.stdout
+    assert "sha256 of the state" in result.stdout
 
 
 def test_a_drill_of_a_damaged_backup_fails_before_a_node_starts(store: str, tmp_path: Path) -> None:
@@ -147,9 +148,9 @@ def test_a_drill_of_a_damaged_backup_fails_before_a_node_starts(store: str, tmp_
     data = bytearray(chunk.read_bytes())
     data[len(data) // 2] ^= 1
     chunk.write_bytes(data)
-    done = raftkv("snapshot", "drill", "--from", store)
-    assert done.returncode == 1
-    assert "sha256" in done.stderr
+    result = raftkv("snapshot", "drill", "--from", store)
+    assert result.returncode == 1
+    assert "sha256" in result.stderr
 
 
 def test_members_for_several_machines_are_restored_one_by_one(tmp_path: Path, store: str) -> None:
@@ -161,9 +162,9 @@ def test_members_for_several_machines_are_restored_one_by_one(tmp_path: Path, st
             for word in ("--member", f"{name}={cluster.raft_address(name)},{cluster.api_url(name)}")
         ]
         for name in cluster.names:
-            words = ("--from", store, "--only", name, "--new-cluster-id", "ab" * 16)
-            done = raftkv("restore", *words, "--data-dir", str(cluster.node_dir(name)), *members)
-            assert done.returncode == 0, done.stderr
+            args = ("--from", store, "--only", name, "--new-cluster-id", "ab" * 16)
+            result = raftkv("restore", *args, "--data-dir", str(cluster.node_dir(name)), *members)
+            assert result.returncode == 0, result.stderr
         cluster.start_all()
         cluster.wait_ready()
         statuses = cluster.statuses().values()
@@ -179,22 +180,22 @@ def test_revoked_token_stays_revoked_after_a_restore(tmp_path: Path) -> None:
         old.wait_ready()
         admin_token = old.token
         with SyncClient(old.api_urls(), token=admin_token) as admin:
-            made = admin.create_token("reader", [("read", "")])
+            created = admin.create_token("reader", [("read", "")])
             revision = admin.put("a", b"1").revision
             admin.put("a", b"2")
-            admin.revoke_token(made["id"])
+            admin.revoke_token(created["id"])
         backup_restore.wait_archived(old)
         old.kill_all()
-    words = ("--from", url, "--data-dir", str(tmp_path / "new"), "--base-port", str(base_port))
-    done = raftkv("restore", *words, "--to-revision", str(revision))
-    assert done.returncode == 0, done.stderr
+    args = ("--from", url, "--data-dir", str(tmp_path / "new"), "--base-port", str(base_port))
+    result = raftkv("restore", *args, "--to-revision", str(revision))
+    assert result.returncode == 0, result.stderr
     with LocalCluster(tmp_path / "new", base_port=base_port, auth=True) as new:
         new.start_all()
         new.wait_ready()
         with SyncClient(new.api_urls(), token=admin_token) as admin:
             assert admin.get("a").value == b"1"
         with (
-            SyncClient(new.api_urls(), token=made["token"]) as reader,
+            SyncClient(new.api_urls(), token=created["token"]) as reader,
             pytest.raises(ClientError, match="unauthenticated"),
         ):
             reader.get("a")
@@ -210,10 +211,10 @@ def test_a_member_of_the_old_cluster_is_refused_by_the_new_one(tmp_path: Path) -
             client.put("a", b"1")
         backup_restore.wait_archived(old)
         old.kill_all()
-    done = raftkv(
+    result = raftkv(
         "restore", "--from", url, "--data-dir", str(tmp_path / "new"), "--base-port", str(base_port)
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
     shutil.copy(tmp_path / "old" / "secret", tmp_path / "new" / "secret")
     shutil.rmtree(tmp_path / "new" / "n3")
     shutil.move(tmp_path / "old" / "n3", tmp_path / "new" / "n3")
@@ -248,15 +249,13 @@ def test_losing_all_disks_loses_only_the_last_second(tmp_path: Path) -> None:
             with SyncClient(old.api_urls(), timeout_s=8) as client:
                 while not ended.is_set():
                     number = len(acknowledged)
-                    with contextlib.suppress(
-                        ClientError
-                    ):  # a slow election, or all nodes are gone in the end
+                    with contextlib.suppress(ClientError):  # a slow election, or the final kill
                         client.put(f"{number:08d}", b"x")
                         acknowledged.append(number)
 
         def more_writes(count: int) -> None:
-            wanted = len(acknowledged) + count
-            wait(lambda: len(acknowledged) > wanted, f"{count} more writes")
+            target = len(acknowledged) + count
+            wait(lambda: len(acknowledged) > target, f"{count} more writes")
 
         writer = threading.Thread(target=write)
         writer.start()
@@ -279,6 +278,6 @@ def test_losing_all_disks_loses_only_the_last_second(tmp_path: Path) -> None:
             writer.join()
     shutil.rmtree(tmp_path / "old")
     recovered = recover(BackupStore(DirectoryBucket(tmp_path / "store")), Target())
-    there = [int(item.key) for item in recovered.machine.scan(b"", None, 1_000_000)]
-    assert there == list(range(len(there)))
-    assert stored in there
+    records = [int(item.key) for item in recovered.machine.scan(b"", None, 1_000_000)]
+    assert records == list(range(len(records)))
+    assert stored in records

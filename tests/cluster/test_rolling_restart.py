@@ -20,7 +20,9 @@ def test_no_request_fails_while_every_node_is_restarted(drain: str, tmp_path: Pa
     print("\n".join(report.lines()))
     assert report.failed == []
     assert report.violations == []
-    assert report.operations >= 50, "too little was done to prove anything"
-    assert any(leave.led for leave in report.leaves)
+    assert report.operations >= 50, "too few operations for a meaningful run"
+    assert any(restart.led for restart in report.restarts)
     if drain != "0":
-        assert all(leave.unready for leave in report.leaves), "a load balancer had no chance to see it go"
+        assert all(restart.unready for restart in report.restarts), (
+            "a load balancer could not have noticed the shutdown"
+        )

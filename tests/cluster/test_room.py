@@ -1,4 +1,4 @@
-"""A real node with a quota, and with a disk that has less left than it must."""
+"""A real node enforces its quota and its minimum of free disk space."""
 
 from __future__ import annotations
 

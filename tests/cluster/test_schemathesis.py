@@ -1,8 +1,8 @@
 """Requests that Schemathesis generates from `/openapi.json` cause no failure or undocumented status.
 
-Examples follow from the document alone (`derandomize`): every run sends the same ones. A healthy node
-returns 5xx only in documented cases: 501 for what it does not implement, 503 where
-there is no other member to take leadership, 507 where there is no room.
+The examples depend only on the document (`derandomize`), so every run sends the same ones. A healthy node
+returns 5xx only in documented cases: 501 for an unimplemented feature, 503 if no other member can take over
+the leadership, and 507 if it is out of space.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from schemathesis.schemas import APIOperation
 
 from cluster.local import LocalCluster, find_base_port
 
-EXAMPLES = 5  # an operation
-EXAMPLES_WITH_TOKENS = 3  # admins get the same responses as without tokens, others always the same
-DEADLINE_S = 120.0  # against hangs alone
-SAID = {501, 503, 507}
+EXAMPLES = 5  # per operation
+EXAMPLES_WITH_TOKENS = 3  # Admins get the same responses as without tokens, and others are rejected.
+DEADLINE_S = 120.0  # only guards against hangs
+DOCUMENTED_5XX = {501, 503, 507}
 WRONG_TOKEN = "rkv_0123456789abcdef_" + "x" * 40
 
 
@@ -45,7 +45,8 @@ def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         cluster.start("n1")
         cluster.wait_ready()
         deadline = time.monotonic() + DEADLINE_S
-        while cluster.get("n1", "/v1/status")[0] != 200:  # the first token is made after the first election
+        # The first token is created after the first election.
+        while cluster.get("n1", "/v1/status")[0] != 200:
             assert time.monotonic() < deadline
             time.sleep(0.02)
         yield cluster
@@ -90,16 +91,16 @@ def test_nothing_fails_and_every_status_is_described(node: LocalCluster, who: st
         described = {int(status) for status in operation.definition.raw["responses"]}
         let_in = node.token is None or who == "admin" or operation.definition.raw.get("security") == []
         if let_in and "text/event-stream" in json.dumps(operation.definition.raw["responses"]):
-            return  # its 200 has no end
+            return  # Its 200 response is an endless stream.
 
         def send(case: Case) -> None:
             response = case.call(headers=headers, timeout=20, allow_redirects=False)
             status = response.status_code
             seen.setdefault(operation.label, []).append(status)
-            said = (operation.label, status, case.path_parameters, case.query, response.content[:300])
-            assert status in described, said
-            assert status < 500 or status in SAID, said
-            assert let_in or status == 401, said
+            details = (operation.label, status, case.path_parameters, case.query, response.content[:300])
+            assert status in described, details
+            assert status < 500 or status in DOCUMENTED_5XX, details
+            assert let_in or status == 401, details
 
         send_examples(operation, send, EXAMPLES if node.token is None else EXAMPLES_WITH_TOKENS)
 

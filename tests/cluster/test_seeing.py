@@ -73,37 +73,37 @@ def test_top_shows_activity_of_all_nodes_between_two_samples(nodes: LocalCluster
 
 
 def test_top_refreshes_on_a_terminal_until_interrupted(nodes: LocalCluster) -> None:
-    ours, theirs = os.openpty()
+    master, slave = os.openpty()
     process = subprocess.Popen(
         [
             *(sys.executable, "-m", "raftkv", "top", "--interval", "0.2"),
             *("--endpoints", nodes.api_url("n1")),
         ],
-        stdin=theirs,
-        stdout=theirs,
-        stderr=theirs,
+        stdin=slave,
+        stdout=slave,
+        stderr=slave,
         env={**os.environ, "COLUMNS": "130", "LINES": "40", "TERM": "xterm-256color"},
         start_new_session=True,
     )
-    os.close(theirs)
+    os.close(slave)
     try:
         drawn = b""
         deadline = time.monotonic() + 120
-        while drawn.count(b"BEHIND") < 3:  # it was drawn anew
+        while drawn.count(b"BEHIND") < 3:  # Wait for it to redraw.
             assert time.monotonic() < deadline, drawn[-2000:]
-            if select.select([ours], [], [], 1.0)[0]:
-                drawn += os.read(ours, 1 << 16)
+            if select.select([master], [], [], 1.0)[0]:
+                drawn += os.read(master, 1 << 16)
         process.send_signal(signal.SIGINT)
-        while select.select([ours], [], [], 5.0)[0]:  # or it could not write its last words
+        while select.select([master], [], [], 5.0)[0]:  # Drain the terminal, or its last writes would block.
             try:
-                drawn += os.read(ours, 1 << 16)
+                drawn += os.read(master, 1 << 16)
             except OSError:  # EIO: the other end is closed
                 break
         assert process.wait(10) == 0
     finally:
         process.kill()
         process.wait()
-        os.close(ours)
+        os.close(master)
     assert b"Traceback" not in drawn
     assert all(name.encode() in drawn for name in nodes.names)
 
@@ -114,12 +114,12 @@ def test_doctor_reports_real_nodes_as_healthy(nodes: LocalCluster) -> None:
     result = raftkv(nodes, "doctor", "-o", "json")
     checks = [json.loads(line) for line in result.stdout.splitlines()]
     assert result.returncode == 0, result.stdout
-    names = [each["name"] for each in checks]
+    names = [check["name"] for check in checks]
     of_all = ["node"] * 3 + ["members", "versions", "clocks", "secret", "disk encryption", "backup"]
     assert names[: len(of_all)] == of_all
-    of_each = ("room", "fsync", "cpu", "round trip", "memory", "open files")
-    assert [f"{name}: {each}" for name in nodes.names for each in of_each] == names[len(of_all) :]
-    assert {each["state"] for each in checks[: len(of_all)]} == {"ok"}
+    per_node = ("room", "fsync", "cpu", "round trip", "memory", "open files")
+    assert [f"{name}: {check}" for name in nodes.names for check in per_node] == names[len(of_all) :]
+    assert {check["state"] for check in checks[: len(of_all)]} == {"ok"}
 
 
 def test_a_bundle_has_all_nodes_and_no_secret(nodes: LocalCluster, tmp_path: Path) -> None:
@@ -133,11 +133,11 @@ def test_a_bundle_has_all_nodes_and_no_secret(nodes: LocalCluster, tmp_path: Pat
     config = tmp_path / "n1.toml"
     config.write_text(f'name = "n1"\nsecret_file = "/etc/raftkv/secret"\nsecret = "{secret}"\n')
     path = tmp_path / "bundle.tar.gz"
-    made = raftkv(nodes, "debug", "bundle", "-f", str(path), "--log", str(log), "--config", str(config))
-    assert made.returncode == 0, made.stderr
+    created = raftkv(nodes, "debug", "bundle", "-f", str(path), "--log", str(log), "--config", str(config))
+    assert created.returncode == 0, created.stderr
     assert path.stat().st_mode & 0o777 == 0o600
     with tarfile.open(path) as archive:
-        files = {each.name.partition("/")[2]: archive.extractfile(each).read() for each in archive}  # type: ignore[union-attr]
+        files = {member.name.partition("/")[2]: archive.extractfile(member).read() for member in archive}  # type: ignore[union-attr]
     for at, name in enumerate(nodes.names):
         status = json.loads(files[f"nodes/{at}-{name}/status.json"])
         assert (status["name"], status["keys"] > 0) == (name, True)
@@ -151,7 +151,7 @@ def test_a_bundle_has_all_nodes_and_no_secret(nodes: LocalCluster, tmp_path: Pat
     everything = b"".join(files.values())
     for canary in (secret, "canary-token", "a-key-of-a-customer", "a-value-of", "another-key"):
         assert canary.encode() not in everything, canary
-    assert raftkv(nodes, "debug", "bundle", "-f", str(path)).returncode == 1  # never over what is there
+    assert raftkv(nodes, "debug", "bundle", "-f", str(path)).returncode == 1  # It never overwrites a file.
 
 
 def health(
@@ -171,10 +171,10 @@ def test_health_is_reported_by_the_exit_code(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     first, second = (name for name in nodes.names if name != leader)
     nodes.kill(first)
-    while (told := json.loads(health(nodes, 1, "--json", through=leader).stdout))["reachable"] == 3:
+    while (report := json.loads(health(nodes, 1, "--json", through=leader).stdout))["reachable"] == 3:
         pass  # its connection to the leader has not ended yet
-    assert (told["state"], told["reachable"], told["failures_tolerated"]) == ("degraded", 2, 0)
-    assert any(first in problem for problem in told["problems"])
+    assert (report["state"], report["reachable"], report["failures_tolerated"]) == ("degraded", 2, 0)
+    assert any(first in problem for problem in report["problems"])
     nodes.pause(second)
     assert health(nodes, 2, "-q", through=leader).stdout == ""
     nodes.resume(second)
@@ -204,7 +204,7 @@ def test_all_commands_report_quorum_loss_consistently(nodes: LocalCluster) -> No
             assert result.returncode == code, (command, result)
             assert re.search(pattern, result.stdout + result.stderr), (command, result)
         assert "quorum_lost" in nodes.log_path(leader).read_text()
-        with SyncClient(nodes.api_url(leader)) as client:  # it has not heard of a leader since it was one
+        with SyncClient(nodes.api_url(leader)) as client:  # It has seen no leader since it stepped down.
             assert client.get("nothing", None, stale=True, max_staleness_ms=600_000) is None
     finally:
         for name in frozen:

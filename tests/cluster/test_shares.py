@@ -1,7 +1,6 @@
-"""Callers with few rights do their worst at three real nodes, and the others hardly notice.
+"""Low-privilege clients abuse three real nodes, and the other clients are barely affected.
 
-A client without a token counts by its address. Here the attacker's is 127.0.0.66, and 127.0.0.1 is that of
-the others.
+A client without a token is identified by its address. The attacker uses 127.0.0.66, and the others 127.0.0.1.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from cluster.local import LocalCluster, find_base_port, get
 from raftkv.client import SyncClient
 from tests.campaigns.flood import resident_bytes
 
-HANG_S = 60.0  # against a hang alone
+HANG_S = 60.0  # only guards against hangs
 ATTACKER = "127.0.0.66"
 CONNECTIONS_MAX = 300
 EXPORTS_MAX = 2
@@ -41,13 +40,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     data_dir = tmp_path_factory.mktemp("shares")
     arguments = ["--audit-file", str(data_dir / "audit.log")]
     arguments += [str(word) for limit in LIMITS.items() for word in limit]
-    with LocalCluster(data_dir, base_port=find_base_port(), auth=True, extra_args=arguments) as made:
-        made.start_all()
-        made.wait_ready()
-        with SyncClient(made.api_urls(), token=made.token) as client:
+    with LocalCluster(data_dir, base_port=find_base_port(), auth=True, extra_args=arguments) as local:
+        local.start_all()
+        local.wait_ready()
+        with SyncClient(local.api_urls(), token=local.token) as client:
             for number in range(24):  # more than a socket holds
                 client.put(f"large/{number}", MIB)
-        yield made
+        yield local
 
 
 @pytest.fixture
@@ -70,12 +69,12 @@ def held() -> Iterator[ExitStack]:
 
 
 def connect(cluster: LocalCluster, name: str, source: str = ATTACKER) -> socket.socket:
-    made = socket.socket()
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    made.settimeout(HANG_S)
-    made.bind((source, 0))
-    made.connect((cluster.host(name), cluster.api_port(name)))
-    return made
+    sock = socket.socket()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    sock.settimeout(HANG_S)
+    sock.bind((source, 0))
+    sock.connect((cluster.host(name), cluster.api_port(name)))
+    return sock
 
 
 def request(line: str, token: str | None = None, *headers: str, body: bytes = b"") -> bytes:
@@ -84,7 +83,7 @@ def request(line: str, token: str | None = None, *headers: str, body: bytes = b"
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-def ask(
+def send(
     cluster: LocalCluster, name: str, line: str, token: str | None = None, body: bytes = b""
 ) -> tuple[int, bytes]:
     """Sends one request as another client, without retries."""
@@ -100,8 +99,8 @@ def ask(
 def test_idle_connections_are_evicted(cluster: LocalCluster, held: ExitStack) -> None:
     for _ in range(CONNECTIONS_MAX + 50):
         held.enter_context(connect(cluster, "n1"))
-    assert ask(cluster, "n1", "GET /v1/kv/none")[0] == 404
-    assert ask(cluster, "n1", "GET /livez")[0] == 200
+    assert send(cluster, "n1", "GET /v1/kv/none")[0] == 404
+    assert send(cluster, "n1", "GET /livez")[0] == 200
 
 
 def test_slow_exports_are_evicted(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
@@ -110,7 +109,7 @@ def test_slow_exports_are_evicted(cluster: LocalCluster, admin: SyncClient, held
         slow = held.enter_context(connect(cluster, "n1"))
         slow.sendall(request("GET /v1/export", token))
         assert slow.recv(12) == b"HTTP/1.1 200"
-    status, data = ask(cluster, "n1", "GET /v1/export?prefix=large/1")
+    status, data = send(cluster, "n1", "GET /v1/export?prefix=large/1")
     assert status == 200
     assert json.loads(data.splitlines()[-1])["count"] == 11
 
@@ -125,7 +124,7 @@ def test_idle_forwarded_batches_are_evicted(
         batch.sendall(request("POST /v1/batch", token, "Transfer-Encoding: chunked"))
         batch.sendall(b"%x\r\n%b\r\n" % (len(line), line))
         assert batch.recv(9) == b"HTTP/1.1 "
-    status, data = ask(cluster, follower, "POST /v1/batch", body=line)
+    status, data = send(cluster, follower, "POST /v1/batch", body=line)
     assert (status, json.loads(data)["status"]) == (200, 200)
 
 
@@ -139,7 +138,7 @@ def test_lock_waiters_do_not_block_forwarded_writes(
         waiting.sendall(request("POST /v1/locks/l?timeout=60s", token, body=body))
     assert held.enter_context(connect(cluster, follower)) is not None
     for _ in range(10):
-        assert ask(cluster, follower, "POST /v1/kv/n?op=incr&timeout=5s")[0] == 200
+        assert send(cluster, follower, "POST /v1/kv/n?op=incr&timeout=5s")[0] == 200
 
 
 def test_invalid_tokens_do_not_lock_out_valid_ones(
@@ -153,17 +152,17 @@ def test_invalid_tokens_do_not_lock_out_valid_ones(
         stranger = held.enter_context(connect(cluster, "n1"))
         stranger.sendall(request("GET /v1/kv/none", f"rkv_{first}_{number:064d}"))
     for token in (*others, cluster.token):
-        assert ask(cluster, "n1", "GET /v1/kv/none", token)[0] == 404
+        assert send(cluster, "n1", "GET /v1/kv/none", token)[0] == 404
 
 
 def test_incomplete_bodies_are_evicted(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
     token = admin.create_token("drip", [("write", "w/")])["token"]
     slow = [held.enter_context(connect(cluster, "n1")) for _ in range(2 * MEMORY_BYTES_MAX // len(MIB))]
-    for each in slow:
-        each.sendall(request("PUT /v1/kv/w/a", token, f"Content-Length: {len(MIB)}") + MIB[:-1])
+    for sock in slow:
+        sock.sendall(request("PUT /v1/kv/w/a", token, f"Content-Length: {len(MIB)}") + MIB[:-1])
     refused, _, _ = select.select(slow, [], [], HANG_S)
     assert refused[0].recv(12) == b"HTTP/1.1 429"
-    assert ask(cluster, "n1", "PUT /v1/kv/whole", body=MIB)[0] in (200, 201)
+    assert send(cluster, "n1", "PUT /v1/kv/whole", body=MIB)[0] in (200, 201)
 
 
 def test_unread_responses_do_not_exhaust_memory(
@@ -177,31 +176,33 @@ def test_unread_responses_do_not_exhaust_memory(
         unread = held.enter_context(connect(cluster, "n1"))
         unread.sendall(request("GET /v1/kv?prefix=large/", token))
         assert unread.recv(9) == b"HTTP/1.1 "
-    assert ask(cluster, "n1", "GET /v1/kv?prefix=large/")[0] == 200
+    assert send(cluster, "n1", "GET /v1/kv?prefix=large/")[0] == 200
     assert resident_bytes(pid) - before < 8 * MEMORY_BYTES_MAX
 
 
 def test_concurrent_lists_are_serialized(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
-    """They filled the leader's memory, and kept it from its followers until another node led."""
+    """Regression test: they filled the leader's memory and delayed its heartbeats until it was deposed."""
     token = admin.create_token("hungry", [("read", "large/")])["token"]
     leader = cluster.wait_leader()
     pid = cluster.pid(leader)
     assert pid is not None
-    assert ask(cluster, leader, "GET /v1/kv/large/0", token)[0] == 200  # from now on the node knows the token
-    asked = [held.enter_context(connect(cluster, leader)) for _ in range(200)]
-    Path(f"/proc/{pid}/clear_refs").write_text("5")  # forgets the most memory that it has used
+    assert (
+        send(cluster, leader, "GET /v1/kv/large/0", token)[0] == 200
+    )  # from now on the node knows the token
+    connections = [held.enter_context(connect(cluster, leader)) for _ in range(200)]
+    Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak RSS
     before = resident_bytes(pid)
     cluster.pause(leader)  # so that it gets all of them at once
-    for each in asked:
-        each.sendall(request("GET /v1/kv?prefix=large/", token))
+    for connection in connections:
+        connection.sendall(request("GET /v1/kv?prefix=large/", token))
     cluster.resume(leader)
-    assert ask(cluster, leader, "GET /v1/kv?prefix=large/&timeout=30s")[0] == 200
+    assert send(cluster, leader, "GET /v1/kv?prefix=large/&timeout=30s")[0] == 200
     most = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert most is not None
     assert int(most[1]) * 1024 - before < 16 * MEMORY_BYTES_MAX
     deadline = time.monotonic() + HANG_S
-    while ask(cluster, leader, "GET /v1/kv?prefix=large/", token)[0] != 429:
-        assert time.monotonic() < deadline, "it reads none of its answers, and gets more and more"
+    while send(cluster, leader, "GET /v1/kv?prefix=large/", token)[0] != 429:
+        assert time.monotonic() < deadline, "a client that reads no responses keeps getting more"
 
 
 def test_probes_succeed_when_both_ports_are_at_their_connection_limit(
@@ -245,7 +246,7 @@ def test_unauthenticated_requests_cannot_hide_an_insider_in_the_audit_log(
 ) -> None:
     insider: dict[str, Any] = admin.create_token("insider", [("read", "mine/")])
     audit, refusals = cluster.data_dir / "audit.log", 5
-    wanted = f"denied who={insider['id']}:insider"
+    expected = f"denied who={insider['id']}:insider"
     with connect(cluster, "n1") as strangers, connect(cluster, "n1") as connection:
         strangers.sendall(request("GET /v1/kv/theirs") * 50)
         for _ in range(refusals):
@@ -254,6 +255,6 @@ def test_unauthenticated_requests_cannot_hide_an_insider_in_the_audit_log(
             connection.sendall(request("GET /v1/kv/theirs", insider["token"]))
             assert connection.recv(1 << 16).startswith(b"HTTP/1.1 403")
     deadline = time.monotonic() + HANG_S
-    while audit.read_text().count(wanted) < refusals:
+    while audit.read_text().count(expected) < refusals:
         assert time.monotonic() < deadline, "a refusal is missing"
         time.sleep(0.05)

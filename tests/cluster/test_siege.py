@@ -22,6 +22,6 @@ def test_resource_hogs_do_not_starve_other_clients(tmp_path: Path) -> None:
     with cluster_of(tmp_path, MEMORY_BYTES_MAX) as cluster:
         cluster.start_all()
         cluster.wait_ready()
-        seen = asyncio.run(besiege(cluster, rounds=1, seconds=3, times=1, only=HOLDING))
-    assert not seen.failures
-    assert seen.memory_bytes < MEMORY_BYTES_MAX * MEMORY_OVER_MAX
+        result = asyncio.run(besiege(cluster, rounds=1, seconds=3, times=1, only=HOLDING))
+    assert not result.failures
+    assert result.memory_bytes < MEMORY_BYTES_MAX * MEMORY_OVER_MAX

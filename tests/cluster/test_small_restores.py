@@ -1,4 +1,4 @@
-"""Single keys of the past, by the commands, from a real cluster's store and back into that cluster."""
+"""Restores individual keys from a real cluster's backup into that cluster, using the CLI."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ def client(nodes: LocalCluster) -> Iterator[SyncClient]:
         yield client
 
 
-def raftkv(nodes: LocalCluster, *words: str) -> subprocess.CompletedProcess[str]:
+def raftkv(nodes: LocalCluster, *args: str) -> subprocess.CompletedProcess[str]:
     environment = {"RAFTKV_ENDPOINTS": ",".join(nodes.api_urls())}
     return subprocess.run(
-        [sys.executable, "-m", "raftkv", *words], capture_output=True, text=True, env=environment
+        [sys.executable, "-m", "raftkv", *args], capture_output=True, text=True, env=environment
     )
 
 
@@ -63,23 +63,23 @@ def test_deleted_prefix_is_found_and_restored_by_the_suggested_command(
     client.put("app/007", b"written since")
     backup_restore.wait_archived(nodes)
 
-    found = raftkv(nodes, "backup", "changes", "--prefix", "app/", "--deletes", "--from", url)
-    assert found.returncode == 0, found.stderr
-    assert found.stdout.splitlines()[1].split("\t")[0::4] == [str(deleted), str(KEYS)]
+    listing = raftkv(nodes, "backup", "changes", "--prefix", "app/", "--deletes", "--from", url)
+    assert listing.returncode == 0, listing.stderr
+    assert listing.stdout.splitlines()[1].split("\t")[0::4] == [str(deleted), str(KEYS)]
 
     file = tmp_path / "app.ndjson"
-    words = ("--prefix", "app/", "--to-revision", str(deleted - 1), "--from", url, "--file", str(file))
-    assert raftkv(nodes, "backup", "export", *words).returncode == 0
-    assert file.read_bytes() == b"".join(lines), "the same as `raftkv kv export` wrote then"
+    args = ("--prefix", "app/", "--to-revision", str(deleted - 1), "--from", url, "--file", str(file))
+    assert raftkv(nodes, "backup", "export", *args).returncode == 0
+    assert file.read_bytes() == b"".join(lines), "it must match the earlier `raftkv kv export`"
 
     span = ("--from", f"revision:{deleted - 1}", "--to", f"revision:{deleted}", "--store", url)
-    shown = raftkv(nodes, "backup", "diff", *span, "-o", "json")
-    changes = [json.loads(line) for line in shown.stdout.splitlines()]
-    assert [(each["change"], each["key"]) for each in changes] == [("deleted", key) for key in before]
+    diff = raftkv(nodes, "backup", "diff", *span, "-o", "json")
+    changes = [json.loads(line) for line in diff.stdout.splitlines()]
+    assert [(change["change"], change["key"]) for change in changes] == [("deleted", key) for key in before]
 
-    (command,) = (line for line in found.stdout.splitlines() if line.startswith("  raftkv "))
-    done = raftkv(nodes, *shlex.split(command)[1:], "-o", "json")
-    assert (done.returncode, json.loads(done.stdout)["written"]) == (0, KEYS - 1), done.stderr
+    (command,) = (line for line in listing.stdout.splitlines() if line.startswith("  raftkv "))
+    result = raftkv(nodes, *shlex.split(command)[1:], "-o", "json")
+    assert (result.returncode, json.loads(result.stdout)["written"]) == (0, KEYS - 1), result.stderr
     assert values(client, "app/") == before | {"app/007": b"written since"}
 
 
@@ -102,8 +102,8 @@ def test_key_written_during_the_confirmation_prompt_is_not_overwritten(
 
     monkeypatch.setattr(past, "confirm", confirm)
     monkeypatch.setattr(past, "PAGE_ITEMS", 2)
-    words = ["backup", "revert", "--prefix", "open/", "--to-revision", str(right), "--from", url]
-    result = CliRunner().invoke(cli, [*words, "--endpoints", ",".join(nodes.api_urls())])
+    args = ["backup", "revert", "--prefix", "open/", "--to-revision", str(right), "--from", url]
+    result = CliRunner().invoke(cli, [*args, "--endpoints", ",".join(nodes.api_urls())])
     assert result.exit_code == 4, result.output
     assert "open/b: left alone" in result.stderr
     assert "1 with a lease" in result.stderr

@@ -180,7 +180,7 @@ def test_the_command_ignores_a_users_own_module_named_cluster(file: str, tmp_pat
     (tmp_path / file).write_text("raise SystemExit('the wrong module')")
     for command in ([Path(sys.executable).with_name("raftkv")], [sys.executable, "-m", "raftkv"]):
         environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
-        done = subprocess.run(
+        result = subprocess.run(
             [*command, "probe", "--help"], env=environment, cwd=tmp_path, capture_output=True
         )
-        assert (done.returncode, done.stderr) == (0, b"")
+        assert (result.returncode, result.stderr) == (0, b"")

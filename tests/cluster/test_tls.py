@@ -31,12 +31,12 @@ from raftkv.peers.transport import RELEASE
 from tests.certificates import Certificates, old_tls
 from tests.waiting import HANG_S, wait_until
 
-ANSWERS_MIN = 21  # fewer prove little
+RESPONSES_MIN = 21  # the minimum for a meaningful run
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Clients need a certificate as well."""
+    """A cluster that also requires client certificates."""
     directory = tmp_path_factory.mktemp("cluster")
     client_ca = ("--tls-client-ca", str(directory / "tls" / "ca.pem"))
     with LocalCluster(directory, base_port=find_base_port(), extra_args=client_ca, tls=True) as cluster:
@@ -69,17 +69,17 @@ def raftkv(nodes: LocalCluster, *arguments: str, **environment: str) -> subproce
     )
 
 
-# --- who is refused ---------------------------------------------------------------------------------------
+# --- rejections -------------------------------------------------------------------------------------------
 
 
 def state(nodes: LocalCluster) -> list[tuple[object, ...]]:
     """Returns the state of each node that a rejected caller must not change."""
     names = ("term", "role", "leader", "revision", "keys", "commit_index")
-    return [tuple((nodes.status(each) or {}).get(name) for name in names) for each in nodes.names]
+    return [tuple((nodes.status(member) or {}).get(name) for name in names) for member in nodes.names]
 
 
-def ask_api(nodes: LocalCluster, node: str, context: ssl.SSLContext | None) -> int:
-    """The status of a write, or OSError."""
+def write_status(nodes: LocalCluster, node: str, context: ssl.SSLContext | None) -> int:
+    """Returns the status of a write, or raises OSError."""
     address = (nodes.host(node), nodes.api_port(node))
     connection: http.client.HTTPConnection
     if context is None:
@@ -138,7 +138,7 @@ MATRIX: dict[str, tuple[object, object]] = {
     "a client's": (200, "wrong_certificate"),
     "a non-member's": (200, "wrong_certificate"),
     "another member's": (200, "wrong_certificate"),
-    # The control: past TLS, and then it is the disk that is another.
+    # The control case passes TLS, and is then rejected for having a different disk.
     "the member's own": (200, "other_instance"),
 }
 
@@ -158,26 +158,26 @@ def test_both_ports_verify_the_client_certificate(
         client.put("intruder", b"nobody yet")
         settled = max(status["revision"] for status in nodes.statuses().values() if status)
         wait_until(
-            lambda: all(each[3] == settled for each in state(nodes)), "the nodes differ in their revision"
+            lambda: all(row[3] == settled for row in state(nodes)), "the nodes differ in their revision"
         )
 
         def changes_something() -> bool:
             before = state(nodes)
             if on_api == REFUSED:
                 for name in nodes.names:
-                    with pytest.raises(OSError):  # noqa: PT011  # of what kind is OpenSSL's affair
-                        ask_api(nodes, name, context)
+                    with pytest.raises(OSError):  # noqa: PT011  # the subclass depends on OpenSSL
+                        write_status(nodes, name, context)
             if on_raft == REFUSED:
-                with pytest.raises(OSError):  # noqa: PT011  # the same
+                with pytest.raises(OSError):  # noqa: PT011  # likewise
                     call_raft(nodes, context)
             else:
                 assert call_raft(nodes, context) == on_raft
             return state(nodes) != before
 
-        # A busy machine may need an election just then. A caller who causes one does so each time.
+        # A busy machine may cause an election once. A caller that causes one would do so every time.
         assert not all(changes_something() for _ in range(5))
         if on_api != REFUSED:
-            assert {ask_api(nodes, name, context) for name in nodes.names} == {on_api}
+            assert {write_status(nodes, name, context) for name in nodes.names} == {on_api}
         client.put("after", caller.encode())  # the cluster still works
         assert client.get("after").value == caller.encode()
 
@@ -209,14 +209,14 @@ async def test_client_rejects_an_invalid_server_certificate(
     assert heard == []
 
 
-# --- what works -------------------------------------------------------------------------------------------
+# --- normal use -------------------------------------------------------------------------------------------
 
 
 def test_the_command_line_does_everything_over_tls(nodes: LocalCluster, tmp_path: Path) -> None:
     assert raftkv(nodes, "kv", "put", "cli", "value").returncode == 0
     assert raftkv(nodes, "kv", "get", "cli").stdout == b"value"
     status = raftkv(nodes, "status", "-o", "json")
-    assert {each["security"]["tls"] for each in json.loads(status.stdout)["nodes"]} == {True}
+    assert {node["security"]["tls"] for node in json.loads(status.stdout)["nodes"]} == {True}
     lines = tmp_path / "lines.ndjson"
     lines.write_text("".join(json.dumps({"key": f"bulk/{n}", "value": "v"}) + "\n" for n in range(2000)))
     assert raftkv(nodes, "kv", "import", str(lines)).returncode == 0
@@ -224,9 +224,9 @@ def test_the_command_line_does_everything_over_tls(nodes: LocalCluster, tmp_path
     assert exported.stdout.count(b'"bulk/') == 2000
     doctor = raftkv(nodes, "doctor", "--endpoints", ",".join(nodes.api_urls()))
     assert (doctor.returncode, doctor.stdout.count(b"reaches every member")) == (0, 3), doctor
-    one = {"RAFTKV_ENDPOINTS": nodes.api_url("n1")}
-    assert raftkv(nodes, "snapshot", "create", **one).returncode == 0
-    copied = raftkv(nodes, "snapshot", "download", "latest", str(tmp_path / "copy"), **one)
+    single_endpoint = {"RAFTKV_ENDPOINTS": nodes.api_url("n1")}
+    assert raftkv(nodes, "snapshot", "create", **single_endpoint).returncode == 0
+    copied = raftkv(nodes, "snapshot", "download", "latest", str(tmp_path / "copy"), **single_endpoint)
     assert copied.returncode == 0, copied
     assert raftkv(nodes, "member", "list").returncode == 0
 
@@ -280,18 +280,18 @@ def test_members_reconnect_after_sigkill(nodes: LocalCluster) -> None:
 
 
 def serial(nodes: LocalCluster, node: str) -> bytes:
-    """The certificate that the API port shows now."""
+    """Returns the certificate that the API port currently presents."""
     assert nodes.client_tls is not None
     with (
         socket.create_connection((nodes.host(node), nodes.api_port(node)), timeout=HANG_S) as plain,
         nodes.client_tls.wrap_socket(plain, server_hostname=nodes.host(node)) as link,
     ):
-        shown = link.getpeercert(binary_form=True)
-    assert shown is not None
-    return shown
+        certificate = link.getpeercert(binary_form=True)
+    assert certificate is not None
+    return certificate
 
 
-def shows_another(nodes: LocalCluster, node: str, old: bytes) -> bool:
+def has_new_certificate(nodes: LocalCluster, node: str, old: bytes) -> bool:
     return serial(nodes, node) != old
 
 
@@ -310,7 +310,7 @@ def test_renewed_certificates_are_in_use_without_a_restart(
     pids = [nodes.pid(name) for name in nodes.names]
     for _ in range(3):
         nodes.wait_ready()
-        terms, ended = [each[0] for each in state(nodes)], threading.Event()
+        terms, ended = [row[0] for row in state(nodes)], threading.Event()
         with ThreadPoolExecutor(2) as pool:
             loads = [pool.submit(writes_until, nodes, ended) for _ in range(2)]
             try:
@@ -320,19 +320,19 @@ def test_renewed_certificates_are_in_use_without_a_restart(
             statuses = {status for load in loads for status in load.result()}
         assert [nodes.pid(name) for name in nodes.names] == pids
         nodes.wait_ready()
-        if [each[0] for each in state(nodes)] == terms:
+        if [row[0] for row in state(nodes)] == terms:
             assert statuses <= {200, 201}  # each on a connection of its own
             return
-    raise AssertionError("there was an election each time")
+    raise AssertionError("every attempt had an election")
 
 
 def writes_until(nodes: LocalCluster, ended: threading.Event) -> list[int]:
-    """Makes at least `ANSWERS_MIN` writes, however slow the machine is."""
+    """Makes at least `RESPONSES_MIN` writes, however slow the machine is."""
     statuses: list[int] = []
     for name in itertools.cycle(nodes.names):
-        if ended.is_set() and len(statuses) >= ANSWERS_MIN:
+        if ended.is_set() and len(statuses) >= RESPONSES_MIN:
             return statuses
-        statuses.append(ask_api(nodes, name, nodes.client_tls))
+        statuses.append(write_status(nodes, name, nodes.client_tls))
     raise AssertionError
 
 
@@ -341,11 +341,15 @@ def renew_each(nodes: LocalCluster, certificates: Certificates) -> None:
         old = serial(nodes, name)
         pair = certificates.authority.node(name, days=30)
         replace(nodes, name, pair.certificate, pair.key)
-        if name == "n1":  # the others notice by themselves
+        if name == "n1":  # The others reload on their own.
             os.kill(nodes.pid(name) or 0, signal.SIGHUP)
-        wait_until(partial(shows_another, nodes, name, old), f"{name} shows the old certificate")
+        wait_until(partial(has_new_certificate, nodes, name, old), f"{name} shows the old certificate")
         security = (nodes.status(name) or {})["security"]
-        left = [each["seconds_left"] for each in security["certificates"] if each["use"] in ("api", "peer")]
+        left = [
+            certificate["seconds_left"]
+            for certificate in security["certificates"]
+            if certificate["use"] in ("api", "peer")
+        ]
         assert len(left) == 2
         assert max(left) < 31 * 86_400
 
@@ -353,12 +357,12 @@ def renew_each(nodes: LocalCluster, certificates: Certificates) -> None:
 def test_invalid_certificate_file_only_raises_an_alarm(
     nodes: LocalCluster, certificates: Certificates
 ) -> None:
-    shown = serial(nodes, "n2")
+    certificate = serial(nodes, "n2")
     right = [(nodes.tls_dir / f"n2{suffix}").read_bytes() for suffix in (".pem", ".key")]
     stranger = certificates.other_authority.node("n2")
     replace(nodes, "n2", stranger.certificate, stranger.key)
     wait_until(
-        lambda: len((nodes.status("n2") or {})["security"]["reload_problems"]) == 2, "no problem is told"
+        lambda: len((nodes.status("n2") or {})["security"]["reload_problems"]) == 2, "no problem is reported"
     )
     log = nodes.log_path("n2").read_text()
     assert "ERROR raftkv.tls tls_reload_failed use=peer" in log
@@ -367,26 +371,26 @@ def test_invalid_certificate_file_only_raises_an_alarm(
         assert "would be refused by" in problem
     replace(nodes, "n2", right[0], right[1])
     wait_until(lambda: not (nodes.status("n2") or {})["security"]["reload_problems"], "the problem stays")
-    assert serial(nodes, "n2") == shown
+    assert serial(nodes, "n2") == certificate
 
 
 def test_member_with_an_expired_certificate_is_rejected_until_renewal(
     nodes: LocalCluster, certificates: Certificates
 ) -> None:
     leader = nodes.wait_leader()
-    name = next(each for each in nodes.names if each != leader)
+    name = next(name for name in nodes.names if name != leader)
     nodes.stop(name)
     right = [(nodes.tls_dir / f"{name}{suffix}").read_bytes() for suffix in (".pem", ".key")]
     expired = certificates.authority.node(name, days=-1)
     replace(nodes, name, expired.certificate, expired.key)
     nodes.start(name)
     wait_until(lambda: "certificate_expired use=peer" in nodes.log_path(name).read_text(), "it says nothing")
-    others = [each for each in nodes.names if each != name]
+    others = [member for member in nodes.names if member != name]
     wait_until(
-        lambda: any("has expired" in nodes.log_path(each).read_text() for each in others),
+        lambda: any("has expired" in nodes.log_path(other).read_text() for other in others),
         "the others say nothing",
     )
-    with SyncClient([nodes.api_url(each) for each in others], tls=nodes.client_tls) as client:
+    with SyncClient([nodes.api_url(other) for other in others], tls=nodes.client_tls) as client:
         client.put("without it", b"v")
     replace(nodes, name, right[0], right[1])
     nodes.wait_ready([name])

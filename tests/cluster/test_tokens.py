@@ -28,8 +28,8 @@ from tests.issuer import SUBJECT, Issuer, running
 
 @pytest.fixture(scope="module")
 def issuer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Issuer]:
-    with running(tmp_path_factory.mktemp("issuer")) as made:
-        yield made
+    with running(tmp_path_factory.mktemp("issuer")) as server:
+        yield server
 
 
 @pytest.fixture(scope="module")
@@ -39,15 +39,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, issuer: Issuer) -> Iterato
     arguments += ("--issuer", issuer.url, "--issuer-ca", str(issuer.ca))
     with LocalCluster(
         data_dir, base_port=find_base_port(), auth=True, tls=True, extra_args=arguments
-    ) as made:
-        for name in made.names:
-            made.start(name)
-        made.wait_ready()
-        for url in made.api_urls():  # a node that is ready lets the first token in
-            with client_of(made, made.token, url) as admin:
+    ) as local:
+        for name in local.names:
+            local.start(name)
+        local.wait_ready()
+        for url in local.api_urls():  # A ready node accepts the first token.
+            with client_of(local, local.token, url) as admin:
                 assert status_of(lambda client=admin: client.get("none", stale=True)) == 404
-        yield made
-        made.stop_all()
+        yield local
+        local.stop_all()
 
 
 def admin_of(cluster: LocalCluster) -> SyncClient:
@@ -66,9 +66,9 @@ def status_of(call: Callable[[], Any]) -> int:
     return 200
 
 
-def run(cluster: LocalCluster, *words: str, token: str | None = None) -> Result:
-    """The command line, with the token in the environment."""
-    arguments = [*words, "--endpoints", ",".join(cluster.api_urls())]
+def run(cluster: LocalCluster, *args: str, token: str | None = None) -> Result:
+    """Runs the CLI with the token in the environment."""
+    arguments = [*args, "--endpoints", ",".join(cluster.api_urls())]
     tls = {"ca": "ca.pem", "cert": "client.pem", "key": "client.key"}
     files = {f"RAFTKV_{name.upper()}_FILE": str(cluster.tls_dir / file) for name, file in tls.items()}
     return CliRunner().invoke(cli, arguments, env={"RAFTKV_TOKEN": token, **files}, catch_exceptions=False)
@@ -81,8 +81,8 @@ def test_read_only_token_cannot_depose_the_leader(cluster: LocalCluster) -> None
         reader = admin.create_token("reader", [("read", "")])
         before = cluster.status(cluster.wait_leader())
         with client_of(cluster, reader["token"]) as greedy, ThreadPoolExecutor(8) as pool:
-            ask = partial(greedy.txn, success=[Get("large")] * 128)
-            assert set(pool.map(lambda _: status_of(ask), range(32))) == {400}
+            send = partial(greedy.txn, success=[Get("large")] * 128)
+            assert set(pool.map(lambda _: status_of(send), range(32))) == {400}
         after = cluster.status(cluster.wait_leader())
         assert before is not None
         assert after is not None
@@ -99,9 +99,11 @@ def test_first_token_is_created_once_and_creates_others(cluster: LocalCluster, t
     assert first["id"] == cluster.token.split("_")[1]
 
     out = tmp_path / "ci"
-    made = run(cluster, "token", "create", "ci", "--write", "builds/", "--out", str(out), token=cluster.token)
-    assert made.exit_code == 0, made.stderr
-    assert made.stdout == ""
+    created = run(
+        cluster, "token", "create", "ci", "--write", "builds/", "--out", str(out), token=cluster.token
+    )
+    assert created.exit_code == 0, created.stderr
+    assert created.stdout == ""
     assert out.stat().st_mode & 0o777 == 0o600
     token = out.read_text().strip()
     assert run(cluster, "kv", "put", "builds/1", "ok", "--token-file", str(out)).exit_code == 0
@@ -129,25 +131,25 @@ def test_every_remote_command_accepts_a_token(cluster: LocalCluster) -> None:
         ("kv", "list"),
         ("kv", "export"),
     )
-    done = [run(cluster, *words, token=cluster.token) for words in commands]
-    assert [(each.exit_code, each.stderr) for each in done if each.exit_code] == []
+    done = [run(cluster, *args, token=cluster.token) for args in commands]
+    assert [(result.exit_code, result.stderr) for result in done if result.exit_code] == []
     assert json.loads(done[3].stdout)["leader"] in cluster.names
-    for words in (("status",), ("kv", "list")):
-        refused = run(cluster, *words)
-        assert refused.exit_code != 0, (words, refused.stdout)
+    for args in (("status",), ("kv", "list")):
+        refused = run(cluster, *args)
+        assert refused.exit_code != 0, (args, refused.stdout)
 
 
 def test_token_creation_and_revocation_apply_immediately_on_every_node(cluster: LocalCluster) -> None:
     with admin_of(cluster) as admin:
         for _ in range(5):
-            made = admin.create_token("w", [("read", "w/"), ("write", "w/")])
+            created = admin.create_token("w", [("read", "w/"), ("write", "w/")])
             for url in cluster.api_urls():
-                with client_of(cluster, made["token"], url) as client:
+                with client_of(cluster, created["token"], url) as client:
                     client.put("w/x", b"v")
                     assert client.get("w/x").value == b"v"
-            admin.revoke_token(made["id"])
+            admin.revoke_token(created["id"])
             for url in cluster.api_urls():
-                with client_of(cluster, made["token"], url) as client:
+                with client_of(cluster, created["token"], url) as client:
                     with pytest.raises(BadRequest, match="unauthenticated"):
                         client.get("w/x")  # linearizable, so it can't be older than the revocation
                     with pytest.raises(BadRequest, match="unauthenticated"):
@@ -157,8 +159,8 @@ def test_token_creation_and_revocation_apply_immediately_on_every_node(cluster: 
 def test_role_applies_immediately_on_every_node(cluster: LocalCluster) -> None:
     with admin_of(cluster) as admin:
         admin.set_role("on-call", ["operator"])
-        made = admin.create_token("alice", ["on-call"])
-        clients = [client_of(cluster, made["token"], url) for url in cluster.api_urls()]
+        created = admin.create_token("alice", ["on-call"])
+        clients = [client_of(cluster, created["token"], url) for url in cluster.api_urls()]
         for may_read in (False, True, False):
             admin.set_role("on-call", ["operator", *([("read", "")] if may_read else [])])
             for client in clients:
@@ -174,26 +176,26 @@ def test_role_applies_immediately_on_every_node(cluster: LocalCluster) -> None:
         for client in clients:
             assert status_of(lambda client=client: client.snapshots()) == 403
             client.close()
-        admin.revoke_token(made["id"])
+        admin.revoke_token(created["id"])
 
 
 def test_identity_is_accepted_by_every_node_until_revoked(
     cluster: LocalCluster, issuer: Issuer, tmp_path: Path
 ) -> None:
     assert cluster.token is not None
-    words = ("--read", "shop/", "--write", "shop/", "--issuer", issuer.url, "--subject", SUBJECT)
-    made = run(cluster, "token", "create", "api", *words, "-o", "json", token=cluster.token)
-    assert made.exit_code == 0, made.stderr
+    args = ("--read", "shop/", "--write", "shop/", "--issuer", issuer.url, "--subject", SUBJECT)
+    created = run(cluster, "token", "create", "api", *args, "-o", "json", token=cluster.token)
+    assert created.exit_code == 0, created.stderr
     file = tmp_path / "token"
     file.write_text(issuer.sign())
     clients = [SyncClient(url, token=file, tls=cluster.client_tls) for url in cluster.api_urls()]
-    for client in clients:  # followers pass it on to the leader, which checks it too
+    for client in clients:  # Followers forward it to the leader, which checks it too.
         client.put("shop/x", b"v")
         assert client.get("shop/x").value == b"v"
         assert status_of(lambda client=client: client.get("other")) == 403
     assert run(cluster, "kv", "get", "shop/x", "--token-file", str(file)).stdout == "v"
     with admin_of(cluster) as admin:
-        admin.revoke_token(json.loads(made.stdout)["id"])
+        admin.revoke_token(json.loads(created.stdout)["id"])
     for client in clients:
         assert status_of(lambda client=client: client.get("shop/x")) == 401
         assert status_of(lambda client=client: client.put("shop/x", b"v")) == 401
@@ -201,17 +203,17 @@ def test_identity_is_accepted_by_every_node_until_revoked(
 
 
 def test_grants_by_a_limited_administrator_end_with_its_token(cluster: LocalCluster) -> None:
-    """Otherwise it could make an administrator for the time after its end."""
+    """Otherwise it could create an administrator that outlives it."""
     with admin_of(cluster) as admin:
-        made = admin.create_token("tenant", [("admin", "t/")], expires_in_s=3600)
-        with client_of(cluster, made["token"]) as tenant:
+        created = admin.create_token("tenant", [("admin", "t/")], expires_in_s=3600)
+        with client_of(cluster, created["token"]) as tenant:
             second = tenant.create_token("second", [("admin", "t/")])
         with client_of(cluster, second["token"]) as tenant:
             third = tenant.create_token("third", [("write", "t/")], expires_in_s=7200)
-        assert made["expires"] == second["expires"] == third["expires"]
+        assert created["expires"] == second["expires"] == third["expires"]
         lasting = admin.create_token("lasting", [("write", "t/")])
-        admin.revoke_token(made["id"])
-        assert {second["id"], third["id"]}.isdisjoint(each["id"] for each in admin.tokens())
+        admin.revoke_token(created["id"])
+        assert {second["id"], third["id"]}.isdisjoint(token["id"] for token in admin.tokens())
     for url in cluster.api_urls():
         for token, status in ((second["token"], 401), (third["token"], 401), (lasting["token"], 200)):
             with client_of(cluster, token, url) as client:
@@ -220,7 +222,7 @@ def test_grants_by_a_limited_administrator_end_with_its_token(cluster: LocalClus
 
 def test_tokens_survive_kills_and_are_included_in_snapshots(cluster: LocalCluster) -> None:
     with admin_of(cluster) as admin:
-        made = admin.create_token("kept", [("read", "")], expires_in_s=3600)
+        created = admin.create_token("kept", [("read", "")], expires_in_s=3600)
         admin.put("k", b"v")
         admin.create_snapshot()
         later = admin.create_token("later", [("read", "")])
@@ -228,7 +230,7 @@ def test_tokens_survive_kills_and_are_included_in_snapshots(cluster: LocalCluste
     for name in cluster.names:
         cluster.start(name)
     cluster.wait_ready()
-    for token in (made["token"], later["token"]):
+    for token in (created["token"], later["token"]):
         with client_of(cluster, token) as client:
             assert client.get("k").value == b"v"
 
@@ -258,9 +260,9 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
     admin_token, bundle = cluster.token, tmp_path / "bundle.tar.gz"
     assert admin_token is not None
     with admin_of(cluster) as admin:
-        made = admin.create_token("planted", [("admin", "p/")], rate=10_000)
-        texts = [admin_token, made["token"]]
-        with client_of(cluster, made["token"]) as client:
+        created = admin.create_token("planted", [("admin", "p/")], rate=10_000)
+        texts = [admin_token, created["token"]]
+        with client_of(cluster, created["token"]) as client:
             client.put("p/x", b"v")
             for path in ("other", "p/absent"):
                 with pytest.raises(ClientError):
@@ -268,7 +270,7 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
         responses = [admin.status(url) for url in cluster.api_urls()]
         responses += [admin.cluster(), list(admin.tokens()), admin.create_snapshot()]
     for name in cluster.names:
-        for text in texts:  # misused by hand: in a header that is no Authorization, and cut
+        for text in texts:  # Typical mistakes: the wrong header, and a truncated token.
             cluster_get(cluster, name, "/v1/kv/p/x", {"Authorization": f"Bearer {text}x", "X-Token": text})
             cluster_get(cluster, name, "/v1/kv/p/x", {"Authorization": f"Basic {text}"})
     output = b"".join(
@@ -276,8 +278,8 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
     )
     output += json.dumps(responses).encode()
     logs = [word for name in cluster.names for word in ("--log", str(cluster.log_path(name)))]
-    made_bundle = run(cluster, "debug", "bundle", "-f", str(bundle), *logs, token=admin_token)
-    assert made_bundle.exit_code == 0, made_bundle.stderr
+    bundled = run(cluster, "debug", "bundle", "-f", str(bundle), *logs, token=admin_token)
+    assert bundled.exit_code == 0, bundled.stderr
     cluster.stop_all()
     inspected = [
         subprocess.run(
@@ -291,7 +293,7 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
     secret = cluster.secret_path.read_text().strip()
     needles = [
         form
-        for text in (admin_token.rpartition("_")[2], made["token"].rpartition("_")[2], secret)
+        for text in (admin_token.rpartition("_")[2], created["token"].rpartition("_")[2], secret)
         for form in (text.encode(), base64.b64encode(text.encode()), bytes.fromhex(text))
     ]
     keys = list(cluster.tls_dir.rglob("*.key"))
@@ -299,13 +301,13 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
     needles += [line for key in keys for line in key.read_bytes().splitlines()[1:3]]
     assert len(needles) > 9 + len(keys)
     files = [path for path in cluster.data_dir.rglob("*") if path.is_file()]
-    kept = {cluster.token_path, cluster.secret_path, *keys}  # where they belong
-    assert needles[0] in cluster.token_path.read_bytes()  # the search finds what is there
-    everything = {str(path): read(path) for path in files if path not in kept}
+    allowed = {cluster.token_path, cluster.secret_path, *keys}  # where they belong
+    assert needles[0] in cluster.token_path.read_bytes()  # Check that the search works.
+    everything = {str(path): read(path) for path in files if path not in allowed}
     assert any("journal" in path for path in everything)
     assert any("snapshots" in path for path in everything)
     with tarfile.open(bundle) as packed:
-        parts = {each.name: packed.extractfile(each) for each in packed if each.isfile()}
+        parts = {chunk.name: packed.extractfile(chunk) for chunk in packed if chunk.isfile()}
         everything |= {f"bundle {name}": part.read() for name, part in parts.items() if part is not None}
     assert any(name.startswith("bundle ") for name in everything)
     everything |= {"said": output, **{f"inspect {at}": text for at, text in enumerate(inspected)}}

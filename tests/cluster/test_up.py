@@ -29,7 +29,7 @@ from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is
 from raftkv.client import SyncClient
 
 NAMES = ("n1", "n2", "n3")
-HANG_S = 120.0  # against hangs alone
+HANG_S = 120.0  # only guards against hangs
 
 
 class Up:
@@ -58,18 +58,18 @@ class Up:
         return self._printed.read_text()
 
     def wait_printed(self, pattern: str, *, after: int = 0) -> re.Match[str]:
-        """The first match behind character `after` of the output."""
-        found: list[re.Match[str]] = []
+        """Waits for the first match after offset `after` of the output."""
+        matches: list[re.Match[str]] = []
 
-        def there() -> bool:
+        def has_match() -> bool:
             match = re.compile(pattern).search(self.printed, after)
             if match:
-                found.append(match)
+                matches.append(match)
             assert match or self.process.poll() is None, f"up ended:\n{self.printed}"
             return match is not None
 
-        wait_until(there, lambda: f"{pattern!r} was not printed:\n{self.printed}")
-        return found[0]
+        wait_until(has_match, lambda: f"{pattern!r} was not printed:\n{self.printed}")
+        return matches[0]
 
     def interrupt(self) -> int:
         self.process.send_signal(signal.SIGINT)
@@ -84,10 +84,10 @@ def wait_until(condition: Callable[[], bool], explain: Callable[[], str] = str) 
 
 
 def curl(*arguments: str) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         ["curl", "-sS", "--max-time", "10", *arguments], capture_output=True, text=True, check=True
     )
-    return done.stdout
+    return result.stdout
 
 
 def pid_of(port: int) -> int:
@@ -177,7 +177,7 @@ def alive(pid: int) -> bool:
 
 
 def test_only_a_second_ctrl_c_kills_the_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`timeout` sends its SIGTERM twice, and a terminal that closes SIGHUP."""
+    """`timeout` sends SIGTERM twice, and a closing terminal sends SIGHUP. Neither may count as Ctrl-C."""
     killed: list[int] = []
     with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
         patched.setattr(cluster, "pid", lambda name: 57)
@@ -193,7 +193,7 @@ def test_only_a_second_ctrl_c_kills_the_nodes(tmp_path: Path, monkeypatch: pytes
 def test_cluster_is_not_ready_until_its_leader_is_known(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """All nodes may become ready between two questions. The printed command that kills the leader failed."""
+    """Regression test: if all nodes became ready between two polls, the printed kill command failed."""
     with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
         patched.setattr(cluster, "alive", lambda name: True)
         patched.setattr(cluster, "pid", lambda name: 57)
@@ -215,12 +215,12 @@ def test_missing_admin_token_is_requested(tmp_path: Path, monkeypatch: pytest.Mo
         up.wait_printed("ready: 1 of 1 nodes")
         with SyncClient(f"http://127.0.0.1:{base}", token=token) as client:
             assert client.status()["archive"] is None, "a trial must not publish where others do"
-        kept = token.rename(tmp_path / "kept")
+        saved = token.rename(tmp_path / "kept")
         assert up.interrupt() == 0
     assert not token.exists()
     with Up(data_dir) as up:
         up.wait_printed(f"this cluster has other tokens: put yours into {token}")
-        kept.replace(token)
+        saved.replace(token)
         up.wait_printed("ready: 1 of 1 nodes")
 
 
@@ -234,7 +234,7 @@ def test_node_that_refuses_to_run_is_not_restarted(tmp_path: Path) -> None:
     assert "every node is down for good" in up.printed
 
 
-# --- what is refused before anything starts ---------------------------------------------------------------
+# --- errors before any node starts ------------------------------------------------------------------------
 
 
 def refused(*arguments: str) -> str:
@@ -246,12 +246,12 @@ def refused(*arguments: str) -> str:
 def test_port_in_use_is_reported_with_its_owner(tmp_path: Path) -> None:
     base = find_base_port()
     with taken_port(base + 10):
-        said = refused("--data-dir", str(tmp_path), "--base-port", str(base))
-    assert f"port {base + 10} on 127.0.0.1 is in use by pid {os.getpid()}" in said
-    assert "--base-port" in said
-    with taken_port(base + 20):  # another base port is taken as it is asked for: no node has begun yet
-        said = refused("--data-dir", str(tmp_path), "--base-port", str(base + 10))
-    assert f"port {base + 20} on 127.0.0.1 is in use" in said
+        output = refused("--data-dir", str(tmp_path), "--base-port", str(base))
+    assert f"port {base + 10} on 127.0.0.1 is in use by pid {os.getpid()}" in output
+    assert "--base-port" in output
+    with taken_port(base + 20):  # An explicit base port is used as given, since no node has started yet.
+        output = refused("--data-dir", str(tmp_path), "--base-port", str(base + 10))
+    assert f"port {base + 20} on 127.0.0.1 is in use" in output
 
 
 def test_a_second_up_on_the_same_data_is_refused_with_the_pid_of_the_first(tmp_path: Path) -> None:
@@ -277,7 +277,7 @@ def test_invalid_store_is_rejected(tmp_path: Path) -> None:
     assert not (tmp_path / "up.json").exists()
 
 
-# --- LocalCluster's own parts -----------------------------------------------------------------------------
+# --- LocalCluster ------------------------------------------------------------------------------------------
 
 
 def test_the_owner_of_a_port_is_found() -> None:

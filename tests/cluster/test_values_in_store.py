@@ -60,10 +60,10 @@ def check_values(client: SyncClient) -> None:
 
 
 def alarms(client: SyncClient) -> dict[str, Any]:
-    return {each["name"]: each["detail"] for each in client.status()["alarms"]}
+    return {alarm["name"]: alarm["detail"] for alarm in client.status()["alarms"]}
 
 
-def survives_a_crash_and_a_restore(directory: Path, store: str) -> None:
+def check_crash_and_restore(directory: Path, store: str) -> None:
     """Shared by the tests of each kind of store."""
     with running(directory / "old", store) as (cluster, client):
         fill(client)

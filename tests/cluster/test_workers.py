@@ -26,20 +26,20 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with LocalCluster(
         directory, base_port=find_base_port(), extra_args=arguments, tls=True, auth=True
-    ) as made:
-        (directory / "asyncio.py").write_text("raise SystemExit('this is not ours')")
+    ) as cluster:
+        (directory / "asyncio.py").write_text("raise SystemExit('the wrong module')")
         with chdir(directory):
-            made.start_all()
-        for name in made.names:
-            wait_until(lambda at=name: workers_of(made, at), "no worker was started")
-            pid = made.pid(name)
+            cluster.start_all()
+        for name in cluster.names:
+            wait_until(lambda at=name: workers_of(cluster, at), "no worker was started")
+            pid = cluster.pid(name)
             assert pid is not None
-            os.kill(pid, signal.SIGHUP)  # no worker dies of it: see `worker_restarts` below
-        made.wait_ready()
-        yield made
-        workers = [pid for name in made.names for pid in workers_of(made, name)]
-        made.stop_all()
-        assert [made.exit_code(name) for name in made.names] == [0, 0, 0]
+            os.kill(pid, signal.SIGHUP)  # Workers must survive this; see `worker_restarts` below.
+        cluster.wait_ready()
+        yield cluster
+        workers = [pid for name in cluster.names for pid in workers_of(cluster, name)]
+        cluster.stop_all()
+        assert [cluster.exit_code(name) for name in cluster.names] == [0, 0, 0]
         assert not [pid for pid in workers if is_running(pid)], "a worker has outlived its node"
 
 
@@ -72,10 +72,10 @@ def test_every_node_serves_every_request(nodes: LocalCluster) -> None:
     for name in nodes.names:
         with client_of(nodes, name) as client:
             written = client.put(f"from/{name}", "1")
-            found = client.get(f"from/{name}")
-            assert (found.value, found.revision) == (b"1", written.revision)
+            item = client.get(f"from/{name}")
+            assert (item.value, item.revision) == (b"1", written.revision)
             client.txn(success=[Put(f"from/{name}", "2")])
-            assert [each.value for each in client.list(f"from/{name}")] == [b"2"]
+            assert [entry.value for entry in client.list(f"from/{name}")] == [b"2"]
             metrics = client.metrics()
             assert f"raftkv_workers {WORKERS:.1f}\n" in metrics
             assert "raftkv_worker_restarts_total 0.0\n" in metrics
@@ -101,7 +101,7 @@ def test_worker_crash_closes_only_its_own_connections(nodes: LocalCluster) -> No
         assert second in workers_of(nodes, name)
         if term_of(nodes, name) == term:
             return
-    raise AssertionError("there was an election each time")
+    raise AssertionError("every attempt had an election")
 
 
 async def test_watch_resumes_on_another_worker(nodes: LocalCluster) -> None:
@@ -119,16 +119,16 @@ async def test_watch_resumes_on_another_worker(nodes: LocalCluster) -> None:
             if dies:
                 os.kill(workers_of(nodes, name)[0], signal.SIGKILL)
             written = [(await client.put("watched", "")).revision for _ in range(5)]
-            for each in watches:
-                assert [(await anext(each)).revision for _ in written] == written
+            for watch in watches:
+                assert [(await anext(watch)).revision for _ in written] == written
     wait_until(lambda: len(workers_of(nodes, name)) == WORKERS, "no new worker")
 
 
 def test_workers_exit_when_their_node_is_killed(nodes: LocalCluster) -> None:
-    name = next(each for each in nodes.names if each != nodes.wait_leader())
+    name = next(name for name in nodes.names if name != nodes.wait_leader())
     wait_until(lambda: (nodes.status(name) or {}).get("workers") == WORKERS, "a worker is missing")
     workers = workers_of(nodes, name)
-    os.kill(workers[0], signal.SIGSTOP)  # it has the port, too
+    os.kill(workers[0], signal.SIGSTOP)  # It also holds the port.
     nodes.kill(name)
     wait_until(lambda: not any(map(is_running, workers)), "a worker has outlived its node")
     nodes.start(name)

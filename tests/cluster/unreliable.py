@@ -1,8 +1,8 @@
 """A proxy between clients and one node that loses, delays and reorders traffic, one request at a time.
 
-TCP hides lost packets; what a client sees of a bad network is late responses and broken connections. So each
-request is held for a moment, and then it, or its response, may be dropped together with its connection:
-in the second case the node has acted on it, and the client can't know.
+TCP hides packet loss, so a client sees a bad network as late responses and broken connections. The proxy
+delays each request briefly, and may then drop the request or its response together with the connection. If
+the response is dropped, the node has acted and the client cannot know.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ async def unreliable_endpoints(
 ) -> AsyncIterator[dict[str, Address]]:
     """Starts a proxy on `host` for each node and provides their addresses."""
     async with AsyncExitStack() as stack:
-        found: dict[str, Address] = {}
+        addresses: dict[str, Address] = {}
         for name, address in endpoints.items():
             proxy = _Proxy(address, random)
             server = await asyncio.start_server(proxy.handle, host, 0, limit=MESSAGE_BYTES_MAX)
             stack.callback(proxy.close)
             stack.callback(server.close)
-            found[name] = server.sockets[0].getsockname()[:2]
-        yield found
+            addresses[name] = server.sockets[0].getsockname()[:2]
+        yield addresses
 
 
 class _Proxy:

@@ -21,7 +21,7 @@ from raftkv.etcd.messages_pb2 import WatchRequest
 from raftkv.etcd.methods import AUTH, methods
 
 ETCD = shutil.which("etcd")
-AUTH_METHODS = {each.name: each for each in methods() if each.service == AUTH}
+AUTH_METHODS = {method.name: method for method in methods() if method.service == AUTH}
 
 
 class Caller:
@@ -63,11 +63,11 @@ class Caller:
     async def ask_json(self, path: str, request: Message) -> dict[str, Any]:
         """Returns the gateway's response without cluster-specific fields."""
         body = json.dumps(MessageToDict(request, preserving_proto_field_name=True))
-        async with self._session.post(f"http://{self._address}{path}", data=body) as answer:
-            response: dict[str, Any] = await answer.json(content_type=None)
-        told = response.get("result", response)  # streams wrap it in "result"
+        async with self._session.post(f"http://{self._address}{path}", data=body) as http_response:
+            response: dict[str, Any] = await http_response.json(content_type=None)
+        result = response.get("result", response)  # streams wrap it in "result"
         for name in ("cluster_id", "member_id", "raft_term"):
-            told.get("header", {}).pop(name, None)
+            result.get("header", {}).pop(name, None)
         for name in ("leases", "keys"):
             response.get(name, []).sort(key=str)
         if "grantedTTL" in response:
@@ -89,13 +89,13 @@ class Caller:
             call.cancel()
 
     async def first_json(self, path: str, request: Message) -> str:
-        """Returns the first line of an endless response."""
+        """Returns the first line of a streaming response."""
         body = json.dumps(MessageToDict(request, preserving_proto_field_name=True))
         async with (
             asyncio.timeout(20),
-            self._session.post(f"http://{self._address}{path}", data=body) as answer,
+            self._session.post(f"http://{self._address}{path}", data=body) as http_response,
         ):
-            return (await answer.content.readline()).decode()
+            return (await http_response.content.readline()).decode()
 
     def stream(self, path: str, request: type[Message], response_type: type[Message]) -> Any:
         call = self._channel.stream_stream(
@@ -138,7 +138,7 @@ async def etcd_cluster(
                     stderr=log,
                 )
         for port, process in members.items():
-            await _answers(port, process)
+            await _wait_until_serving(port, process)
         yield members
     finally:
         for process in members.values():
@@ -147,10 +147,10 @@ async def etcd_cluster(
             await process.wait()
 
 
-async def _answers(port: int, process: asyncio.subprocess.Process) -> None:
+async def _wait_until_serving(port: int, process: asyncio.subprocess.Process) -> None:
     async with asyncio.timeout(60):
         while True:
-            assert process.returncode is None, "etcd ended: see its log"
+            assert process.returncode is None, "etcd exited: see its log"
             reader = writer = None
             try:
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)

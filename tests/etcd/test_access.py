@@ -1,6 +1,6 @@
-"""Who may call which of etcd's methods, over gRPC and as JSON, as in `tests/contract/test_access.py`.
+"""Tests the access rule of each of etcd's methods, over gRPC and JSON, like `tests/contract/test_access.py`.
 
-The paths come from the table of methods. What each request needs is written by hand.
+The paths come from the method table. The permissions that each request needs are listed explicitly.
 """
 
 from __future__ import annotations
@@ -88,21 +88,21 @@ CASES: list[tuple[str, Any, tuple[Need, ...]]] = [
     ("Auth/AuthDisable", etcd.AuthDisableRequest(), CLUSTER),
     *(
         (f"Auth/{name}", getattr(etcd, f"Auth{name}Request")(), CLUSTER)
-        for kind, own in (
+        for kind, cases in (
             ("User", ("ChangePassword", "GrantRole", "RevokeRole")),
             ("Role", ("GrantPermission", "RevokePermission")),
         )
-        for name in (kind + each for each in ("Add", "Get", "List", "Delete", *own))
+        for name in (kind + verb for verb in ("Add", "Get", "List", "Delete", *cases))
     ),
     ("health.v1.Health/Check", etcd.HealthCheckRequest(), OPEN),
-    # These respond in their own way to what the caller may not see or renew.
+    # These methods report a missing permission in their own way.
     ("Lease/LeaseKeepAlive", etcd.LeaseKeepAliveRequest(ID=1), ANY),
     ("Lease/LeaseTimeToLive", etcd.LeaseTimeToLiveRequest(ID=1, keys=True), ANY),
     ("Lease/LeaseLeases", etcd.LeaseLeasesRequest(), ANY),
 ]
 OPEN_METHODS = ("Auth/Authenticate", "Auth/AuthStatus", "health.v1.Health/Check")
 HOLDS = {"Lock/Lock", "Election/Campaign"}  # a second request would block
-BY_NAME = {f"{each.service.partition('.')[2]}/{each.name}": each for each in methods()}
+BY_NAME = {f"{method.service.partition('.')[2]}/{method.name}": method for method in methods()}
 
 
 def watched(key: bytes, end: bytes = b"") -> etcd.WatchRequest:
@@ -121,13 +121,19 @@ STREAMS: list[tuple[str, str, Any, tuple[Need, ...]]] = [
 def test_every_path_is_in_the_table() -> None:
     """Every method has its own access rule and a test case, under any of its paths."""
     assert {name for name, _, _ in CASES} == BY_NAME.keys()
-    cases = {path for each in BY_NAME.values() for path in (each.path, *_json_paths(*each.json))}
+    cases = {path for method in BY_NAME.values() for path in (method.path, *_json_paths(*method.json))}
     cases |= {path for called, json, _, _ in STREAMS for path in (called, *_json_paths(json))}
     routes = {route.template: route for route, _ in etcd_api().handlers}
     unprotected = {"/version", *(route.template for route, _ in probes.handlers())}
     assert routes.keys() - cases == unprotected
-    assert {each.access for each in routes.values()} <= {"open", "token", "operations", "operator", "cluster"}
-    assert {path for path, each in routes.items() if each.access == "open"} == {
+    assert {route.access for route in routes.values()} <= {
+        "open",
+        "token",
+        "operations",
+        "operator",
+        "cluster",
+    }
+    assert {path for path, route in routes.items() if route.access == "open"} == {
         *unprotected,
         *(path for name in OPEN_METHODS for path in (BY_NAME[name].path, *_json_paths(*BY_NAME[name].json))),
     }
@@ -148,35 +154,35 @@ async def test_every_method_by_every_caller(name: str) -> None:
     caller = Caller(node.api.port, token=token.text)
     stranger = Caller(node.api.port)
     wrong = []
-    for method, asked, needs in CASES:
+    for method, request, needs in CASES:
         spec = BY_NAME[method]
         allowed = all(permits(grants, need) for need in needs)
         response_type = getattr(etcd, spec.request.__name__.replace("Request", "Response"))
-        made = await caller.ask(spec.path, asked, response_type)
-        if (isinstance(made, tuple) and made[0] == Code.PERMISSION_DENIED) is allowed:
-            wrong.append((method, asked, allowed, made))
+        response = await caller.ask(spec.path, request, response_type)
+        if (isinstance(response, tuple) and response[0] == Code.PERMISSION_DENIED) is allowed:
+            wrong.append((method, request, allowed, response))
         if not (allowed and method in HOLDS):
             for path in spec.json:
-                json_response = await caller.ask_json(f"/v3{path}", asked)
+                json_response = await caller.ask_json(f"/v3{path}", request)
                 denied = json_response.get("code") == Code.PERMISSION_DENIED
                 if denied is allowed:
-                    wrong.append((method, asked, allowed, json_response))
+                    wrong.append((method, request, allowed, json_response))
         if needs != OPEN:
-            made = await stranger.ask(spec.path, asked, response_type)
-            assert made == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
+            response = await stranger.ask(spec.path, request, response_type)
+            assert response == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
     for key in (b"app/e/1", b"other/e/1"):  # the elected candidates
         node.consensus.machine.apply(
             node.consensus.machine.applied_index + 1, 0, LeasedPut(key, b"", ttl_ms=60_000)
         )
-    for path, json_path, asked, needs in STREAMS:
+    for path, json_path, request, needs in STREAMS:
         allowed = all(permits(grants, need) for need in needs)
         response_type = etcd.WatchResponse if path == WATCH else etcd.LeaderResponse
-        for made in (
-            await caller.first(path, asked, response_type),
-            await caller.first_json(f"/v3{json_path}", asked),
+        for response in (
+            await caller.first(path, request, response_type),
+            await caller.first_json(f"/v3{json_path}", request),
         ):
-            if ("permission denied" in str(made)) is allowed:
-                wrong.append((path, asked, allowed, made))
+            if ("permission denied" in str(response)) is allowed:
+                wrong.append((path, request, allowed, response))
     assert not wrong
     await caller.close()
     await stranger.close()
@@ -184,12 +190,12 @@ async def test_every_method_by_every_caller(name: str) -> None:
 
 
 async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def answer(request: Request, asked: etcd.RangeRequest) -> etcd.RangeResponse:
+    async def handler(context: Request, request: etcd.RangeRequest) -> etcd.RangeResponse:
         return etcd.RangeResponse()
 
-    new = Method("etcdserverpb.KV", "New", ("/kv/new",), etcd.RangeRequest, answer)
-    for each in (gateway, grpc):
-        monkeypatch.setattr(each, "methods", lambda: (*methods(), new))
+    new = Method("etcdserverpb.KV", "New", ("/kv/new",), etcd.RangeRequest, handler)
+    for result in (gateway, grpc):
+        monkeypatch.setattr(result, "methods", lambda: (*methods(), new))
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     caller = Caller(node.api.port, token=admit(make(("admin", b"")), node).text)
     response = await caller.ask(new.path, etcd.RangeRequest(), etcd.RangeResponse)
@@ -264,7 +270,7 @@ async def test_unread_responses_are_bounded() -> None:
         assert etcd.WatchResponse.FromString(await anext(responses)).watch_id == number
     watching.end()
     async with asyncio.timeout(20):
-        assert [each async for each in responses] == []
+        assert [response async for response in responses] == []
         await waits
     await node.api.close()
 
@@ -280,7 +286,7 @@ async def test_watches_use_connection_slots() -> None:
         for _ in range(2 * WATCHES_PER_SLOT + 1):
             await stream.write(watched(b"a"))
             refused.append((await stream.read()).canceled)
-        assert refused == [False] * 2 * WATCHES_PER_SLOT + [True]  # the stream's connection has one
+        assert refused == [False] * 2 * WATCHES_PER_SLOT + [True]  # The stream's connection takes one slot.
         stream.cancel()
         while node.api.slots.taken > 1:  # noqa: ASYNC110  # no event to wait for
             await asyncio.sleep(0.001)

@@ -37,7 +37,7 @@ ENDS = (b"", b"", b"\0", b"a0", b"b", b"a/2", b"\xff\xff")
 VALUES = (b"", b"1", b"2", b"three", b"\0\xff")
 LEASES = (7, 8, -9)
 HUGE = (1 << 63) - 1
-PATHS = {each.request: (each.path, f"/v3{each.json[0]}") for each in methods() if each.json}
+PATHS = {method.request: (method.path, f"/v3{method.json[0]}") for method in methods() if method.json}
 ROUNDS = 40
 WATCH_ROUNDS = 10
 REQUESTS = 60
@@ -61,8 +61,8 @@ async def both(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
     async with real_etcd(tmp_path, program) as port:
         callers = Caller(node.api.port), Caller(port)
         yield callers
-        for each in callers:
-            await each.close()
+        for caller in callers:
+            await caller.close()
     await node.api.close()
 
 
@@ -71,15 +71,15 @@ async def test_a_node_responds_as_etcd_does(both: tuple[Caller, Caller]) -> None
     for seed in range(ROUNDS):
         requests = Requests(Random(seed))
         for number in range(REQUESTS):
-            path, asked, answer = requests.draw()
-            made, expected = [await each.ask(path, asked, answer) for each in (ours, theirs)]
-            if comparable(asked, made) != comparable(asked, expected):
+            path, request, response_type = requests.draw()
+            actual, expected = [await client.ask(path, request, response_type) for client in (ours, theirs)]
+            if comparable(request, actual) != comparable(request, expected):
                 pytest.fail(
-                    f"seed {seed}, request {number}: {path} {line(asked)}\n"
-                    f"ours:   {shown(made)}\ntheirs: {shown(expected)}"
+                    f"seed {seed}, request {number}: {path} {line(request)}\n"
+                    f"ours:   {normalized(actual)}\ntheirs: {normalized(expected)}"
                 )
             if isinstance(expected, Message):
-                requests.learn(asked, expected)
+                requests.learn(request, expected)
 
 
 @pytest.mark.parametrize("both", [pytest.param("newest", marks=pytest.mark.soak)], indirect=True)
@@ -96,23 +96,28 @@ async def test_users_and_permissions_behave_as_in_etcd(
     granted: set[tuple[str, bytes, bytes]] = set()
     outcomes: Counter[str] = Counter()
 
-    async def compare(path: str, request: Any, kind: type[Message], who: str | None) -> Any:
-        for each in both:
-            if who is not None and (each, who) not in tokens:
-                each.use(None)
-                signed_in = await each.auth("Authenticate", name=who, password=passwords.get(who, ""))
-                tokens[each, who] = getattr(signed_in, "token", None)
-            each.use(tokens.get((each, who)))
-        ours, theirs = [await each.ask(path, request, kind) for each in both]
-        assert shown(ours) == shown(theirs), f"as {who}: {path} {line(request)}"
+    async def compare(path: str, request: Any, kind: type[Message], caller_name: str | None) -> Any:
+        for client in both:
+            if caller_name is not None and (client, caller_name) not in tokens:
+                client.use(None)
+                signed_in = await client.auth(
+                    "Authenticate", name=caller_name, password=passwords.get(caller_name, "")
+                )
+                tokens[client, caller_name] = getattr(signed_in, "token", None)
+            client.use(tokens.get((client, caller_name)))
+        ours, theirs = [await client.ask(path, request, kind) for client in both]
+        assert normalized(ours) == normalized(theirs), f"as {caller_name}: {path} {line(request)}"
         outcomes[theirs[1] if isinstance(theirs, tuple) else "ok"] += 1
         return theirs
 
     for _ in range(ACCESS_REQUESTS):
         if random.random() < 0.5:
-            request, who = access.draw(), "root" if random.random() < 0.85 else access.caller()
+            request, caller_name = access.draw(), "root" if random.random() < 0.85 else access.caller()
         else:
-            request, who = random.choice((keys.range, keys.put, keys.delete, keys.txn))(), access.caller()
+            request, caller_name = (
+                random.choice((keys.range, keys.put, keys.delete, keys.txn))(),
+                access.caller(),
+            )
             if not is_plain(request):
                 continue
         kind = getattr(etcd, type(request).__name__.replace("Request", "Response"))
@@ -120,24 +125,26 @@ async def test_users_and_permissions_behave_as_in_etcd(
             # If a role has two ranges with one start, etcd may add to a permission instead of replacing it.
             role, key, end = request.name, request.perm.key, request.perm.range_end
             if (role, key, end) in granted and any(
-                each[:2] == (role, key) and each[2] != end for each in granted
+                permission[:2] == (role, key) and permission[2] != end for permission in granted
             ):
                 continue
             granted.add((role, key, end))
-        response = await compare(PATHS[type(request)][0], request, kind, who)
+        response = await compare(PATHS[type(request)][0], request, kind, caller_name)
         if isinstance(response, etcd.AuthUserAddResponse | etcd.AuthUserChangePasswordResponse):
             passwords[request.name] = request.password
         if isinstance(response, ENDS_SESSIONS):
             tokens.clear()
-    assert min(outcomes[each] for each in ("ok", "etcdserver: permission denied", NO_USER)) >= 10, outcomes
+    assert min(outcomes[outcome] for outcome in ("ok", "etcdserver: permission denied", NO_USER)) >= 10, (
+        outcomes
+    )
 
 
 def is_plain(request: Any) -> bool:
-    """Whether the request has no other error than a missing permission. Of two, we may report the other."""
+    """Returns whether a missing permission is the request's only error. With two, we may report the other."""
     if isinstance(request, etcd.TxnRequest):
         steps = [*request.success, *request.failure]
-        kinds = [each.WhichOneof("request") for each in steps]
-        parts = [getattr(each, kind) for each, kind in zip(steps, kinds, strict=True) if kind]
+        kinds = [step.WhichOneof("request") for step in steps]
+        parts = [getattr(step, kind) for step, kind in zip(steps, kinds, strict=True) if kind]
         writes = sum(kind != "request_range" for kind in kinds)
         uses_keys = bool(steps or request.compare)  # etcd lets anyone send an empty transaction
         return uses_keys and all(kinds) and writes <= 1 and all(map(is_plain, (*request.compare, *parts)))
@@ -161,7 +168,7 @@ class AccessRequests:
     def draw(self) -> Message:
         random = self._random
         user, role = (
-            random.choice(each) if random.random() < 0.97 else "" for each in (self.USERS, self.ROLES)
+            random.choice(names) if random.random() < 0.97 else "" for names in (self.USERS, self.ROLES)
         )
         held = role if role != "root" or random.random() < 0.1 else "read"
         key, end = random.choice((*KEYS, b"")), random.choice(ENDS)
@@ -188,7 +195,7 @@ class AccessRequests:
             (0.1, etcd.AuthRoleGrantPermissionRequest(name=role)),
             (4, etcd.AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)),
         )
-        return random.choices([each for _, each in weighted], [weight for weight, _ in weighted])[0]
+        return random.choices([choice for _, choice in weighted], [weight for weight, _ in weighted])[0]
 
 
 async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
@@ -197,30 +204,32 @@ async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
     for seed in range(WATCH_ROUNDS):
         requests = Requests(Random(seed), watched=True)
         requests.revision = start
-        asked = [etcd.WatchRequest(create_request=requests.watch(start, number + 1)) for number in range(5)]
-        streams = [each.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse) for each in both]
-        seen = [await begun(stream, asked) for stream in streams]
+        watch_requests = [
+            etcd.WatchRequest(create_request=requests.watch(start, number + 1)) for number in range(5)
+        ]
+        streams = [client.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse) for client in both]
+        seen = [await create_watches(stream, watch_requests) for stream in streams]
         for _ in range(REQUESTS):
-            path, request, answer = requests.draw()
+            path, request, response_type = requests.draw()
             if isinstance(request, etcd.CompactionRequest):
                 continue  # etcd serves a watch from the past on a timer, and a compaction would race with it.
-            for each in both:
-                response = await each.ask(path, request, answer)
+            for client in both:
+                response = await client.ask(path, request, response_type)
             if isinstance(response, Message):
                 requests.learn(request, response)
-        for each in both:
+        for client in both:
             last_request = etcd.PutRequest(key=b"last")
-            start = (await each.ask("/etcdserverpb.KV/Put", last_request, etcd.PutResponse)).header.revision
+            start = (await client.ask("/etcdserverpb.KV/Put", last_request, etcd.PutResponse)).header.revision
         for stream, events in zip(streams, seen, strict=True):
             await caught_up(stream, events, start, expected=seen[0])
             stream.cancel()
-        for request in asked:
-            ours, theirs = (each[request.create_request.watch_id] for each in seen)
+        for request in watch_requests:
+            ours, theirs = (events[request.create_request.watch_id] for events in seen)
             assert ours == theirs, f"seed {seed}: {line(request)}"
 
 
-async def begun(stream: Any, message: list[Any]) -> dict[int, list[str]]:
-    """Creates the watches, and returns what each has seen by the time that all exist."""
+async def create_watches(stream: Any, message: list[Any]) -> dict[int, list[str]]:
+    """Creates the watches, and returns the events that each has received once all exist."""
     seen: dict[int, list[str]] = {}
     for request in message:
         await stream.write(request)
@@ -229,16 +238,19 @@ async def begun(stream: Any, message: list[Any]) -> dict[int, list[str]]:
         assert not response.canceled, response
         if response.created:
             seen[response.watch_id] = []
-        note(response, seen)
+        record_events(response, seen)
     return seen
 
 
 async def caught_up(
     stream: Any, seen: dict[int, list[str]], revision: int, *, expected: dict[int, list[str]]
 ) -> None:
-    """Waits until all watches have reached the revision. etcd responds to a progress request only once they
-    have, so the request is repeated. etcd 3.4 may respond while a watch that began in the past is behind, so
-    this also waits, up to a deadline, for as many events as `expected` has."""
+    """Waits until all watches have reached the revision.
+
+    etcd responds to a progress request only then, so the request is repeated. etcd 3.4 may respond while a
+    watch from a past revision still lags, so this also waits, up to a deadline, for as many events as
+    `expected` has.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + 60
 
@@ -252,13 +264,13 @@ async def caught_up(
         while (await asyncio.wait({reading}, timeout=0.1))[0]:
             response = reading.result()
             reading = asyncio.ensure_future(stream.read())
-            note(response, seen)
+            record_events(response, seen)
             if response.watch_id == ALL_WATCHES:
                 break
     reading.cancel()
 
 
-def note(response: Any, seen: dict[int, list[str]]) -> None:
+def record_events(response: Any, seen: dict[int, list[str]]) -> None:
     for event in response.events:
         seen[response.watch_id].append(line(event))
 
@@ -267,35 +279,35 @@ async def test_watch_streams_respond_as_in_etcd(both: tuple[Caller, Caller]) -> 
     """A final watch on each stream shows that all earlier requests were handled."""
     for seed in range(ROUNDS):
         requests = Requests(Random(seed))
-        asked = [requests.watch_or_cancel() for _ in range(20)]
-        asked.append(etcd.WatchRequest(create_request=etcd.WatchCreateRequest(watch_id=99)))
-        told = []
-        for each in both:
-            stream = each.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
-            for request in asked:
+        watch_requests = [requests.watch_or_cancel() for _ in range(20)]
+        watch_requests.append(etcd.WatchRequest(create_request=etcd.WatchCreateRequest(watch_id=99)))
+        transcripts = []
+        for client in both:
+            stream = client.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
+            for request in watch_requests:
                 await stream.write(request)
             responses = [await stream.read()]
             while responses[-1].watch_id != 99:
                 responses.append(await stream.read())
             stream.cancel()
-            told.append(list(map(shown, responses)))
-        ours, theirs = told
-        assert ours == theirs, f"seed {seed}: {list(map(line, asked))}"
+            transcripts.append(list(map(normalized, responses)))
+        ours, theirs = transcripts
+        assert ours == theirs, f"seed {seed}: {list(map(line, watch_requests))}"
 
 
 async def test_the_gateway_writes_json_as_etcd_does(both: tuple[Caller, Caller]) -> None:
     for seed in range(ROUNDS, ROUNDS + 5):
         requests = Requests(Random(seed))
         for _ in range(REQUESTS):
-            _, asked, answer = requests.draw()
-            path = PATHS[type(asked)][1]
-            made, expected = [await each.ask_json(path, asked) for each in both]
+            _, request, response_type = requests.draw()
+            path = PATHS[type(request)][1]
+            actual, expected = [await client.ask_json(path, request) for client in both]
             if "message" in expected:
                 expected.setdefault("error", expected["message"])  # 3.6 and newer send only one
-            if made != expected:
-                pytest.fail(f"seed {seed}: {path} {line(asked)}\nours:   {made}\ntheirs: {expected}")
+            if actual != expected:
+                pytest.fail(f"seed {seed}: {path} {line(request)}\nours:   {actual}\ntheirs: {expected}")
             if "error" not in expected:
-                requests.learn(asked, ParseDict(expected.get("result", expected), answer()))
+                requests.learn(request, ParseDict(expected.get("result", expected), response_type()))
 
 
 class Requests:
@@ -306,7 +318,7 @@ class Requests:
         self.watched = watched
         self._random = random
         self.revision = 1
-        self._leases: set[int] = set()  # that exist
+        self._leases: set[int] = set()  # the leases that exist
         self._leader = etcd.LeaderKey()
         self._readable: list[int] = []  # revisions since the last compaction
 
@@ -333,8 +345,8 @@ class Requests:
             (6, 8, 3, 6, 0.3, 1, 0.5, 0.5, 0.5, *((0.3, 1, 1) if self._leases else ())),
         )[0]
         request = kind()
-        made = type(request).__name__.replace("Request", "Response")
-        return PATHS[type(request)][0], request, getattr(etcd, made)
+        response_name = type(request).__name__.replace("Request", "Response")
+        return PATHS[type(request)][0], request, getattr(etcd, response_name)
 
     def rarely(self) -> bool:
         return self._random.random() < 0.15
@@ -438,8 +450,8 @@ class Requests:
             start_revision=random.choice((0, since, since + random.randrange(10))),
             prev_kv=self.rarely(),
             filters=[
-                each
-                for each in (etcd.WatchCreateRequest.NOPUT, etcd.WatchCreateRequest.NODELETE)
+                kind
+                for kind in (etcd.WatchCreateRequest.NOPUT, etcd.WatchCreateRequest.NODELETE)
                 if self.rarely()
             ],
             watch_id=number,
@@ -472,7 +484,7 @@ class Requests:
         return etcd.LeaseTimeToLiveRequest(ID=self._random.choice(LEASES), keys=True)
 
     def lock(self) -> Any:
-        """Each lease has locks and elections of its own, so nobody waits."""
+        """Each lease has its own locks and elections, so no request blocks."""
         lease = self._random.choice(sorted(self._leases))
         if self.rarely():
             return etcd.UnlockRequest(key=b"lock%d/%x" % (lease, lease))
@@ -493,27 +505,27 @@ class Requests:
 
 def comparable(request: Message, response: Any) -> str:
     """With `keys_only`, etcd 3.7 leaves the lease out, and older releases do not."""
-    text = shown(response)
+    text = normalized(response)
     return re.sub(r" lease: -?\d+", "", text) if "keys_only" in line(request) else text
 
 
-def shown(response: Any) -> str:
+def normalized(response: Any) -> str:
     """Returns the response without cluster-specific fields."""
     if not isinstance(response, Message):
         return str(response)
-    kept = type(response).FromString(response.SerializeToString())
+    copy = type(response).FromString(response.SerializeToString())
     for name in ("cluster_id", "member_id", "raft_term"):
-        kept.header.ClearField(name)
-    if isinstance(kept, etcd.AuthenticateResponse):
-        kept.token = ""
-    if isinstance(kept, etcd.AuthRoleGetResponse):
-        kept = etcd.AuthRoleGetResponse(perm=sorted(kept.perm, key=line))
-    if isinstance(kept, etcd.LeaseTimeToLiveResponse):
-        kept.TTL = min(kept.TTL, 0)  # the remaining time varies
-        kept.keys[:] = sorted(kept.keys)
-    if isinstance(kept, etcd.LeaseLeasesResponse):
-        kept = etcd.LeaseLeasesResponse(leases=sorted(kept.leases, key=lambda each: each.ID))
-    return line(kept)
+        copy.header.ClearField(name)
+    if isinstance(copy, etcd.AuthenticateResponse):
+        copy.token = ""
+    if isinstance(copy, etcd.AuthRoleGetResponse):
+        copy = etcd.AuthRoleGetResponse(perm=sorted(copy.perm, key=line))
+    if isinstance(copy, etcd.LeaseTimeToLiveResponse):
+        copy.TTL = min(copy.TTL, 0)  # the remaining time varies
+        copy.keys[:] = sorted(copy.keys)
+    if isinstance(copy, etcd.LeaseLeasesResponse):
+        copy = etcd.LeaseLeasesResponse(leases=sorted(copy.leases, key=lambda choice: choice.ID))
+    return line(copy)
 
 
 def line(message: Message) -> str:

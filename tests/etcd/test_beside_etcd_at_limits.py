@@ -36,8 +36,8 @@ async def clusters(tmp_path):
         await asyncio.to_thread(ours.wait_ready)
         first, *others = theirs
         both = [Caller(ours.api_port("n1")), Caller(first)]
-        for each in both:
-            stack.push_async_callback(each.close)
+        for client in both:
+            stack.push_async_callback(client.close)
 
         def kill_others():
             for name, port in zip(ours.names[1:], others, strict=True):
@@ -54,10 +54,10 @@ async def send(caller, request):
 
 async def compare(both, request):
     """Returns etcd's response, after checking that ours is the same."""
-    ours, theirs = [await send(each, request) for each in both]
+    ours, theirs = [await send(client, request) for client in both]
     if isinstance(ours, Message) and isinstance(theirs, Message):
-        for each in (ours, theirs):
-            each.header.CopyFrom(etcd.ResponseHeader(revision=each.header.revision))
+        for response in (ours, theirs):
+            response.header.CopyFrom(etcd.ResponseHeader(revision=response.header.revision))
     if ours != theirs:  # comparing as text is slow
         same = comparable(request, ours) == comparable(request, theirs)
         assert same, f"{line(request)[:1000]}\nours:   {str(ours)[:1000]}\ntheirs: {str(theirs)[:1000]}"
@@ -104,7 +104,7 @@ async def test_large_ranges_behave_as_in_etcd(clusters):
             await compare(
                 both, etcd.TxnRequest(compare=[requests.compare()], success=[{"request_range": read}])
             )
-        ours, theirs = [await events_of(each, removed.header.revision) for each in both]
+        ours, theirs = [await events_of(client, removed.header.revision) for client in both]
         assert len(theirs) > KEYS // 2
         assert ours == theirs
     assert large >= 10
@@ -118,7 +118,7 @@ async def events_of(caller, revision):
     assert (await stream.read()).created
     events = (await stream.read()).events
     stream.cancel()
-    return sorted(each.SerializeToString() for each in events)
+    return sorted(event.SerializeToString() for event in events)
 
 
 async def test_a_member_without_a_quorum_behaves_as_in_etcd(clusters):
@@ -132,26 +132,26 @@ async def test_a_member_without_a_quorum_behaves_as_in_etcd(clusters):
     await compare(both, etcd.RangeRequest(key=b"a"))  # both members have now applied everything
     kill_others()
     async with asyncio.timeout(HANG_S):
-        for each in both:
-            while (status := await send(each, etcd.StatusRequest())).leader:  # noqa: ASYNC110  # no event
+        for client in both:
+            while (status := await send(client, etcd.StatusRequest())).leader:  # noqa: ASYNC110  # no event
                 await asyncio.sleep(0.1)
             assert NO_LEADER[1] in status.errors
 
     drawn = []
     for _ in range(40):
         reads = [requests.range(now=True) for _ in range(3)]
-        for each in reads:
-            each.serializable = not requests.rarely()
-        steps = [{"request_range": each} for each in reads]
+        for read in reads:
+            read.serializable = not requests.rarely()
+        steps = [{"request_range": read} for read in reads]
         drawn += (
             reads[0],
             etcd.TxnRequest(compare=[requests.compare()], success=steps[:2], failure=steps[2:]),
         )
         _, request, _ = requests.draw()
-        if not needs_leader_only_here(request):
+        if not etcd_serves_stale(request):
             drawn.append(request)
     served = 0
-    responses = [await asyncio.gather(*(send(each, request) for request in drawn)) for each in both]
+    responses = [await asyncio.gather(*(send(client, request) for request in drawn)) for client in both]
     for request, ours, theirs in zip(drawn, *responses, strict=True):
         timed_out = isinstance(theirs, tuple) and re.search("timed out|deadline exceeded", theirs[1])
         assert comparable(request, ours) == comparable(request, NO_LEADER if timed_out else theirs), line(
@@ -161,15 +161,15 @@ async def test_a_member_without_a_quorum_behaves_as_in_etcd(clusters):
     assert 20 < served < len(drawn) - 20
 
     watch = etcd.WatchRequest(create_request=etcd.WatchCreateRequest(key=b"a"))
-    for each in both:
-        assert (await each.first(WATCH, watch, etcd.WatchResponse)).created
-        each.require_leader()
-        assert await each.first(WATCH, watch, etcd.WatchResponse) == NO_LEADER
+    for client in both:
+        assert (await client.first(WATCH, watch, etcd.WatchResponse)).created
+        client.require_leader()
+        assert await client.first(WATCH, watch, etcd.WatchResponse) == NO_LEADER
     for request in (*drawn, etcd.StatusRequest(), etcd.MemberListRequest()):
         assert await compare(both, request) == NO_LEADER
 
 
-def needs_leader_only_here(request):
-    """Whether etcd responds from a state that may be stale, although the client did not ask for that."""
+def etcd_serves_stale(request):
+    """Returns whether etcd serves the request from possibly stale state, although it is not serializable."""
     only_compares = isinstance(request, etcd.TxnRequest) and not (request.success or request.failure)
     return only_compares or isinstance(request, etcd.LeaseLeasesRequest)

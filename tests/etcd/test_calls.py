@@ -66,17 +66,17 @@ async def test_a_cancelled_lock_request_leaves_the_queue_without_an_error(node: 
     errors: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     caller = Caller(node.api.port)
-    for lease, answer, timeout_s in ((1, "header", 20), (2, "Deadline Exceeded", 0.5)):
+    for lease, expected, timeout_s in ((1, "header", 20), (2, "Deadline Exceeded", 0.5)):
         await caller.ask(
             f"{LEASE}/LeaseGrant", etcd.LeaseGrantRequest(ID=lease, TTL=60), etcd.LeaseGrantResponse
         )
         request = etcd.LockRequest(name=b"l", lease=lease)
         response = await caller.ask("/v3lockpb.Lock/Lock", request, etcd.LockResponse, timeout_s=timeout_s)
-        assert answer in str(response)
+        assert expected in str(response)
     await until(lambda: [item.key for item in node.consensus.machine.scan(b"", None, 9)] == [b"l/1"])
     await caller.close()
     await node.api.close()  # all tasks end
-    gc.collect()  # then their exceptions are reported
+    gc.collect()  # so that their exceptions are reported
     assert errors == []
 
 
@@ -87,12 +87,12 @@ async def test_range_gets_a_response_while_the_leader_holds_a_read_lease(node: N
     caller = Caller(node.api.port)
     response = await caller.ask(RANGE, etcd.RangeRequest(key=b"a", **fields), etcd.RangeResponse)
     await caller.close()
-    assert [each.key for each in response.kvs] == [b"a"]
+    assert [kv.key for kv in response.kvs] == [b"a"]
     assert (await node.http("GET", "/v1/kv/a")).body == b"1"
 
 
 async def test_the_grpc_health_check_reports_serving(node: Node) -> None:
-    """Kubernetes sends it to a container, for example."""
+    """Kubernetes uses it for gRPC probes, for example."""
     caller = Caller(node.api.port)
     response = [
         await caller.ask("/grpc.health.v1.Health/Check", request, etcd.HealthCheckResponse)
@@ -104,10 +104,10 @@ async def test_the_grpc_health_check_reports_serving(node: Node) -> None:
 
 async def test_health_checks_the_cluster_or_only_the_node(node: Node) -> None:
     """The requests are those of kubeadm's probes for etcd."""
-    alone = "/health?exclude=NOSPACE&serializable=true"
-    assert [(await node.http("GET", path)).status for path in ("/health", alone)] == [200, 200]
+    node_only = "/health?exclude=NOSPACE&serializable=true"
+    assert [(await node.http("GET", path)).status for path in ("/health", node_only)] == [200, 200]
     node.consensus.ready = False
-    assert [(await node.http("GET", path)).status for path in ("/health", alone)] == [503, 200]
+    assert [(await node.http("GET", path)).status for path in ("/health", node_only)] == [503, 200]
 
 
 async def test_a_watch_continues_after_the_client_half_closes(node: Node) -> None:
@@ -158,10 +158,10 @@ async def test_a_transaction_reads_a_bounded_number_of_keys(
     put = etcd.RequestOp(request_put=etcd.PutRequest(key=b"b"))
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", keys_only=True))
     now = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", revision=5))
-    for asked, allowed in (((read, put), True), ((read, read, put), False), ((now, now), True)):
-        response = await caller.ask(TXN, etcd.TxnRequest(success=asked), etcd.TxnResponse)
+    for steps, allowed in (((read, put), True), ((read, read, put), False), ((now, now), True)):
+        response = await caller.ask(TXN, etcd.TxnRequest(success=steps), etcd.TxnResponse)
         assert response.succeeded if allowed else response[0] == Code.INVALID_ARGUMENT
-    assert node.service.machine.revision == 6  # that of the first put
+    assert node.service.machine.revision == 6  # the revision of the first put
     await caller.close()
 
 

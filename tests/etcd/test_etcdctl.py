@@ -124,7 +124,7 @@ class Etcdctl:
     async def check(self, table):
         """Runs each line on the next member. A command after `!` must fail."""
         for number, row in enumerate(table.strip().splitlines()):
-            command, expected = (each.strip() for each in row.split("=>"))
+            command, expected = (part.strip() for part in row.split("=>"))
             command, endpoint = command.format(**self.variables), self.endpoints[number % len(self.endpoints)]
             output = await self.run(command.lstrip("!"), fails=command.startswith("!"), endpoint=endpoint)
             match = re.fullmatch(expected, output)
@@ -189,10 +189,14 @@ async def check_streams(etcdctl):
 
 async def check_move_leader(etcdctl):
     async def statuses():
-        return [each["Status"] for each in json.loads(await etcdctl.run("endpoint status --cluster -w json"))]
+        return [
+            entry["Status"] for entry in json.loads(await etcdctl.run("endpoint status --cluster -w json"))
+        ]
 
     target = next(
-        each for status in await statuses() if (each := status["header"]["member_id"]) != status["leader"]
+        member_id
+        for status in await statuses()
+        if (member_id := status["header"]["member_id"]) != status["leader"]
     )
     assert "Leadership transferred" in await etcdctl.run(
         f"move-leader {target:x}", endpoint=",".join(etcdctl.endpoints)

@@ -93,8 +93,8 @@ async def test_etcd_clients_are_never_redirected(node: Node) -> None:
     await follower.close()
 
 
-async def node_whose_range(monkeypatch: pytest.MonkeyPatch, **fields: Any) -> Node:
-    table = [replace(each, plan=None, **fields) if each.path == RANGE else each for each in methods()]
+async def node_with_range_handler(monkeypatch: pytest.MonkeyPatch, **fields: Any) -> Node:
+    table = [replace(method, plan=None, **fields) if method.path == RANGE else method for method in methods()]
     monkeypatch.setattr(gateway, "methods", lambda: table)
     return await start_node(Limits(), other=etcd_api())
 
@@ -103,23 +103,25 @@ async def node_whose_range(monkeypatch: pytest.MonkeyPatch, **fields: Any) -> No
 async def test_a_streamed_response_is_made_only_as_fast_as_it_is_read(
     monkeypatch: pytest.MonkeyPatch, single: bool
 ) -> None:
-    made = 0
+    produced = 0
 
     async def chunks(*_: object) -> AsyncIterator[bytes]:
-        nonlocal made
+        nonlocal produced
         for _ in range(20):
-            made += 1
+            produced += 1
             yield CHUNK
 
     async def large(*_: object) -> LargeMessage:
         return LargeMessage(20 * len(CHUNK), chunks())
 
-    node = await node_whose_range(monkeypatch, **({"handler": large} if single else {"responses": chunks}))
+    node = await node_with_range_handler(
+        monkeypatch, **({"handler": large} if single else {"responses": chunks})
+    )
     async with Client("127.0.0.1", node.api.port) as client:
         stream = client.open(grpc_headers(RANGE))
         await client.send(stream, framed(b""), ends=True)
         await until(lambda: node.api.memory.taken)  # the client's window of 64 KiB is full
-        assert made == 2
+        assert produced == 2
         response = await client.response(stream)
     messages, rest = split_messages(response.body, 1 << 20)
     assert [message for message, _ in messages] == ([CHUNK * 20] if single else [CHUNK] * 20)
@@ -140,7 +142,7 @@ async def test_an_error_in_a_stream_of_responses_becomes_its_status(
             yield b"message"
         raise error
 
-    node = await node_whose_range(monkeypatch, responses=responses)
+    node = await node_with_range_handler(monkeypatch, responses=responses)
     async with Client("127.0.0.1", node.api.port) as client:
         response = await client.grpc(RANGE, framed(b""))
     assert (response.body, response.trailers["grpc-status"]) == (framed(b"message") * sent, str(int(code)))

@@ -17,14 +17,14 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, Client
 from tests.campaigns.network import Network
 from tests.documentation.walk import RAFTKV_RUNS, Walk
-from tests.kubernetes import PLACES
+from tests.kubernetes import SEARCH_PATH
 from tests.kubernetes.control_plane import ADMIN, MISSING, ControlPlane
 
 PAGE = Path(__file__).parents[2] / "docs" / "kubernetes-on-raftkv.md"
 
 PODS_MAX = 500
 MACHINES = 5
-AT_ONCE = 32
+CONCURRENCY = 32
 PAGE_MAX = 300
 HEARTBEAT_S = 10.0
 TIMEOUT_S = 600.0
@@ -69,13 +69,13 @@ async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
             Client(nodes.api_urls(), token=nodes.token, tls=nodes.client_tls) as raftkv,
         ):
             await service_accounts(kubernetes, tmp_path)
-            await keep_config_maps(config_maps, kubernetes, nodes, raftkv)
+            await check_config_maps(config_maps, kubernetes, nodes, raftkv)
             await run_deployment(pods, kubernetes, nodes, raftkv)
 
 
 def test_the_documented_kubernetes_setup_survives_leader_loss(tmp_path: Path) -> None:
     """Runs in a network namespace, where the API server's port is free."""
-    path = os.pathsep.join([str(Path(sys.executable).parent), PLACES])
+    path = os.pathsep.join([str(Path(sys.executable).parent), SEARCH_PATH])
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": path}) as walk:
         assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 10
 
@@ -83,12 +83,17 @@ def test_the_documented_kubernetes_setup_survives_leader_loss(tmp_path: Path) ->
 async def service_accounts(kubernetes: ControlPlane, directory: Path) -> None:
     """A second raftkv authenticates service accounts, and fetches only keys from the API server."""
     issuer, path = "https://kubernetes.default.svc", f"{DEFAULT}/serviceaccounts/default/token"
-    shown = directory / "shown"
-    shown.write_text(ADMIN)
-    arguments = ["--issuer", f"{issuer}={kubernetes.url}/openid/v1/jwks", "--issuer-token-file", str(shown)]
+    output_path = directory / "shown"
+    output_path.write_text(ADMIN)
+    arguments = [
+        "--issuer",
+        f"{issuer}={kubernetes.url}/openid/v1/jwks",
+        "--issuer-token-file",
+        str(output_path),
+    ]
     arguments += ["--issuer-ca", str(directory / "kubernetes" / "ca.pem")]
     tokens = [
-        (await kubernetes.ask("POST", path, {"spec": {"audiences": audiences}}))["status"]["token"]
+        (await kubernetes.request("POST", path, {"spec": {"audiences": audiences}}))["status"]["token"]
         for audiences in (["raftkv"], None)
     ]
     with LocalCluster(
@@ -106,10 +111,12 @@ async def service_accounts(kubernetes: ControlPlane, directory: Path) -> None:
                 await for_the_api_server.put("pods/1", "here")
 
 
-async def keep_config_maps(count: int, kubernetes: ControlPlane, nodes: LocalCluster, raftkv: Client) -> None:
+async def check_config_maps(
+    count: int, kubernetes: ControlPlane, nodes: LocalCluster, raftkv: Client
+) -> None:
     """Config maps are written, listed in pages and watched. Each appears once, in the same order."""
     names = {f"settings-{number:04}" for number in range(count)}
-    before = (await kubernetes.ask("GET", f"{DEFAULT}/configmaps"))["metadata"]["resourceVersion"]
+    before = (await kubernetes.request("GET", f"{DEFAULT}/configmaps"))["metadata"]["resourceVersion"]
     watch_task = asyncio.create_task(watched_revisions(kubernetes, f"{DEFAULT}/configmaps", before, names))
     waiting = sorted(names, reverse=True)
 
@@ -118,44 +125,44 @@ async def keep_config_maps(count: int, kubernetes: ControlPlane, nodes: LocalClu
             name = waiting.pop()
             if len(waiting) == count // 2:
                 replace_leader(nodes)
-            response = await kubernetes.ask(
+            response = await kubernetes.request(
                 "POST", f"{DEFAULT}/configmaps", {"metadata": {"name": name}, "data": {"name": name}}
             )
             assert response.get("data") == {"name": name} or response["reason"] == "AlreadyExists", response
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(AT_ONCE):
+        for _ in range(CONCURRENCY):
             group.create_task(write())
     listed = {}
     async for page in kubernetes.pages(f"{DEFAULT}/configmaps", PAGE_MAX):
         assert len(page) <= PAGE_MAX
-        listed |= {each["metadata"]["name"]: each["metadata"]["resourceVersion"] for each in page}
+        listed |= {item["metadata"]["name"]: item["metadata"]["resourceVersion"] for item in page}
     assert names <= listed.keys()
     revisions = await watch_task
     assert revisions == {name: listed[name] for name in names}
     assert list(revisions.values()) == sorted(revisions.values(), key=int)
-    ours = [item.key async for item in raftkv.export("/registry/configmaps/default/settings-")]
-    assert len(ours) == count
+    stored = [item.key async for item in raftkv.export("/registry/configmaps/default/settings-")]
+    assert len(stored) == count
 
 
 async def watched_revisions(
     kubernetes: ControlPlane, path: str, revision: str, names: set[str]
 ) -> dict[str, str]:
     """Returns the revision of each object, in the order in which the watch reported them."""
-    found: dict[str, str] = {}
+    revisions: dict[str, str] = {}
     async for event in kubernetes.watch(path, revision):
         name = event["object"]["metadata"]["name"]
         if name in names:
             assert event["type"] == "ADDED"
-            assert name not in found
-            found[name] = event["object"]["metadata"]["resourceVersion"]
-            if len(found) == len(names):
+            assert name not in revisions
+            revisions[name] = event["object"]["metadata"]["resourceVersion"]
+            if len(revisions) == len(names):
                 break
-    return found
+    return revisions
 
 
 async def run_deployment(count: int, kubernetes: ControlPlane, nodes: LocalCluster, raftkv: Client) -> None:
-    """Controllers create the pods and the scheduler places them, even when raftkv loses its leader."""
+    """Controllers create pods and the scheduler assigns them, even when raftkv loses its leader."""
     container = {"name": "main", "image": "none"}
     deployment = {
         "metadata": {"name": "trial"},
@@ -166,21 +173,21 @@ async def run_deployment(count: int, kubernetes: ControlPlane, nodes: LocalClust
         },
     }
     async with machines(kubernetes):
-        response = await kubernetes.ask("POST", DEPLOYMENTS, deployment)
+        response = await kubernetes.request("POST", DEPLOYMENTS, deployment)
         assert response["kind"] == "Deployment", response
         await until_ready(kubernetes, at_least=count // 5)
         replace_leader(nodes)
         await until_ready(kubernetes, at_least=count)
-        await kubernetes.ask("PATCH", f"{DEPLOYMENTS}/trial", {"spec": {"replicas": 0}}, MERGE)
+        await kubernetes.request("PATCH", f"{DEPLOYMENTS}/trial", {"spec": {"replicas": 0}}, MERGE)
         replace_leader(nodes)
-        while (await kubernetes.ask("GET", f"{DEFAULT}/pods?limit=1"))["items"]:  # noqa: ASYNC110  # no event to wait for
+        while (await kubernetes.request("GET", f"{DEFAULT}/pods?limit=1"))["items"]:  # noqa: ASYNC110  # no event to wait for
             await asyncio.sleep(0.2)
     assert [item.key async for item in raftkv.export("/registry/pods/default/")] == []
 
 
 async def until_ready(kubernetes: ControlPlane, *, at_least: int) -> None:
     while True:
-        status = (await kubernetes.ask("GET", f"{DEPLOYMENTS}/trial"))["status"]
+        status = (await kubernetes.request("GET", f"{DEPLOYMENTS}/trial"))["status"]
         if status.get("readyReplicas", 0) >= at_least:
             return
         await asyncio.sleep(0.2)
@@ -193,17 +200,20 @@ def replace_leader(nodes: LocalCluster) -> None:
     nodes.start(leader)
 
 
-# --- machines that only say that their pods run ----------------------------------------------------------
+# --- fake kubelets, which only report status -------------------------------------------------------------
 
 
 @asynccontextmanager
 async def machines(kubernetes: ControlPlane) -> AsyncIterator[None]:
     names = [f"machine-{number}" for number in range(MACHINES)]
     for name in names:
-        await kubernetes.ask("POST", "/api/v1/nodes", {"metadata": {"name": name}})
+        await kubernetes.request("POST", "/api/v1/nodes", {"metadata": {"name": name}})
         size = {"cpu": "64", "memory": "256Gi", "pods": str(PODS_MAX)}
         await heartbeat(kubernetes, name, {"capacity": size, "allocatable": size})
-    tasks = [asyncio.create_task(run_pods(kubernetes)), asyncio.create_task(beat(kubernetes, names))]
+    tasks = [
+        asyncio.create_task(run_pods(kubernetes)),
+        asyncio.create_task(send_heartbeats(kubernetes, names)),
+    ]
     try:
         yield
     finally:
@@ -213,18 +223,18 @@ async def machines(kubernetes: ControlPlane) -> AsyncIterator[None]:
             assert isinstance(result, asyncio.CancelledError), result
 
 
-async def beat(kubernetes: ControlPlane, names: list[str]) -> None:
+async def send_heartbeats(kubernetes: ControlPlane, names: list[str]) -> None:
     while True:
         await asyncio.sleep(HEARTBEAT_S)
         for name in names:
             await heartbeat(kubernetes, name, {})
 
 
-async def heartbeat(kubernetes: ControlPlane, name: str, more: dict[str, Any]) -> None:
+async def heartbeat(kubernetes: ControlPlane, name: str, extra: dict[str, Any]) -> None:
     now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     ready = {"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": now}
-    done = await kubernetes.ask(
-        "PATCH", f"/api/v1/nodes/{name}/status", {"status": {**more, "conditions": [ready]}}, MERGE
+    done = await kubernetes.request(
+        "PATCH", f"/api/v1/nodes/{name}/status", {"status": {**extra, "conditions": [ready]}}, MERGE
     )
     assert done["kind"] == "Node", done
 
@@ -232,24 +242,24 @@ async def heartbeat(kubernetes: ControlPlane, name: str, more: dict[str, Any]) -
 async def run_pods(kubernetes: ControlPlane) -> None:
     """Advances each scheduled pod by one step."""
     done: set[tuple[str, str]] = set()
-    response = await kubernetes.ask("GET", f"{DEFAULT}/pods")
+    response = await kubernetes.request("GET", f"{DEFAULT}/pods")
     assert response["items"] == []
     async with asyncio.TaskGroup() as group:
-        room = asyncio.Semaphore(AT_ONCE)
+        semaphore = asyncio.Semaphore(CONCURRENCY)
         async for event in kubernetes.watch(f"{DEFAULT}/pods", response["metadata"]["resourceVersion"]):
             pod = event["object"]
             step = "end" if "deletionTimestamp" in pod["metadata"] else "run"
             key = (step, pod["metadata"]["uid"])
             if event["type"] != "DELETED" and "nodeName" in pod["spec"] and key not in done:
                 done.add(key)
-                group.create_task(advance(kubernetes, pod["metadata"]["name"], step, room))
+                group.create_task(advance(kubernetes, pod["metadata"]["name"], step, semaphore))
 
 
-async def advance(kubernetes: ControlPlane, name: str, step: str, room: asyncio.Semaphore) -> None:
-    async with room:
+async def advance(kubernetes: ControlPlane, name: str, step: str, semaphore: asyncio.Semaphore) -> None:
+    async with semaphore:
         if step == "end":
-            await kubernetes.ask("DELETE", f"{DEFAULT}/pods/{name}?gracePeriodSeconds=0")
+            await kubernetes.request("DELETE", f"{DEFAULT}/pods/{name}?gracePeriodSeconds=0")
         else:
             ready = [{"type": kind, "status": "True"} for kind in ("Ready", "ContainersReady")]
             status = {"phase": "Running", "conditions": ready}
-            await kubernetes.ask("PATCH", f"{DEFAULT}/pods/{name}/status", {"status": status}, MERGE)
+            await kubernetes.request("PATCH", f"{DEFAULT}/pods/{name}/status", {"status": status}, MERGE)

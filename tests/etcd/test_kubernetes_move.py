@@ -24,13 +24,13 @@ DEFAULT = "/api/v1/namespaces/default"
 CONFIG_MAPS = 200
 PODS = 10
 # The control plane itself replaces or changes these when it restarts.
-OWN = {"leases.coordination.k8s.io", "events", "events.events.k8s.io", "componentstatuses"}
+VOLATILE = {"leases.coordination.k8s.io", "events", "events.events.k8s.io", "componentstatuses"}
 
 
 async def output(*command):
-    done = await asyncio.to_thread(subprocess.run, list(map(str, command)), capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = await asyncio.to_thread(subprocess.run, list(map(str, command)), capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 async def objects(kubernetes):
@@ -40,9 +40,9 @@ async def objects(kubernetes):
         f"--kubeconfig={kubernetes.admin}",
         f"--cache-dir={kubernetes.admin.parent}",
     )
-    resources = set((await output(*kubectl, "api-resources", "--verbs=list", "-o=name")).split()) - OWN
+    resources = set((await output(*kubectl, "api-resources", "--verbs=list", "-o=name")).split()) - VOLATILE
     listed = json.loads(await output(*kubectl, "get", ",".join(sorted(resources)), "-A", "-o=json"))
-    return {each["metadata"]["uid"]: each for each in listed["items"]}
+    return {item["metadata"]["uid"]: item for item in listed["items"]}
 
 
 async def create_objects(kubernetes, name):
@@ -55,21 +55,21 @@ async def create_objects(kubernetes, name):
         (f"{DEFAULT}/secrets", 0, {"data": {"binary": "AP8="}}),
         ("/apis/apps/v1/namespaces/default/deployments", 0, {"spec": deployment}),
     ):
-        created = await kubernetes.ask("POST", path, {"metadata": {"name": f"{name}-{suffix}"}, **body})
+        created = await kubernetes.request("POST", path, {"metadata": {"name": f"{name}-{suffix}"}, **body})
         assert created["kind"] != "Status" or created["reason"] == "AlreadyExists", created
     pods = f"{DEFAULT}/pods?labelSelector=app%3D{name}"
     async with asyncio.timeout(HANG_S):
-        while len((await kubernetes.ask("GET", pods))["items"]) < PODS:  # noqa: ASYNC110  # polling is simpler
+        while len((await kubernetes.request("GET", pods))["items"]) < PODS:  # noqa: ASYNC110  # polling is simpler
             await asyncio.sleep(0.2)
 
 
-def lasting(found):
+def stable_fields(actual):
     """Returns the objects without what controllers may update at any time."""
     return {
-        uid: {**each, "status": None, "metadata": {**each["metadata"], "resourceVersion": None}}
-        if "status" in each
-        else each
-        for uid, each in found.items()
+        uid: {**item, "status": None, "metadata": {**item["metadata"], "resourceVersion": None}}
+        if "status" in item
+        else item
+        for uid, item in actual.items()
     }
 
 
@@ -83,12 +83,12 @@ async def test_kubernetes_has_all_of_its_objects_after_each_move(tmp_path):
         """Checks the objects on this store, adds some, and saves a snapshot after Kubernetes has stopped."""
         urls = [f"http://127.0.0.1:{port}" for port in ports]
         async with ControlPlane(tmp_path / f"kubernetes-{name}", urls) as kubernetes:
-            found = lasting(await objects(kubernetes))
-            assert {uid: found.get(uid) for uid in expected} == expected
+            actual = stable_fields(await objects(kubernetes))
+            assert {uid: actual.get(uid) for uid in expected} == expected
             await create_objects(kubernetes, name)
-            found = lasting(await objects(kubernetes))
-            assert len(found) > len(expected) + CONFIG_MAPS + PODS
-            expected.update(found)
+            actual = stable_fields(await objects(kubernetes))
+            assert len(actual) > len(expected) + CONFIG_MAPS + PODS
+            expected.update(actual)
         print(f"{name}: {len(expected)} objects")
         await output(etcdctl, f"--endpoints={urls[0]}", "snapshot", "save", tmp_path / f"{name}.db")
 

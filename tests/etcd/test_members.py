@@ -29,9 +29,9 @@ class Cluster:
     async def member(self, member_id, condition=lambda member: True):
         async with asyncio.timeout(HANG_S):
             while True:
-                for each in (await self.call("MemberList", linearizable=True)).members:
-                    if member_id == each.ID and condition(each):
-                        return each
+                for entry in (await self.call("MemberList", linearizable=True)).members:
+                    if member_id == entry.ID and condition(entry):
+                        return entry
 
 
 async def test_member_is_added_by_address_and_keeps_its_id(tmp_path):
@@ -65,12 +65,12 @@ async def test_member_is_added_by_address_and_keeps_its_id(tmp_path):
                 while await cluster.call("MemberPromote", ID=added.ID) == errors.LEARNER_NOT_READY:
                     pass
             assert await cluster.call("MemberPromote", ID=added.ID) == errors.NOT_A_LEARNER
-            own = Cluster(base + 30)
-            assert (await own.call("MemberList", linearizable=True)).header.member_id == added.ID
-            await own.caller.close()
+            new_member = Cluster(base + 30)
+            assert (await new_member.call("MemberList", linearizable=True)).header.member_id == added.ID
+            await new_member.caller.close()
 
             updated = await cluster.call("MemberUpdate", ID=added.ID, peerURLs=[f"http://{api}"])
-            assert [f"http://{api}"] in [list(each.peerURLs) for each in updated.members]
+            assert [f"http://{api}"] in [list(member.peerURLs) for member in updated.members]
             assert len((await cluster.call("MemberRemove", ID=added.ID)).members) == 3
             assert await cluster.call("MemberRemove", ID=added.ID) == errors.NO_MEMBER
         finally:

@@ -62,7 +62,9 @@ async def test_metrics_count_grpc_calls_by_method_and_code(node):
 
     def total(name, **labels):
         return sum(
-            each.value for each in samples if each.name == name and labels.items() <= each.labels.items()
+            candidate.value
+            for candidate in samples
+            if candidate.name == name and labels.items() <= candidate.labels.items()
         )
 
     assert total("grpc_server_handled_total", grpc_method="Put", grpc_code="OK", grpc_type="unary") == 1
@@ -81,7 +83,7 @@ async def test_hash_of_a_revision_does_not_change_with_later_writes(node):
         await caller.ask(PUT, etcd.PutRequest(key=key, value=key), etcd.PutResponse)
     before = await caller.ask(path, etcd.HashKVRequest(), etcd.HashKVResponse)
     await caller.ask(PUT, etcd.PutRequest(key=b"a", value=b"later"), etcd.PutResponse)
-    then = await caller.ask(path, etcd.HashKVRequest(revision=before.header.revision), etcd.HashKVResponse)
+    past = await caller.ask(path, etcd.HashKVRequest(revision=before.header.revision), etcd.HashKVResponse)
     now = await caller.ask(path, etcd.HashKVRequest(), etcd.HashKVResponse)
     await caller.close()
-    assert then.hash == before.hash != now.hash
+    assert past.hash == before.hash != now.hash

@@ -36,7 +36,7 @@ def test_the_documented_migration_from_etcd_works(tmp_path: Path) -> None:
         assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 8
 
 
-class Line:
+class Proxy:
     """A proxy between the command and etcd. `cut` breaks every connection."""
 
     def __init__(self, port: int) -> None:
@@ -50,9 +50,9 @@ class Line:
     async def handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._to)
         self._writers |= {writer, far_writer}
-        await asyncio.gather(self._pass(reader, far_writer), self._pass(far_reader, writer))
+        await asyncio.gather(self._forward(reader, far_writer), self._forward(far_reader, writer))
 
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
             while data := await reader.read(1 << 16):
                 writer.write(data)
@@ -62,8 +62,8 @@ class Line:
 
 
 @asynccontextmanager
-async def line_to(port: int) -> AsyncIterator[tuple[Line, int]]:
-    line = Line(port)
+async def proxy_to(port: int) -> AsyncIterator[tuple[Proxy, int]]:
+    line = Proxy(port)
     async with await asyncio.start_server(line.handle, "127.0.0.1", 0) as server:
         yield line, server.sockets[0].getsockname()[1]
         line.cut()
@@ -77,7 +77,7 @@ async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) ->
         async with (
             asyncio.timeout(4 * TIMEOUT_S),
             real_etcd(tmp_path) as port,
-            line_to(port) as (line, near),
+            proxy_to(port) as (line, near),
         ):
             theirs = Caller(port)
             writer = Writer(theirs, Random(5))
@@ -105,12 +105,12 @@ async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) ->
                     assert command.returncode is None, (await command.stderr.read()).decode()
                     await asyncio.sleep(0.1)
                 command.send_signal(signal.SIGTERM)
-                said, problems = await command.communicate()
+                output, problems = await command.communicate()
                 assert command.returncode == 0, problems.decode()
-                found = await everything(theirs)
-                assert said.decode().endswith(f": {len(found)}\n")
-                assert await everything(ours) == found
-                for lease in {each[2] for each in found} - {0}:
+                expected = await everything(theirs)
+                assert output.decode().endswith(f": {len(expected)}\n")
+                assert await everything(ours) == expected
+                for lease in {entry[2] for entry in expected} - {0}:
                     left = await ours.ask(*time_to_live(lease))
                     assert (left.grantedTTL, left.TTL > 0) == (LEASE_SECONDS, True)
             finally:
@@ -142,9 +142,9 @@ class Writer:
             first = self._key()
             await self._caller.ask(*delete(first, first + b"\xff"))
         elif kind < 0.98:
-            both = [etcd.RequestOp(request_put=put(self._key(), b"together")[1]) for _ in range(2)]
+            puts = [etcd.RequestOp(request_put=put(self._key(), b"together")[1]) for _ in range(2)]
             txn = etcd.TxnRequest(
-                success=both if both[0].request_put.key != both[1].request_put.key else both[:1]
+                success=puts if puts[0].request_put.key != puts[1].request_put.key else puts[:1]
             )
             await self._caller.ask("/etcdserverpb.KV/Txn", txn, etcd.TxnResponse)
         else:
@@ -190,4 +190,4 @@ def time_to_live(lease: int) -> Call:
 async def everything(caller: Caller) -> list[tuple[bytes, bytes, int]]:
     request = etcd.RangeRequest(key=b"\0", range_end=b"\0")
     response = await caller.ask("/etcdserverpb.KV/Range", request, etcd.RangeResponse)
-    return [(each.key, each.value, each.lease) for each in response.kvs]
+    return [(kv.key, kv.value, kv.lease) for kv in response.kvs]

@@ -26,35 +26,35 @@ pytestmark = pytest.mark.skipif(ETCDCTL is None, reason="needs the package etcd-
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory: Path = tmp_path_factory.mktemp("etcd")
-    with LocalCluster(directory, base_port=find_base_port(), tls=True, auth=True) as made:
-        made.start_all()
-        made.wait_ready()
-        yield made
+    with LocalCluster(directory, base_port=find_base_port(), tls=True, auth=True) as instance:
+        instance.start_all()
+        instance.wait_ready()
+        yield instance
 
 
-async def start(nodes: LocalCluster, name: str, *words: str) -> asyncio.subprocess.Process:
+async def start(nodes: LocalCluster, name: str, *args: str) -> asyncio.subprocess.Process:
     """Starts etcdctl against one node."""
     assert ETCDCTL is not None
     assert nodes.token is not None
     _, user, secret = nodes.token.split("_", 2)
     return await asyncio.create_subprocess_exec(
         *(ETCDCTL, "--endpoints", urlsplit(nodes.api_url(name)).netloc, "--user", f"{user}:{secret}"),
-        *("--cacert", str(nodes.tls_dir / "ca.pem"), "--command-timeout", "30s", *words),
+        *("--cacert", str(nodes.tls_dir / "ca.pem"), "--command-timeout", "30s", *args),
         env={**os.environ, "ETCDCTL_API": "3"},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
 
 
-async def run(nodes: LocalCluster, name: str, *words: str) -> str:
-    process = await start(nodes, name, *words)
+async def run(nodes: LocalCluster, name: str, *args: str) -> str:
+    process = await start(nodes, name, *args)
     out, problems = await process.communicate()
     assert process.returncode == 0, problems.decode()
     return out.decode()
 
 
-async def table(nodes: LocalCluster, name: str, *words: str) -> Any:
-    return json.loads(await run(nodes, name, *words, "-w", "json"))
+async def table(nodes: LocalCluster, name: str, *args: str) -> Any:
+    return json.loads(await run(nodes, name, *args, "-w", "json"))
 
 
 def client_of(nodes: LocalCluster) -> Client:
@@ -69,10 +69,10 @@ async def test_etcdctl_works_at_every_node(nodes: LocalCluster) -> None:
         await client.put("ours", "1")
         assert await run(nodes, "n2", "get", "--print-value-only", "ours") == "1\n"
         members = (await table(nodes, "n3", "member", "list"))["members"]
-        assert sorted(each["name"] for each in members) == list(nodes.names)
-        assert members == sorted(members, key=lambda each: each["ID"])  # as in etcd
+        assert sorted(member["name"] for member in members) == list(nodes.names)
+        assert members == sorted(members, key=lambda member: member["ID"])  # as in etcd
         status = (await table(nodes, "n3", "endpoint", "status"))[0]["Status"]
-        leader = next(each for each in members if each["ID"] == status["leader"])
+        leader = next(member for member in members if member["ID"] == status["leader"])
         assert leader["name"] == nodes.wait_leader()
         lease = (await run(nodes, "n2", "lease", "grant", "500")).split()[1]
         await run(nodes, "n1", "put", "--lease", lease, "leased", "x")
@@ -82,7 +82,7 @@ async def test_etcdctl_works_at_every_node(nodes: LocalCluster) -> None:
 
 
 async def test_locks_of_both_apis_exclude_each_other(nodes: LocalCluster) -> None:
-    """etcdctl waits for a lock that our client holds, and then it is the other way round."""
+    """etcdctl waits for a lock that our client holds, and vice versa."""
     async with asyncio.timeout(4 * TIMEOUT_S), client_of(nodes) as client:
         async with client.lock("shared", ttl_s=30):
             waiting = await start(nodes, "n2", "lock", "shared")

@@ -13,7 +13,7 @@ import pytest
 from raftkv.config.limits import Limits
 from raftkv.etcd.api import etcd_api
 from tests.campaigns import failover
-from tests.campaigns.failover import Commit, judge
+from tests.campaigns.failover import Commit, check_commits
 from tests.campaigns.network import Network
 from tests.campaigns.postgres import unavailable
 from tests.contract.conftest import start_node
@@ -25,8 +25,8 @@ LEFT_OUT = {"^sudo apt-get install": "scripts/test has installed them"}
 PATRONI = """#!/bin/sh
 exec setpriv --reuid postgres --regid postgres --clear-groups /usr/bin/patroni "$@"
 """
-WHY_NOT = unavailable()
-needs_patroni = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
+SKIP_REASON = unavailable()
+needs_patroni = pytest.mark.skipif(SKIP_REASON is not None, reason=str(SKIP_REASON))
 
 
 async def test_version_accepts_a_get_with_a_body() -> None:
@@ -36,8 +36,8 @@ async def test_version_accepts_a_get_with_a_body() -> None:
         async with aiohttp.ClientSession() as session:
             for path, name in (("version", "etcdserver"), ("health", "health")):
                 url = f"http://127.0.0.1:{node.api.port}/{path}"
-                async with session.get(url, data=b"{}") as answer:
-                    assert name in await answer.json()
+                async with session.get(url, data=b"{}") as response:
+                    assert name in await response.json()
     finally:
         await node.api.close()
 
@@ -54,7 +54,7 @@ AFTER = commit("b", 2, "db2", 2, 2, 3)
     ("third", "broken"),
     [
         (commit("c", 3, "db2", 2, 4, 5), ""),
-        (commit("c", 3, "db1", 1, 2.5, 5), ""),  # it had begun before the other database took a write
+        (commit("c", 3, "db1", 1, 2.5, 5), ""),  # It began before the other database accepted a write.
         (commit("c", 3, "db1", 1, 4, 5), "two primaries"),
         (commit("c", 3, "db3", 2, 4, 5), "two primaries on one timeline"),
         (commit("c", 2, "db2", 2, 4, 5), "a number was given twice"),
@@ -62,14 +62,14 @@ AFTER = commit("b", 2, "db2", 2, 2, 3)
 )
 def test_a_second_primary_is_detected(third: Commit, broken: str) -> None:
     commits = [BEFORE, AFTER, third]
-    found = judge(commits, {each.key: (each.counter, each.value) for each in commits})
-    assert len(found) == bool(broken)
-    assert all(each.startswith(broken) for each in found)
+    violations = check_commits(commits, {commit.key: (commit.counter, commit.value) for commit in commits})
+    assert len(violations) == bool(broken)
+    assert all(violation.startswith(broken) for violation in violations)
 
 
 def test_a_lost_transaction_is_detected() -> None:
-    (found,) = judge([BEFORE, AFTER], {"a": (0, 1)})
-    assert found.startswith("lost: Commit(key='b'")
+    (violation,) = check_commits([BEFORE, AFTER], {"a": (0, 1)})
+    assert violation.startswith("lost: Commit(key='b'")
 
 
 @pytest.mark.slow

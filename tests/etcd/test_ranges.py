@@ -91,10 +91,10 @@ async def test_at_level_5_ranges_of_any_size_are_read_compared_and_deleted_atomi
     await reach_level_5(node)
     await fill(node, 8)
     whole, part = {"key": b"p/", "range_end": b"p0"}, {"key": b"p/00003", "range_end": b"p/00005"}
-    reads = [{"request_range": each} for each in (part, whole, {"key": b"p/00001"}, {"key": b"q"})]
+    reads = [{"request_range": keys} for keys in (part, whole, {"key": b"p/00001"}, {"key": b"q"})]
     request = etcd.TxnRequest(compare=[{**whole, "target": "VERSION", "version": 1}], success=reads)
     response = await client.ask(f"{KV}/Txn", request, etcd.TxnResponse)
-    assert [len(each.response_range.kvs) for each in response.responses] == [2, 8, 1, 0]
+    assert [len(part.response_range.kvs) for part in response.responses] == [2, 8, 1, 0]
     for prev_kv in (True, False):
         await fill(node, 8)
         revision = node.service.machine.revision
@@ -138,7 +138,7 @@ async def test_a_streamed_response_equals_a_buffered_one(
     context = client.stream(f"{KV}/RangeStream", etcd.RangeRequest, etcd.KeyValue)
     await context.write(request)
     await context.done_writing()
-    chunks = [etcd.RangeResponse.FromString(each.key) async for each in context]
+    chunks = [etcd.RangeResponse.FromString(message.key) async for message in context]
     merged = etcd.RangeResponse()
     for chunk in chunks:
         merged.MergeFrom(chunk)
@@ -177,7 +177,7 @@ async def test_the_first_write_through_etcds_api_makes_the_history_last(node: No
 
 async def test_a_compaction_that_comes_too_late_raises_an_alarm(node: Node, client: Caller) -> None:
     async def alarms() -> list[str]:
-        return [each["name"] for each in (await node.http("GET", "/v1/status")).json["alarms"]]
+        return [alarm["name"] for alarm in (await node.http("GET", "/v1/status")).json["alarms"]]
 
     await reach_level_5(node)
     await fill(node, 5, bytes(400_000))

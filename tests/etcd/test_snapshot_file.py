@@ -71,7 +71,7 @@ def test_stale_tokens_do_not_return_from_a_file_that_has_been_through_etcd():
 
 
 sized = st.tuples(st.binary(min_size=1, max_size=4), st.sampled_from([1, 1, 50, 700, 5000]))
-blobs = sized.map(lambda each: each[0] * each[1])
+blobs = sized.map(lambda pair: pair[0] * pair[1])
 
 
 @given(
@@ -119,8 +119,8 @@ def test_damage_anywhere_is_rejected():
 def test_restore_names_what_is_wrong_with_a_file(tmp_path, content, options, exit_code, message):
     if content is not None:
         (tmp_path / "db").write_bytes(content)
-    words = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / "data"), *options]
-    result = CliRunner().invoke(cli, [*words, "--member", "n1=h:1,http://h:2"])
+    args = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / "data"), *options]
+    result = CliRunner().invoke(cli, [*args, "--member", "n1=h:1,http://h:2"])
     assert (result.exit_code, message in result.output) == (exit_code, True), result.output
     assert not (tmp_path / "data").exists()
 
@@ -129,18 +129,18 @@ def test_members_restored_from_different_files_are_different_clusters(tmp_path):
     def cluster_id(name, value):
         (tmp_path / "db").write_bytes(saved(machine_of([Put(b"key", value)])))
         members = [f"--member=n{n}=h{n}:1,http://h{n}:2" for n in (1, 2, 3)]
-        words = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / name), *members]
-        result = CliRunner().invoke(cli, [*words, "--only", name, "--new-cluster-id", "ab" * 16])
+        args = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / name), *members]
+        result = CliRunner().invoke(cli, [*args, "--only", name, "--new-cluster-id", "ab" * 16])
         return result.output.split(": cluster ")[1].split()[0]
 
     assert cluster_id("n1", b"same") == cluster_id("n2", b"same") != cluster_id("n3", b"other")
 
 
-async def etcdctl(*words):
+async def etcdctl(*args):
     environment = {**os.environ, "ETCDCTL_API": "3"}
-    command = ["etcdctl", "--dial-timeout=60s", "--command-timeout=60s", *map(str, words)]
-    done = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    command = ["etcdctl", "--dial-timeout=60s", "--command-timeout=60s", *map(str, args)]
+    result = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
 
 async def contents(port):
@@ -177,14 +177,14 @@ async def test_data_moves_from_etcd_to_raftkv_and_back(tmp_path):
         await etcdctl("--endpoints", f"127.0.0.1:{port}", "snapshot", "save", tmp_path / "etcd.db")
 
     port = find_base_port(1)
-    words = ["restore", f"--from={tmp_path}/etcd.db", f"--data-dir={tmp_path}/raftkv", f"--base-port={port}"]
-    result = CliRunner().invoke(cli, [*words, "--nodes=1"])
+    args = ["restore", f"--from={tmp_path}/etcd.db", f"--data-dir={tmp_path}/raftkv", f"--base-port={port}"]
+    result = CliRunner().invoke(cli, [*args, "--nodes=1"])
     assert result.exit_code == 0, result.output
     with LocalCluster(tmp_path / "raftkv", nodes=1, base_port=port) as cluster:
         cluster.start_all()
         await asyncio.to_thread(cluster.wait_ready)
-        revision, found = await contents(port)
-        assert found == expected
+        revision, items = await contents(port)
+        assert items == expected
         assert revision >= first_revision + 2
         await etcdctl("--endpoints", f"127.0.0.1:{port}", "snapshot", "save", tmp_path / "raftkv.db")
 

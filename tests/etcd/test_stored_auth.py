@@ -121,7 +121,7 @@ def test_the_copy_of_a_cluster_that_requires_tokens_is_not_open(tmp_path):
     ids=["not bcrypt", "too slow", "too many users", "too many permissions"],
 )
 def test_a_file_is_rejected_if_its_users_would_be_lost(bucket, records, message):
-    stored = {each.name.encode(): each.SerializeToString() for each in records}
+    stored = {record.name.encode(): record.SerializeToString() for record in records}
     with pytest.raises(ValueError, match=message):
         snapshot_file.load(database({b"key": {}, b"meta": {}, bucket: stored}))
 

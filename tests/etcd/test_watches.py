@@ -1,4 +1,4 @@
-"""etcd's `Watch`: progress, compaction, fragments, and members that are cut off."""
+"""Tests etcd's `Watch`: progress, compaction, fragments, and partitioned members."""
 
 from __future__ import annotations
 
@@ -174,7 +174,11 @@ async def test_a_large_revision_is_fragmented_on_request(node: Node, monkeypatch
         await stream.create(key=b"a", range_end=b"b", fragment=True)
         await write(node, Transaction((), tuple(Put(b"a%d" % n, b"x" * 200) for n in range(5)), ()))
         responses = [await stream.read() for _ in range(3)]
-    assert [(len(each.events), each.fragment) for each in responses] == [(2, True), (2, True), (1, False)]
+    assert [(len(response.events), response.fragment) for response in responses] == [
+        (2, True),
+        (2, True),
+        (1, False),
+    ]
 
 
 REVISIONS = st.integers(1, (1 << 63) - 1)

@@ -17,7 +17,7 @@ from tests.unit.backup_samples import opened
 
 def main(url: str, directory: str, term: int) -> None:
     local, store = DirectoryStore.open(Path(directory)), opened(open_bucket(url, {}))
-    snapshots = [each.id for each in local.list()]
+    snapshots = [manifest.id for manifest in local.list()]
     print("ready", flush=True)
     for _ in range(1_000):  # more than the test waits for
         for snapshot in snapshots:

@@ -1,12 +1,11 @@
-"""A workload that exercises every journal operation. The same seed stages the same records.
+"""A deterministic workload that exercises every journal operation.
 
 As a program, it uses a real directory and prints a line after each group commit:
 
     python -m tests.fault.journal_workload DIRECTORY SEED COMMITS
 
-Two of three group commits go without a thread where the disk can do that, as in a node.
-
-It imports nothing but the journal, so that a sweep can start it a hundred times.
+As in a node, two of three group commits use an asynchronous kernel sync if the disk supports it. The module
+imports only the journal, so that a sweep can start it a hundred times.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.wal import Batch, Wal
 
 SEGMENT_BYTES = 8192
-THREAD_EVERY = 3  # group commits, also where the kernel could sync
+THREAD_EVERY = 3  # Every third group commit uses a thread, even if the kernel could sync.
 LIVES = 3
 COMMITS = 10  # per run, by default
 KEYS = (b"one key" * 4, b"another" * 4)
@@ -63,7 +62,7 @@ def run(
         assert state_of(wal) == last
         for number in range(commits):
             for _ in range(rng.randint(1, 4)):
-                stage_something(wal, rng)
+                stage_random_record(wal, rng)
             while (batch := wal.cut()) is not None:
                 last = state_of(wal)
                 cut(last)
@@ -77,22 +76,22 @@ def run(
 
 def write_without_thread(wal: Wal, batch: Batch, wait: Callable[[], None] = lambda: None) -> bool:
     """Returns False if the caller must use `write` instead. Raises the same errors as `write`."""
-    told: list[JournalFailed | None] = []
-    if not wal.begin_write(batch, told.append):
+    results: list[JournalFailed | None] = []
+    if not wal.begin_write(batch, results.append):
         return False
-    while not told:
+    while not results:
         wait()
-    if told[0] is not None:
-        raise told[0]
+    if results[0] is not None:
+        raise results[0]
     return True
 
 
-def stage_something(wal: Wal, rng: random.Random) -> None:
+def stage_random_record(wal: Wal, rng: random.Random) -> None:
     term = wal.getCurrentTerm()
     match rng.choices(("add", "vote", "truncate", "compact", "reset", "clear"), (24, 4, 3, 3, 1, 0.3))[0]:
         case "add":
             for _ in range(rng.randint(1, 3)):
-                wal.add(a_payload(rng), wal[-1][1] + 1 if len(wal) else rng.randint(1, 9), term)
+                wal.add(random_payload(rng), wal[-1][1] + 1 if len(wal) else rng.randint(1, 9), term)
         case "vote":
             wal.setCurrentTerm(term + 1, rng.choice((None, "n1", "n2")))
         case "truncate" if len(wal) > 1:
@@ -102,20 +101,20 @@ def stage_something(wal: Wal, rng: random.Random) -> None:
             wal.compact(index, wal[index - wal[0][1]][2])
         case "reset":
             wal.setCurrentTerm(term + 1, None)
-            wal.reset((wal[-1][1] if len(wal) else 0) + rng.randint(1, 50), term + 1, a_payload(rng))
+            wal.reset((wal[-1][1] if len(wal) else 0) + rng.randint(1, 50), term + 1, random_payload(rng))
         case "clear":
             wal.deleteEntriesFrom(0)
     # PySyncObj sets its commit index again with every message.
     wal.setRaftCommitIndex(rng.choice(wal[:])[1] if len(wal) else 1)
 
 
-def a_payload(rng: random.Random) -> bytes:
+def random_payload(rng: random.Random) -> bytes:
     size = rng.choice((0, 1, 30, 200, 700, 1500, 5000))
     return rng.choice((bytes(size), rng.randbytes(size), b"RKVF" * (size // 4)))
 
 
 class Loop:
-    """As much of an event loop as `KernelSync` needs."""
+    """The minimal event loop that `KernelSync` needs."""
 
     def add_reader(self, descriptor: int, callback: Callable[[], object]) -> None:
         self._descriptor, self._callback = descriptor, callback

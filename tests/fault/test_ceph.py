@@ -41,7 +41,7 @@ OSD_TIMEOUT_S = 4
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
     options = {
         **rados_module.OPTIONS,
@@ -72,13 +72,13 @@ def local(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore.open(tmp_path / "local")
 
 
-class During:
+class FaultOnRead:
     """A local store that injects a fault into the cluster at one of its reads."""
 
-    def __init__(self, local: DirectoryStore, at: int, happens: Callable[[], object]) -> None:
+    def __init__(self, local: DirectoryStore, at: int, fault: Callable[[], object]) -> None:
         self._local = local
         self._left = at
-        self._happens = happens
+        self._fault = fault
         self.advice = local.advice
 
     def manifest(self, snapshot: str) -> Manifest:
@@ -90,7 +90,7 @@ class During:
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
         self._left -= 1
         if self._left == 0:
-            self._happens()
+            self._fault()
         return self._local.read_chunk(snapshot, number, offset, size)
 
 
@@ -99,11 +99,11 @@ def assert_intact(ceph: Ceph, location: Location, listed: list[Manifest]) -> Non
     bucket = RadosBucket(location)
     successor = opened(bucket)
     assert manifests(successor) == listed
-    for each in listed:
-        verify(successor, each.id)
+    for manifest in listed:
+        verify(successor, manifest.id)
     successor.prune(term=99)
     uploads = successor.catalogue().snapshots
-    expected = {name for each in uploads for name in each.objects() if name != each.pin_object}
+    expected = {name for upload in uploads for name in upload.objects() if name != upload.pin_object}
     assert ceph.object_names(location) - {"store", f"{CLUSTER}.catalogue"} == expected
     bucket.close()
 
@@ -117,12 +117,12 @@ def test_an_osd_restart_only_delays_publication(
     """It costs a retry if the restart takes longer than the call's timeout."""
     manifest = publish(local, a_machine(1))
 
-    def fall() -> None:
+    def restart_osd() -> None:
         ceph.run("kill-osd")
         threading.Thread(target=ceph.run, args=("start-osd",)).start()
 
     try:
-        store.publish(During(local, 4, fall), manifest.id, term=1, publisher="n1")
+        store.publish(FaultOnRead(local, 4, restart_osd), manifest.id, term=1, publisher="n1")
     except StoreUnavailable:
         store.publish(local, manifest.id, term=1, publisher="n1")
     assert_intact(ceph, location, [manifest])
@@ -133,7 +133,9 @@ def test_an_osd_outage_times_out_and_the_next_attempt_succeeds(
 ) -> None:
     manifest = publish(local, a_machine(1))
     with pytest.raises(StoreUnavailable, match="are its monitors and OSDs up") as caught:
-        store.publish(During(local, 4, lambda: ceph.run("kill-osd")), manifest.id, term=1, publisher="n1")
+        store.publish(
+            FaultOnRead(local, 4, lambda: ceph.run("kill-osd")), manifest.id, term=1, publisher="n1"
+        )
     assert caught.value.reason == "timed_out"
     ceph.run("start-osd")
     assert manifests(store) == []
@@ -144,12 +146,12 @@ def test_an_osd_outage_times_out_and_the_next_attempt_succeeds(
 def test_a_late_write_from_a_paused_osd_is_harmless(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    """A write that timed out is applied when the OSD resumes; so is a change of the index."""
+    """A write or an index update that timed out is applied when the OSD resumes."""
     manifest = publish(local, a_machine(1))
     for at in (1, len(manifest.chunks)):
         with pytest.raises(StoreUnavailable) as caught:
             store.publish(
-                During(local, at, lambda: ceph.run("pause-osd")), manifest.id, term=1, publisher="n1"
+                FaultOnRead(local, at, lambda: ceph.run("pause-osd")), manifest.id, term=1, publisher="n1"
             )
         assert caught.value.reason == "timed_out"
         ceph.resume_osd()
@@ -230,10 +232,10 @@ def test_each_error_names_its_cause(ceph: Ceph, location: Location, tmp_path: Pa
         "no_conf": replace(location, conf=str(tmp_path / "nowhere.conf")),
         "no_pool": replace(location, pool="nopool"),
     }
-    found = {name: refusal(each) for name, each in cases.items()}
-    assert {name: error.reason for name, error in found.items()} == {name: name for name in cases}
-    assert "ceph osd pool create nopool" in str(found["no_pool"])
-    assert str(wrong) in str(found["wrong_key"])
+    errors = {name: refusal(case) for name, case in cases.items()}
+    assert {name: error.reason for name, error in errors.items()} == {name: name for name in cases}
+    assert "ceph osd pool create nopool" in str(errors["no_pool"])
+    assert str(wrong) in str(errors["wrong_key"])
     unknown = refusal(replace(location, user="stranger"))
     assert unknown.reason in ("wrong_key", "bad_keyring")
 
@@ -257,8 +259,8 @@ def test_a_permission_error_names_the_required_caps(
 def test_a_full_pool_rejects_writes_immediately_and_allows_deletes(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    there = [publish(local, a_machine(1, 5))]
-    store.publish(local, there[0].id, term=1, publisher="n1")
+    stored = [publish(local, a_machine(1, 5))]
+    store.publish(local, stored[0].id, term=1, publisher="n1")
     ratios = ("set-nearfull-ratio", "set-backfillfull-ratio", "set-full-ratio")
     try:
         for name in ratios:
@@ -266,26 +268,26 @@ def test_a_full_pool_rejects_writes_immediately_and_allows_deletes(
         until(lambda: "full" in ceph.admin("health", "detail"))
         began = time.monotonic()
         error = None
-        while error is None and time.monotonic() - began < 30:  # the OSD hears of it within seconds
-            more = publish(local, a_machine(1, 30 + len(there)))
+        while error is None and time.monotonic() - began < 30:  # The OSD learns of the quota within seconds.
+            extra = publish(local, a_machine(1, 30 + len(stored)))
             try:
-                store.publish(local, more.id, term=1, publisher="n1")
-                there.append(more)
+                store.publish(local, extra.id, term=1, publisher="n1")
+                stored.append(extra)
             except StoreUnavailable as refused:
                 error = refused
         assert error is not None
         assert (error.reason, "shorten the retention" in str(error)) == ("full", True)
-        assert manifests(store) == there
+        assert manifests(store) == stored
     finally:
         for name, ratio in zip(reversed(ratios), ("0.95", "0.94", "0.93"), strict=True):
             ceph.admin("osd", name, ratio)
-    until(lambda: published(store, local, more))
-    assert_intact(ceph, location, [*there, more])
+    until(lambda: published(store, local, extra))
+    assert_intact(ceph, location, [*stored, extra])
 
 
-def published(store: PublishedSnapshots, local: DirectoryStore, made: Manifest) -> bool:
+def published(store: PublishedSnapshots, local: DirectoryStore, manifest: Manifest) -> bool:
     try:
-        store.publish(local, made.id, term=1, publisher="n1")
+        store.publish(local, manifest.id, term=1, publisher="n1")
     except StoreUnavailable:
         return False
     return True
@@ -294,7 +296,7 @@ def published(store: PublishedSnapshots, local: DirectoryStore, made: Manifest) 
 def until(condition: Callable[[], object], timeout_s: float = 120.0) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, "it never came true"
+        assert time.monotonic() < deadline, "timed out"
 
 
 def test_doctor_diagnoses_each_problem_and_passes_a_healthy_store(
@@ -375,16 +377,16 @@ check(store, manifest)
 bucket.close()
 print(manifest.bytes >> 20, (peak_kb() - before) >> 10)
 """
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program, str(tmp_path / "big"), ceph.url(location)],
         cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stderr
-    size_mib, grown_mib = map(int, done.stdout.split())
+    assert result.returncode == 0, result.stderr
+    size_mib, grown_mib = map(int, result.stdout.split())
     assert size_mib > 290
-    assert grown_mib < 80, done.stdout
+    assert grown_mib < 80, result.stdout
     opened(RadosBucket(location)).prune(Newest(1))
 
 
@@ -420,10 +422,10 @@ def test_a_killed_publisher_leaves_no_partial_snapshot(
         child.stdout.close()
         child.wait()
         listed = manifests(store)
-        for each in listed:
-            verify(store, each.id)
+        for manifest in listed:
+            verify(store, manifest.id)
         if output:
-            assert output[-1].decode() in {each.id for each in listed} | {local.list()[0].id}
+            assert output[-1].decode() in {manifest.id for manifest in listed} | {local.list()[0].id}
     store.prune(Newest(2), term=9)
     assert_intact(ceph, location, manifests(store))
     store.publish(local, local.list()[-1].id, term=10, publisher="n9")

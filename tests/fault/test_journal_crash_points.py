@@ -69,7 +69,7 @@ def check(number: int, attempt: Run, disk: MemoryDisk) -> None:
     assert state in attempt.allowed, f"operation {number}"
     assert len(disk.names()) == 1, "unfinished and superseded segments are gone"
     disk.power_cut()
-    assert restarted(disk) == state, f"operation {number}: what a start reported was not durable"
+    assert restarted(disk) == state, f"operation {number}: the recovered state was not durable"
 
 
 def test_the_workload_reaches_every_kind_of_operation() -> None:
@@ -122,7 +122,7 @@ def crashed_recoveries(disk: MemoryDisk) -> Iterator[MemoryDisk]:
         except Crash:
             yield attempt
         else:
-            assert at > 6, "a start makes a segment and removes those before"
+            assert at > 6, "recovery must create a segment and remove the older ones"
             return
 
 
@@ -176,13 +176,13 @@ def disk_after_a_failed_sync(seed: int) -> MemoryDisk:
 
 def start_and_lose_power(disks: list[MemoryDisk]) -> None:
     for disk in disks:
-        assert restarted(disk)[0] == FRAME, "the page cache shows it"
+        assert restarted(disk)[0] == FRAME, "the frame is in the page cache"
         disk.power_cut()
-        assert restarted(disk)[0] == FRAME, "a start reported it"
+        assert restarted(disk)[0] == FRAME, "a recovered frame must be durable"
 
 
 def test_restart_rewrites_pages_left_by_a_failed_sync() -> None:
-    """The cache shows the frame, the disk may not have it, and no later sync of that file would write it."""
+    """The frame is in the page cache but maybe not on disk, and no later sync of that file would write it."""
     start_and_lose_power([disk_after_a_failed_sync(seed) for seed in range(20)])
 
 
@@ -205,7 +205,7 @@ def fill(wal: Wal) -> None:
         wal.synced(batch)
 
 
-# --- the sweeps can fail: without one of the steps they find what it is for -------------------------------
+# --- the sweeps detect each omitted durability step -------------------------------------------------------
 
 
 class NoDirectorySync(MemoryDisk):

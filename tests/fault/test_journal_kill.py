@@ -29,11 +29,11 @@ CALLS = ("pwrite64", "fdatasync", "io_submit", "io_getevents", "fsync", "rename"
 
 @pytest.fixture(scope="module")
 def states() -> list[State]:
-    """The state after each group commit of the workload, the empty one first."""
+    """Returns the empty state, and the state after each group commit of the workload."""
     disk = MemoryDisk(Random(0))
-    found = [NOTHING_YET]
-    run(lambda: disk, SEED, lambda _: None, found.append, COMMITS)
-    return found
+    all_states = [NOTHING_YET]
+    run(lambda: disk, SEED, lambda _: None, all_states.append, COMMITS)
+    return all_states
 
 
 def traced(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
@@ -53,7 +53,7 @@ def traced(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture(scope="module")
 def calls(tmp_path_factory: pytest.TempPathFactory) -> Counter[str]:
-    """How often the workload makes each call when nothing stops it."""
+    """Counts the system calls of an uninterrupted run."""
     directory = tmp_path_factory.mktemp("whole") / "journal"
     result = traced(directory, "-e", f"trace={','.join(CALLS)}")
     assert result.returncode == 0, result.stderr

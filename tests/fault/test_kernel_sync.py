@@ -21,7 +21,7 @@ PAGE = bytes(4096)
 def full_device(tmp_path: Path) -> Iterator[int]:
     """A block device, open for writing, whose writes fail because its backing store is full."""
     if os.geteuid() != 0 or shutil.which("losetup") is None:
-        pytest.skip("needs root, and losetup for a disk that fails")
+        pytest.skip("needs root, and losetup for a failing disk")
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", tmp_path], check=False).returncode:
         pytest.skip("needs to mount a tmpfs, which containers may not do")
     device = ""
@@ -48,12 +48,12 @@ def test_a_disk_error_is_reported_once_as_by_fdatasync(full_device: int) -> None
     loop = Loop()
     kernel_sync = KernelSync.open(loop)
     assert kernel_sync is not None
-    told: list[OSError | None] = []
+    results: list[OSError | None] = []
 
     def sync() -> OSError | None:
-        assert kernel_sync.begin(full_device, told.append)
+        assert kernel_sync.begin(full_device, results.append)
         loop.wait()
-        return told.pop()
+        return results.pop()
 
     os.pwrite(full_device, PAGE, 1 << 20)
     error = sync()

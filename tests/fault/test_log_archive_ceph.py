@@ -13,7 +13,7 @@ from raftkv.backup.recovery import Target, recover
 from raftkv.backup.store import BackupStore
 from raftkv.client import SyncClient
 from tests.ceph import Ceph
-from tests.cluster.test_values_in_store import survives_a_crash_and_a_restore
+from tests.cluster.test_values_in_store import check_crash_and_restore
 
 
 def log_archive(cluster: LocalCluster) -> dict[str, Any]:
@@ -24,9 +24,9 @@ def log_archive(cluster: LocalCluster) -> dict[str, Any]:
 
 def test_an_osd_outage_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: Ceph) -> None:
     location = ceph.new_location()
-    words = ("--snapshots", ceph.url(location))
+    args = ("--snapshots", ceph.url(location))
     with (
-        LocalCluster(tmp_path / "nodes", base_port=find_base_port(), extra_args=words) as cluster,
+        LocalCluster(tmp_path / "nodes", base_port=find_base_port(), extra_args=args) as cluster,
         SyncClient(cluster.api_urls(), timeout_s=10) as client,
     ):
         cluster.start_all()
@@ -65,4 +65,4 @@ def test_an_osd_outage_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: C
 
 
 def test_values_in_the_store_survive_a_crash_and_a_restore(tmp_path: Path, ceph: Ceph) -> None:
-    survives_a_crash_and_a_restore(tmp_path, ceph.url(ceph.new_location()))
+    check_crash_and_restore(tmp_path, ceph.url(ceph.new_location()))

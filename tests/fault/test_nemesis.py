@@ -10,7 +10,7 @@ import pytest
 from tests.campaigns import churn, nemesis
 
 HANG_S = 60.0
-OPERATIONS_MIN = 50  # fewer prove little
+OPERATIONS_MIN = 50  # the minimum for a meaningful run
 
 
 SEED = 1899  # overlapping in nine seconds: kill the leader, split, isolate, pause the leader

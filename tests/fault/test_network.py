@@ -14,8 +14,8 @@ import pytest
 from tests.campaigns import network
 from tests.campaigns.network import NAMESPACES, Network, both_ways
 
-_why_not = network.unavailable()
-pytestmark = pytest.mark.skipif(_why_not is not None, reason=str(_why_not))
+_skip_reason = network.unavailable()
+pytestmark = pytest.mark.skipif(_skip_reason is not None, reason=str(_skip_reason))
 
 PORT = 7000
 _LISTEN = f"""
@@ -38,7 +38,7 @@ for line in sys.stdin:
 
 
 class Node:
-    """Datagrams in a namespace: UDP shows a drop at once, where TCP would try again for minutes."""
+    """Exchanges datagrams in a namespace. UDP shows a drop at once, whereas TCP would retry for minutes."""
 
     def __init__(self, links: Network, name: str) -> None:
         self.address = links.addresses[name]
@@ -64,8 +64,8 @@ class Node:
 
 @pytest.fixture
 def links() -> Iterator[Network]:
-    with Network(["n1", "n2", "n3"]) as made:
-        yield made
+    with Network(["n1", "n2", "n3"]) as instance:
+        yield instance
 
 
 @pytest.fixture

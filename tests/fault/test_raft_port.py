@@ -134,7 +134,7 @@ def test_an_oversized_frame_is_rejected_before_it_is_buffered(loop: str) -> None
 
 
 def test_a_slow_handshake_ends_at_its_deadline(loop: str, caplog: pytest.LogCaptureFixture) -> None:
-    """A byte now and then does not extend it, nor does silence."""
+    """Neither a slow trickle of bytes nor silence extends the deadline."""
 
     async def main() -> None:
         async with Node("n1", limits=Limits(handshake_seconds_max=0.2)) as n1:
@@ -145,7 +145,7 @@ def test_a_slow_handshake_ends_at_its_deadline(loop: str, caplog: pytest.LogCapt
                     break
                 slow.writer.write(bytes([byte]))
                 await asyncio.sleep(0.01)
-            assert ended.done(), "it took a thousand bytes, 10 s, and not its deadline"
+            assert ended.done(), "the handshake outlived its deadline"
             await silent.closed_by_the_port()
             assert not n1.transport._listener.unauthenticated
 
@@ -208,8 +208,8 @@ def test_a_flood_from_one_address_evicts_no_other(loop: str) -> None:
             for oldest in flood[:5]:
                 await oldest.closed_by_the_port()
             await slow.shake_hands("n2", n1)
-            for each in (slow, newcomer, *flood):
-                each.close()
+            for peer in (slow, newcomer, *flood):
+                peer.close()
 
     run(loop, main())
 

@@ -22,7 +22,7 @@ from raftkv.backup import s3 as s3_module
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.s3 import S3Bucket
 from raftkv.errors import ConfigError, StoreUnavailable
-from tests.cluster.test_values_in_store import survives_a_crash_and_a_restore
+from tests.cluster.test_values_in_store import check_crash_and_restore
 from tests.s3 import KEY, SECRET, S3Server
 
 
@@ -155,8 +155,8 @@ def test_transfers_are_concurrent_with_bounded_memory(bucket: S3Bucket) -> None:
 def test_a_nested_store_is_not_listed(s3: S3Server) -> None:
     url = s3.new_url()
     outer, inner, beside = (open_bucket(url + end, {}) for end in ("", "/prod", "0"))
-    for each in (inner, beside):
-        each.create("other", b"")
+    for store in (inner, beside):
+        store.create("other", b"")
     assert outer.names("") == []
     outer.create("own", b"")
     assert (outer.names(""), inner.names("")) == (["own"], ["other"])
@@ -292,4 +292,4 @@ def test_a_url_round_trips() -> None:
 
 
 def test_values_in_the_store_survive_a_crash_and_a_restore(tmp_path: Path, s3: S3Server) -> None:
-    survives_a_crash_and_a_restore(tmp_path, s3.new_url())
+    check_crash_and_restore(tmp_path, s3.new_url())

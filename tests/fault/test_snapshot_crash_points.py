@@ -36,7 +36,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def sent() -> tuple[Manifest, list[bytes]]:
-    """A snapshot of another node, at index C."""
+    """Returns another node's snapshot at index C."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(store_module, "CHUNK_RAW_BYTES", 800)
         leader = DirectoryStore(MemoryDisk(random.Random(0)), clock=lambda: 5.0)
@@ -46,11 +46,12 @@ def sent() -> tuple[Manifest, list[bytes]]:
 
 @dataclass
 class Run:
-    """`there` holds the indexes of the snapshots that a restart must list, `maybe` of the one in progress."""
+    """`committed` holds the indexes of the snapshots that a restart must list, and `maybe` those that it
+    may."""
 
     disk: MemoryDisk
     sent: tuple[Manifest, list[bytes]]
-    there: set[int] = field(default_factory=set)
+    committed: set[int] = field(default_factory=set)
     maybe: set[int] = field(default_factory=set)
 
     def workload(self) -> int:
@@ -77,37 +78,37 @@ class Run:
     def publish(self, store: DirectoryStore, index: int) -> None:
         self.maybe.add(index)
         publish(store, MACHINES[index])
-        self.there.add(index)
+        self.committed.add(index)
 
     def receive(self, store: DirectoryStore) -> None:
         manifest, chunks = self.sent
-        self.there.discard(C)
+        self.committed.discard(C)
         self.maybe.add(C)
         store.receive(manifest).write_chunk(1, chunks[1])
         receiver = store.receive(manifest)
         for number in receiver.missing():
             receiver.write_chunk(number, chunks[number])
         receiver.commit()
-        self.there.add(C)
+        self.committed.add(C)
 
     def delete(self, store: DirectoryStore, kept: int) -> None:
         listed = store.list()
         going = {manifest.index for manifest in listed[: len(listed) - kept]}
         self.maybe |= going
-        self.there -= going
+        self.committed -= going
         store.retain(kept)
         self.maybe -= going
 
     def check_restart(self) -> set[int]:
         store = DirectoryStore(self.disk, clock=lambda: 6.0, keys=PLAIN)
         listed = store.list()
-        found = {manifest.index for manifest in listed}
-        assert self.there <= found <= self.there | self.maybe
+        indexes = {manifest.index for manifest in listed}
+        assert self.committed <= indexes <= self.committed | self.maybe
         for manifest in listed:
             assert dump(load_machine(store, manifest.id)) == dump(MACHINES[manifest.index])
         expected = {manifest_name(m.id) for m in listed} | {c.name for m in listed for c in m.chunks}
         assert set(self.disk.names()) == expected
-        return found
+        return indexes
 
 
 def operations(sent: tuple[Manifest, list[bytes]]) -> int:
@@ -131,9 +132,9 @@ def test_a_crash_at_any_operation_leaves_only_complete_snapshots(
             with pytest.raises(Crash):
                 run.workload()
             run.disk.power_cut() if power else run.disk.kill()
-            found = run.check_restart()
+            indexes = run.check_restart()
             run.disk.power_cut()
-            assert run.check_restart() == found, f"operation {at}, seed {seed}"
+            assert run.check_restart() == indexes, f"operation {at}, seed {seed}"
 
 
 def test_receiving_recovers_from_a_failure_of_any_operation(
@@ -166,12 +167,12 @@ def test_a_failure_of_any_operation_leaves_only_complete_snapshots(
         run.disk.fail_at[at] = code
         failed += run.workload()
         run.disk.power_cut()
-        found = run.check_restart()
+        indexes = run.check_restart()
         # After a restart, publishing works normally.
         store = DirectoryStore(run.disk, clock=lambda: 7.0, keys=PLAIN)
         later = a_machine(1, 20)
         publish(store, later)
-        assert {manifest.index for manifest in store.list()} == {*found, later.applied_index}
+        assert {manifest.index for manifest in store.list()} == {*indexes, later.applied_index}
     assert failed > 40
 
 

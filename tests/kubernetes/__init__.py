@@ -1,9 +1,9 @@
-"""A real Kubernetes on this machine, whose only store is raftkv.
+"""A real Kubernetes cluster on this machine, with raftkv as its only store.
 
-control_plane.py   API server, controllers and scheduler
-machines.py        what runs pods: kubelets and containerd, the Services' addresses, and DNS
+control_plane.py   the API server, controllers and scheduler
+machines.py        the worker nodes: kubelets and containerd, Service addresses, and DNS
 
-The programs are those that `scripts/test` has put into `.cache/kubernetes`, or else those in PATH.
+The programs come from `.cache/kubernetes`, where `scripts/test` installs them, or else from PATH.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ import os
 import shutil
 from pathlib import Path
 
-PLACES = os.pathsep.join(
+SEARCH_PATH = os.pathsep.join(
     [str(Path(__file__).parents[2] / ".cache" / "kubernetes" / "bin"), os.environ.get("PATH", "")]
 )
 
 
 def missing(*programs: str) -> list[str]:
-    return [name for name in programs if shutil.which(name, path=PLACES) is None]
+    return [name for name in programs if shutil.which(name, path=SEARCH_PATH) is None]
 
 
 def program(name: str) -> str:
-    path = shutil.which(name, path=PLACES)
+    path = shutil.which(name, path=SEARCH_PATH)
     assert path is not None, f"not installed: {name}"
     return path

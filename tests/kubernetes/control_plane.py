@@ -23,12 +23,14 @@ MISSING = missing("kube-apiserver", "kube-controller-manager", "kube-scheduler",
 
 ADMIN = "admin-of-this-test"
 READY_S = 240.0
-ASKED_S = 60.0
+REQUEST_S = 60.0
 
 
 class ControlPlane:
-    """`etcd` are the addresses of its only store, and `tls` has the files that let it in: ca.pem, client.pem
-    and client.key. Ask it with `ask`, `pages` and `watch`."""
+    """A control plane whose store is at the `etcd` addresses.
+
+    `tls` is a directory with the store's client credentials: ca.pem, client.pem and client.key.
+    """
 
     def __init__(self, directory: Path, etcd: Sequence[str], tls: Path | None = None) -> None:
         directory.mkdir()
@@ -41,19 +43,19 @@ class ControlPlane:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._port = find_base_port()
         self.url = f"https://127.0.0.1:{self._port}"
-        self.admin = directory / "admin.json"  # for kubectl and others: their kubeconfig
+        self.admin = directory / "admin.json"  # the administrator's kubeconfig
         self._session: aiohttp.ClientSession
 
     async def __aenter__(self) -> Self:
         try:
-            self._describe()
+            self._configure()
             self._keeping = asyncio.create_task(self._keep_running())
             connector = aiohttp.TCPConnector(limit=0, ssl=tls_context(self._directory / "ca.pem"))
             self._session = aiohttp.ClientSession(
                 self.url, headers={"Authorization": f"Bearer {ADMIN}"}, connector=connector
             )
             async with asyncio.timeout(READY_S):
-                while not await self._is_ready():  # noqa: ASYNC110  # nobody tells
+                while not await self._is_ready():  # noqa: ASYNC110  # there is no event to wait on
                     await asyncio.sleep(0.2)
         except BaseException:
             await self.__aexit__()
@@ -64,42 +66,42 @@ class ControlPlane:
         self._keeping.cancel()
         if hasattr(self, "_session"):
             await self._session.close()
-        for each in self._running.values():
-            each.kill()
-            each.wait()
+        for process in self._running.values():
+            process.kill()
+            process.wait()
 
-    # --- asking it ----------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------
 
-    async def ask(self, method: str, path: str, body: Any = None, kind: str = "application/json") -> Any:
-        """The answer. Repeats what the API server says that its store did not answer."""
-        async with asyncio.timeout(ASKED_S):
+    async def request(self, method: str, path: str, body: Any = None, kind: str = "application/json") -> Any:
+        """Returns the response body. Retries if the API server reports that its store did not respond."""
+        async with asyncio.timeout(REQUEST_S):
             while True:
                 data = None if body is None else json.dumps(body)
                 async with self._session.request(
                     method, path, data=data, headers={"Content-Type": kind}
-                ) as answer:
-                    if answer.status < 500 and answer.status != 429:
-                        return await answer.json()
+                ) as response:
+                    if response.status < 500 and response.status != 429:
+                        return await response.json()
                 await asyncio.sleep(0.1)
 
     async def pages(self, path: str, size: int) -> AsyncIterator[list[Any]]:
-        """What is there, in lists of that size."""
-        mark = ""
+        """Yields the objects at `path` in pages of `size`."""
+        token = ""
         while True:
-            found = await self.ask("GET", f"{path}?limit={size}&continue={mark}")
-            assert found["kind"].endswith("List"), found
-            yield found["items"]
-            mark = found["metadata"].get("continue", "")
-            if not mark:
+            page = await self.request("GET", f"{path}?limit={size}&continue={token}")
+            assert page["kind"].endswith("List"), page
+            yield page["items"]
+            token = page["metadata"].get("continue", "")
+            if not token:
                 return
 
     async def watch(self, path: str, revision: str) -> AsyncIterator[Any]:
-        """Every change after that revision. Goes on where a connection ended."""
+        """Yields every change after `revision`, and resumes after a disconnect."""
         while True:
             url = f"{path}?watch=1&allowWatchBookmarks=true&resourceVersion={revision}"
             with contextlib.suppress(aiohttp.ClientError):
-                async with self._session.get(url, timeout=aiohttp.ClientTimeout(total=None)) as answer:
-                    while line := await answer.content.readline():
+                async with self._session.get(url, timeout=aiohttp.ClientTimeout(total=None)) as response:
+                    while line := await response.content.readline():
                         event = json.loads(line)
                         assert event["type"] != "ERROR", event
                         revision = event["object"]["metadata"]["resourceVersion"]
@@ -108,29 +110,30 @@ class ControlPlane:
 
     async def _is_ready(self) -> bool:
         with contextlib.suppress(aiohttp.ClientError):
-            async with self._session.get("/readyz") as answer:
-                if answer.status == 200:
-                    return (await self.ask("GET", "/api/v1/namespaces/default/serviceaccounts/default")).get(
-                        "kind"
-                    ) == "ServiceAccount"
+            async with self._session.get("/readyz") as response:
+                if response.status == 200:
+                    return (
+                        await self.request("GET", "/api/v1/namespaces/default/serviceaccounts/default")
+                    ).get("kind") == "ServiceAccount"
         return False
 
-    # --- starting it --------------------------------------------------------------------------------
+    # --- startup ------------------------------------------------------------------------------------
 
     async def _keep_running(self) -> None:
-        """Starts what ended again, as a kubelet does: controllers end where the API server or their lease is
-        late."""
+        """Restarts programs that exit, as a kubelet does. Controllers exit if they can't renew their
+        lease."""
         while True:
-            for name, words in self._commands.items():
+            for name, args in self._commands.items():
                 if name not in self._running or self._running[name].poll() is not None:
                     with (self._directory / f"{name}.log").open("ab") as log:
-                        self._running[name] = subprocess.Popen(  # noqa: ASYNC220  # a few, in a test
-                            words, cwd=self._directory, stdout=log, stderr=subprocess.STDOUT
+                        # Blocking briefly is fine in a test.
+                        self._running[name] = subprocess.Popen(  # noqa: ASYNC220
+                            args, cwd=self._directory, stdout=log, stderr=subprocess.STDOUT
                         )
             await asyncio.sleep(1.0)
 
-    def _describe(self) -> None:
-        """Writes the files that the programs need, and their commands."""
+    def _configure(self) -> None:
+        """Writes the programs' configuration files and builds their command lines."""
         write = self._directory
         authority = Authority.generate()
         certificate, key = authority.node("kube-apiserver").write(write, "api")
@@ -173,7 +176,7 @@ class ControlPlane:
             "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
         }
         write_private(self.admin, json.dumps(config).encode())
-        for name, port, more in (
+        for name, port, extra_args in (
             ("kube-controller-manager", 10, [f"--service-account-private-key-file={write / 'accounts.pem'}"]),
             ("kube-scheduler", 20, []),
         ):
@@ -186,8 +189,8 @@ class ControlPlane:
                 f"--secure-port={self._port + port}",
                 "--kube-api-qps=1000",
                 "--kube-api-burst=1000",
-                *more,
+                *extra_args,
             )
 
-    def _add(self, name: str, *words: str) -> None:
-        self._commands[name] = [program(name), *words]
+    def _add(self, name: str, *args: str) -> None:
+        self._commands[name] = [program(name), *args]

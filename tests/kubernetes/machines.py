@@ -1,12 +1,12 @@
-"""Machines that run pods, the addresses of Services, and the names of both.
+"""Kubernetes worker nodes, with Service addresses and DNS.
 
-Each machine is a kubelet and a containerd, in mount and process namespaces of their own. So both find their
-files in the usual places, and the kernel ends containers and mounts with them. All machines are in the
-network of their parent process (tests/campaigns/network.py), and all pods on its bridge:
+Each machine is a kubelet and a containerd in their own mount and PID namespaces. Both therefore find their
+files at the default paths, and the kernel cleans up containers and mounts when they exit. All machines share
+the network of their parent process (tests/campaigns/network.py), and all pods are on its bridge:
 
     [pod: 10.77.0.1] ... [pod: 10.77.0.N] ── bridge: 10.77.0.254, where API server, kubelets and DNS listen
 
-Only root can start them. Volumes are directories of this machine, so a pod finds its volume on every machine.
+Starting them needs root. Volumes are directories on this host, so a pod finds its volume on every machine.
 """
 
 from __future__ import annotations
@@ -22,25 +22,26 @@ from pathlib import Path
 from typing import Any, Self
 
 from tests.campaigns.network import HUB_ADDRESS, SUBNET
-from tests.kubernetes import PLACES, missing, program
+from tests.kubernetes import SEARCH_PATH, missing, program
 
 NETWORK_PLUGINS = Path("/usr/lib/cni")
 MISSING = missing("kubelet", "kube-proxy", "kubectl", "coredns", "containerd", "ctr", "runc", "unshare")
 if not NETWORK_PLUGINS.exists():
     MISSING.append("containernetworking-plugins")
 
-SERVICES = "10.96.0.0/16"  # as the control plane gives them out
-PAUSE_IMAGE = "pause:local"  # holds a pod's network, and does nothing
+SERVICES = "10.96.0.0/16"  # the control plane's Service CIDR
+PAUSE_IMAGE = "pause:local"  # the sandbox image that holds a pod's network namespace
 VOLUMES = 16
 READY_S = 240.0
-REPEATS_MAX = 10  # of a command: a leader dies every few seconds at most
+RETRIES_MAX = 10  # per command; a leader is killed at most every few seconds
 
-_UNANSWERED = re.compile(
+_STORE_UNAVAILABLE = re.compile(
     "rpc error: code = Unavailable|etcdserver: (leader changed|request timed out)"
     "|Timeout: request did not complete within requested timeout"
 )
 
-# $1 is the machine's directory. Kubelets set how the kernel treats panics and memory; these set a file.
+# $1 is the machine's directory. Kubelets write kernel settings for panics and memory, so those are redirected
+# to files.
 _MACHINE = """
 set -eu
 mkdir -p "$1/var/lib" "$1/var/log" "$1/run/netns"
@@ -65,8 +66,8 @@ bin_dir = "{NETWORK_PLUGINS}"
 conf_dir = "DIRECTORY/network"
 """
 
-# An unknown name below SLOW is never answered, as where the next name server is away.
-_NAMES = """
+# A query for an unknown name under SLOW gets no response, as if the upstream name server were down.
+_DNS_CONFIG = """
 SLOW:53 {
     bind ADDRESS
     kubernetes cluster.local {
@@ -93,16 +94,20 @@ class Failed(Exception):
     """A command failed, or something did not happen in time."""
 
 
-def run(*words: str | Path, **more: Any) -> str:
-    """What it printed."""
-    done = subprocess.run([str(word) for word in words], capture_output=True, text=True, check=False, **more)
-    if done.returncode:
-        raise Failed(f"{' '.join(map(str, words))}: exit code {done.returncode}\n{done.stdout}{done.stderr}")
-    return done.stdout
+def run(*args: str | Path, **options: Any) -> str:
+    """Runs a command and returns its stdout. Raises Failed."""
+    result = subprocess.run(
+        [str(word) for word in args], capture_output=True, text=True, check=False, **options
+    )
+    if result.returncode:
+        raise Failed(
+            f"{' '.join(map(str, args))}: exit code {result.returncode}\n{result.stdout}{result.stderr}"
+        )
+    return result.stdout
 
 
 def wait_until(what: str, holds: Callable[[], bool], seconds: float = READY_S) -> None:
-    """A command that fails counts as not yet."""
+    """Polls the condition until it holds. A failed command counts as false."""
     deadline = time.monotonic() + seconds
     reason: Exception | None = None
     while True:
@@ -112,13 +117,14 @@ def wait_until(what: str, holds: Callable[[], bool], seconds: float = READY_S) -
         except (Failed, ValueError) as error:
             reason = error
         if time.monotonic() > deadline:
-            raise Failed(f"not within {seconds:g} s: {what}") from reason
+            raise Failed(f"timed out after {seconds:g} s waiting until {what}") from reason
         time.sleep(0.2)
 
 
 class Machines:
-    """`admin` is the kubeconfig of the control plane, and `images` an archive with all images that pods need,
-    PAUSE_IMAGE among them."""
+    """`admin` is the control plane's kubeconfig. `images` is an archive of all pod images, including
+    PAUSE_IMAGE.
+    """
 
     def __init__(self, directory: Path, admin: Path, images: Path, *, count: int = 3) -> None:
         directory.mkdir()
@@ -126,15 +132,15 @@ class Machines:
         self.names = [f"machine-{number + 1}" for number in range(count)]
         self.admin = admin
         self._images = images
-        self._environment = {**os.environ, "PATH": PLACES, "KUBECONFIG": str(admin)}
+        self._environment = {**os.environ, "PATH": SEARCH_PATH, "KUBECONFIG": str(admin)}
         self._started: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> Self:
         try:
             run("ip", "route", "add", SERVICES, "dev", "bridge")
-            self._start_names()
-            keep = [f"--conntrack-{each}=0" for each in ("max-per-core", "min")]
-            keep += [f"--conntrack-tcp-timeout-{each}=0s" for each in ("established", "close-wait")]
+            self._start_dns()
+            keep = [f"--conntrack-{limit}=0" for limit in ("max-per-core", "min")]
+            keep += [f"--conntrack-tcp-timeout-{state}=0s" for state in ("established", "close-wait")]
             keep += [f"--kubeconfig={self.admin}", f"--hostname-override={self.names[0]}"]
             self.start("kube-proxy", program("kube-proxy"), *keep)
             for number, name in enumerate(self.names):
@@ -153,10 +159,10 @@ class Machines:
             process.wait()
         wait_until("the containers have ended", self._delete_groups)
 
-    def start(self, name: str, *words: str | Path) -> subprocess.Popen[bytes]:
+    def start(self, name: str, *args: str | Path) -> subprocess.Popen[bytes]:
         with (self.directory / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(
-                [str(word) for word in words],
+                [str(word) for word in args],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -171,60 +177,62 @@ class Machines:
         process.terminate()
         process.wait()
 
-    def kubectl(self, *words: str | Path, input: str = "") -> str:
-        return self._ask("kubectl", *words, input=input)
+    def kubectl(self, *args: str | Path, input: str = "") -> str:
+        return self._run_with_retries("kubectl", *args, input=input)
 
-    def helm(self, *words: str | Path, values: Mapping[str, Any] | None = None) -> str:
-        given = () if values is None else ("--values", "-")
-        return self._ask("helm", *words, *given, input=json.dumps(values or {}))
+    def helm(self, *args: str | Path, values: Mapping[str, Any] | None = None) -> str:
+        value_args = () if values is None else ("--values", "-")
+        return self._run_with_retries("helm", *args, *value_args, input=json.dumps(values or {}))
 
-    def _ask(self, name: str, *words: str | Path, input: str) -> str:
-        """Repeats a command over which the store's leader died: the API server leaves that to its clients."""
-        for _ in range(REPEATS_MAX):
+    def _run_with_retries(self, name: str, *args: str | Path, input: str) -> str:
+        """Retries a command that failed because the store's leader died. The API server does not retry."""
+        for _ in range(RETRIES_MAX):
             try:
-                return run(program(name), *words, env=self._environment, input=input)
+                return run(program(name), *args, env=self._environment, input=input)
             except Failed as failed:
-                if not _UNANSWERED.search(str(failed)):
+                if not _STORE_UNAVAILABLE.search(str(failed)):
                     raise
-        raise Failed(f"{name} {words[0]}: the API server's store does not answer")
+        raise Failed(f"{name} {args[0]}: the API server's store does not respond")
 
-    def task(self, action: str, pod: str, container: str, *words: str) -> None:
-        """Does this to a container's processes: kill or pause."""
-        found = json.loads(self.kubectl("get", "pod", pod, "-o", "json"))
-        (status,) = (each for each in found["status"]["containerStatuses"] if each["name"] == container)
+    def task(self, action: str, pod: str, container: str, *args: str) -> None:
+        """Kills or pauses a container's processes."""
+        pod_object = json.loads(self.kubectl("get", "pod", pod, "-o", "json"))
+        (status,) = (
+            status for status in pod_object["status"]["containerStatuses"] if status["name"] == container
+        )
         identity = status["containerID"].removeprefix("containerd://")
-        socket = self.directory / found["spec"]["nodeName"] / "run/containerd/containerd.sock"
-        run("ctr", "--address", socket, "--namespace", "k8s.io", "tasks", action, *words, identity)
+        socket = self.directory / pod_object["spec"]["nodeName"] / "run/containerd/containerd.sock"
+        run("ctr", "--address", socket, "--namespace", "k8s.io", "tasks", action, *args, identity)
 
     @contextlib.contextmanager
     def slow_names(self, below: str) -> Iterator[None]:
-        """Names below this one that nobody has, such as those of pods that are gone, get no answer."""
+        """Makes DNS queries time out for unknown names under this domain, such as those of deleted pods."""
         self.stop("coredns")
-        self._start_names(slow=below)
+        self._start_dns(slow=below)
         try:
             yield
         finally:
             self.stop("coredns")
-            self._start_names()
+            self._start_dns()
 
     def _delete_groups(self) -> bool:
-        """The kernel keeps the control groups of containers that have ended, as folders."""
-        ours = {path.name for path in self.directory.glob("*/run/containerd/*.task/k8s.io/*")}
+        """Deletes the cgroups that exited containers leave behind. Returns whether all are gone."""
+        own_containers = {path.name for path in self.directory.glob("*/run/containerd/*.task/k8s.io/*")}
         try:
             for folder in list(Path("/sys/fs/cgroup").glob("**/k8s.io/*/")):
-                if folder.name in ours:
+                if folder.name in own_containers:
                     if (state := folder / "freezer.state").exists():
-                        state.write_text("THAWED")  # the processes of a paused container can't end
+                        state.write_text("THAWED")  # Frozen processes can't exit.
                     folder.rmdir()
-        except OSError:  # a process is left in one
+        except OSError:  # One still has a process.
             return False
         return True
 
-    # --- starting them ------------------------------------------------------------------------------
+    # --- startup ------------------------------------------------------------------------------------
 
-    def _start_names(self, slow: str = "slow.invalid") -> None:
+    def _start_dns(self, slow: str = "slow.invalid") -> None:
         file = self.directory / "Corefile"
-        text = _NAMES.replace("SLOW", slow).replace("ADDRESS", HUB_ADDRESS)
+        text = _DNS_CONFIG.replace("SLOW", slow).replace("ADDRESS", HUB_ADDRESS)
         file.write_text(text.replace("ADMIN", str(self.admin)))
         self.start("coredns", program("coredns"), "-conf", file)
         wait_until("DNS is ready", lambda: run("curl", "-s", "http://127.0.0.1:8181/ready") == "OK")
@@ -235,7 +243,7 @@ class Machines:
         (directory / "containerd.toml").write_text(_CONTAINERD.replace("DIRECTORY", str(directory)))
         addresses = {
             "type": "host-local",
-            "dataDir": str(self.directory / "addresses"),  # one list for all machines
+            "dataDir": str(self.directory / "addresses"),  # one address pool for all machines
             "ranges": [[{"subnet": f"{SUBNET}.0/24", "rangeEnd": f"{SUBNET}.250", "gateway": HUB_ADDRESS}]],
             "routes": [{"dst": "0.0.0.0/0"}],
         }
@@ -254,19 +262,19 @@ class Machines:
             "clusterDNS": [HUB_ADDRESS],
             "clusterDomain": "cluster.local",
             "cgroupDriver": "cgroupfs",
-            "cgroupsPerQOS": False,  # kubelets that share a kernel would delete each other's
+            "cgroupsPerQOS": False,  # Kubelets that share a kernel would delete each other's cgroups.
             "enforceNodeAllocatable": [],
             "failSwapOn": False,
             "evictionHard": {"memory.available": "0%", "nodefs.available": "0%"},
             "imageGCHighThresholdPercent": 100,
         }
         (directory / "kubelet.json").write_text(json.dumps(kubelet))
-        alone = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-        words = (directory, self._images, program("kubelet"), self.admin, HUB_ADDRESS)
-        self.start(name, *alone, "sh", "-c", _MACHINE, "sh", *words)
+        unshare = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+        args = (directory, self._images, program("kubelet"), self.admin, HUB_ADDRESS)
+        self.start(name, *unshare, "sh", "-c", _MACHINE, "sh", *args)
 
     def _make_volumes(self) -> None:
-        """Directories that everyone may write to, as the usual provisioners for one machine make them."""
+        """Creates world-writable volume directories, as single-machine provisioners do."""
         default = {"storageclass.kubernetes.io/is-default-class": "true"}
         storage = {
             "apiVersion": "storage.k8s.io/v1",
@@ -288,7 +296,7 @@ class Machines:
         self.kubectl("create", "-f", "-", input=listed)
 
     def make_directory(self, name: str) -> Path:
-        """For a volume of every machine."""
+        """Creates a directory for a volume that all machines share."""
         directory = self.directory / "volumes" / name
         directory.mkdir(parents=True)
         directory.chmod(0o777)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from random import Random
 
-from tests.campaigns.plain_http import NoAnswer, NotSent
+from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.etcd import Gateway, Grpc
 from tests.model.history import Call, Failure, Response, Violation
 from tests.model.protocol import Attempt, Cluster, Protocol
@@ -125,7 +125,7 @@ class Client:
             for call in calls:
                 call.unresolved -= 1
             return
-        except NoAnswer as error:
+        except NoResponse as error:
             cluster.log(self.name, "got no response:", error)
             timed_out = has_deadline and isinstance(error.__cause__, TimeoutError)
             if timed_out and not cluster.may_be_late(self.name, attempt.node, sent):

@@ -15,7 +15,7 @@ from msgspec.json import decode, encode
 
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.errors import STALE_MEMBER
-from tests.campaigns.plain_http import NoAnswer, NotSent
+from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model import store
 from tests.model.grpc import Channel, GrpcError, Stream
 from tests.model.history import Event, Failure, Message, Response, Violation, Watch
@@ -133,7 +133,7 @@ class Etcd(Protocol):
 
     @abstractmethod
     async def _call(self, name: str, request: Any, attempt: Attempt) -> Any:
-        """Raises GrpcError, NotSent or NoAnswer."""
+        """Raises GrpcError, NotSent or NoResponse."""
 
     @abstractmethod
     def _watch(
@@ -196,7 +196,7 @@ class Grpc(Etcd):
                 channel.close()
             else:
                 stream.cancel()
-            raise NoAnswer(repr(error)) from error
+            raise NoResponse(repr(error)) from error
 
     async def _keep_alive(self, channel: Channel, request: pb.LeaseKeepAliveRequest) -> Any:
         if channel not in self._keepalives or self._keepalives[channel].reader.done():
@@ -225,7 +225,7 @@ class Grpc(Etcd):
             while (message := await stream.receive()) is not None:
                 yield pb.WatchResponse.FromString(message)
         except OSError as error:
-            raise NoAnswer(repr(error)) from error
+            raise NoResponse(repr(error)) from error
         finally:
             if timer is not None:
                 timer.cancel()

@@ -66,11 +66,11 @@ class Protocol(ABC):
 
     @abstractmethod
     async def request(self, operation: Operation, attempt: Attempt) -> Response:
-        """Sends the operation once. Raises Failure, NotSent or NoAnswer."""
+        """Sends the operation once. Raises Failure, NotSent or NoResponse."""
 
     @abstractmethod
     def watch(self, node: str, watches: Sequence[Watch]) -> AsyncGenerator[tuple[Watch, Message], None]:
-        """Yields the messages until the stream ends. Raises Failure, NotSent or NoAnswer."""
+        """Yields the messages until the stream ends. Raises Failure, NotSent or NoResponse."""
 
     def close(self) -> None:
         for connection in self._idle.values():

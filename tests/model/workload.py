@@ -17,7 +17,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from tests.campaigns.plain_http import NoAnswer, NotSent
+from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.client import Client
 from tests.model.history import Call, Failure, Message, Response, Violation, Watch
 from tests.model.protocol import Attempt, Cluster, Protocol
@@ -372,7 +372,7 @@ class Watcher(Role):
                 if position is None and (self.workload.last_revision or self.rng.random() < 0.5):
                     response = (await self.call(Get(keys))).response
                     self.positions[keys] = response and response.revision
-            with suppress(Failure, NotSent, NoAnswer):
+            with suppress(Failure, NotSent, NoResponse):
                 await self._follow(self.node or self.rng.choice(self.cluster.endpoints))
             await self.pause(0.05)
 
@@ -488,7 +488,7 @@ class LeakChecker(Role):
     async def _held(self, node: str) -> dict[str, object]:
         try:
             response = await self.rest.http(Attempt(node, 0.0, 5.0), "GET", "/metrics", {})
-        except (NotSent, NoAnswer) as error:
+        except (NotSent, NoResponse) as error:
             return {"no metrics": error}
         lines = (line.rpartition(" ") for line in response.body.decode().splitlines())
         gauges = {name.removeprefix("raftkv_"): value for name, _, value in lines}

@@ -104,8 +104,8 @@ class CoordinationProcess(NodeProcess):
         )
         self.engine.on_applied = self.watches.applied
 
-    def pause(self, then: Callable[[], None]) -> None:
-        self._world.scheduler.after(0.3, self.owner, then)
+    def pause(self, callback: Callable[[], None]) -> None:
+        self._world.scheduler.after(0.3, self.owner, callback)
 
 
 class CoordinationWorld(World):
@@ -144,19 +144,19 @@ class CoordinationWorld(World):
                     self.committed_events.append(event)
         return fingerprint
 
-    def _check_command(self, each: operations.Command) -> None:
+    def _check_command(self, operation: operations.Command) -> None:
         """Checks a command just before it is applied."""
         machine = self._reference.machine
-        if isinstance(each, operations.EndLease) and each.expired:
-            lease = machine.leases.get(each.lease)
-            if lease is not None and lease.granted == each.granted:
-                self.ended[each.lease] = self.scheduler.now
+        if isinstance(operation, operations.EndLease) and operation.expired:
+            lease = machine.leases.get(operation.lease)
+            if lease is not None and lease.granted == operation.granted:
+                self.ended[operation.lease] = self.scheduler.now
                 self.counts["leases ended"] += 1
-                self._check_promise(each.lease)
-        if isinstance(each, operations.Fenced) and machine.holder(each.lock) == each.token:
-            if each.token < self._token:
-                raise Violation("fencing", f"token {each.token} writes after {self._token}")
-            self._token = each.token
+                self._check_promise(operation.lease)
+        if isinstance(operation, operations.Fenced) and machine.holder(operation.lock) == operation.token:
+            if operation.token < self._token:
+                raise Violation("fencing", f"token {operation.token} writes after {self._token}")
+            self._token = operation.token
             self.counts["fenced writes"] += 1
 
     def promise(self, lease: int, requested_at: float, ttl_s: float) -> None:

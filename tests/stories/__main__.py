@@ -1,4 +1,4 @@
-from tests.stories.replay import STORIES, replayed
+from tests.stories.replay import STORIES, replay
 
 for story in STORIES:
-    story.write_text(replayed(story.read_text()))
+    story.write_text(replay(story.read_text()))

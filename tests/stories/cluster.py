@@ -1,7 +1,7 @@
 """A small cluster in simulated time that records its events: real engines, journals and state machines.
 
-Each message takes 1 ms and each write to a disk 2 ms, so a story always goes the same way. Election timeouts
-are fixed, too: n1 500 ms, n2 600 ms, and so on.
+Each message takes 1 ms and each disk write 2 ms, so a story is deterministic. Election timeouts are fixed
+too: 500 ms for n1, 600 ms for n2, and so on.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ FOUNDERS = ("n1", "n2", "n3")
 MESSAGE_S = 0.001
 DISK_S = 0.002
 TICK_S = 0.01
-SNAPSHOT_ENTRIES = 10  # a node takes a snapshot, and drops the log behind it, after so many
+SNAPSHOT_ENTRIES = 10  # log entries between snapshots
 
 
-class Patience(random.Random):
-    """Draws an election timeout that the story knows."""
+class FixedTimeout(random.Random):
+    """A stand-in for the random generator that always returns the same election timeout."""
 
     seconds = 0.5
 
@@ -45,15 +45,15 @@ class Patience(random.Random):
 
 
 class Node:
-    """A machine with a disk. `owner` is its running process; `engine` runs once the disk is a member's."""
+    """A machine with a disk. `owner` is its running process, and `engine` starts once it has joined."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.name = name
         self.owner: Owner | None = None
         self.engine: Engine | None = None
         self.disk_s = DISK_S
-        self.patience = Patience(name)
-        self.patience.seconds = 0.4 + int(name[1:]) / 10
+        self.timeout = FixedTimeout(name)
+        self.timeout.seconds = 0.4 + int(name[1:]) / 10
         self._cluster = cluster
         self._lives = 0
         self._new_disk()
@@ -65,7 +65,7 @@ class Node:
         self.snapshots = MemoryDisk(random.Random(self.instance))
         self.is_member = False
 
-    # --- its life -----------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------
 
     def form(self, founding: Membership) -> None:
         """The first entry of every member's log is the membership that founded the cluster."""
@@ -96,11 +96,11 @@ class Node:
             store=store,
             ports=self,
             clock=lambda: scheduler.now,
-            rng=self.patience,
+            rng=self.timeout,
             timing=Timing(),
             compaction=CompactionLimits(log_entries_max=SNAPSHOT_ENTRIES),
         )
-        engine.on_role = lambda: cluster.tell(self.name, self.role)
+        engine.on_role = lambda: cluster.record(self.name, self.role)
         engine.on_applied = self._applied
         scheduler.after(TICK_S, self.owner, self._tick)
 
@@ -112,7 +112,7 @@ class Node:
         self.snapshots.power_cut()
 
     def wipe(self) -> None:
-        assert self.owner is None, f"{self.name} runs: crash it first"
+        assert self.owner is None, f"{self.name} is running: crash it first"
         self._new_disk()
 
     def _tick(self) -> None:
@@ -120,7 +120,7 @@ class Node:
         self.engine.tick()
         self._cluster.scheduler.after(TICK_S, self.owner, self._tick)
 
-    # --- what can be seen ---------------------------------------------------------------------------------
+    # --- observation --------------------------------------------------------------------------------------
 
     @property
     def role(self) -> str:
@@ -131,22 +131,22 @@ class Node:
 
     def _applied(self) -> None:
         assert self.engine is not None
-        self.look_at_log()
-        self._cluster.tell(self.name, f"applied entry {self.engine.core.last_applied}")
+        self.observe_log()
+        self._cluster.record(self.name, f"applied entry {self.engine.core.last_applied}")
 
-    def look_at_log(self) -> None:
+    def observe_log(self) -> None:
         """Records entries that left the log for any reason other than compaction."""
         if self.engine is None:
             return
         before, self._log = self._log, entries(self.engine.wal)
         first = next(iter(self._log))
-        gone = [
+        dropped = [
             str(index) for index, term in before.items() if index >= first and self._log.get(index) != term
         ]
-        if gone:
-            self._cluster.tell(self.name, f"drops from its log: entry {', '.join(gone)}")
+        if dropped:
+            self._cluster.record(self.name, f"drops from its log: entry {', '.join(dropped)}")
 
-    # --- who may connect ----------------------------------------------------------------------------------
+    # --- admission ----------------------------------------------------------------------------------------
 
     @property
     def identity(self) -> Identity:
@@ -190,10 +190,10 @@ class Node:
 
 
 class Cluster:
-    """Three nodes that run, and have never elected anybody."""
+    """Three running nodes, before their first election."""
 
     def __init__(self) -> None:
-        self.scheduler = Scheduler(lambda owner: self.nodes[owner.name].look_at_log())
+        self.scheduler = Scheduler(lambda owner: self.nodes[owner.name].observe_log())
         self.transcript = Transcript()
         self.founding = Membership(
             "c" * 32, tuple(map(member, FOUNDERS)), tuple((name, f"{name[1:]}{1:031}") for name in FOUNDERS)
@@ -205,12 +205,12 @@ class Cluster:
         for node in self.nodes.values():
             node.form(self.founding)
             node.start()
-        self._look_after()
+        self._maintain()
 
     def run(self, seconds: float) -> None:
         self.scheduler.run(self.scheduler.now + seconds)
 
-    def tell(self, name: str, text: str) -> None:
+    def record(self, name: str, text: str) -> None:
         self.transcript.event(self.scheduler.now, name, text)
 
     # --- the network --------------------------------------------------------------------------------------
@@ -251,19 +251,19 @@ class Cluster:
     def _refuse(self, target: Node, caller: Node, code: str) -> None:
         if (caller.instance, code) not in self._refused:
             self._refused.add((caller.instance, code))
-            self.tell(target.name, f"refuses {caller.name}: {code}")
+            self.record(target.name, f"refuses {caller.name}: {code}")
         if code == "unknown_name" and caller.engine is not None:
-            self.tell(caller.name, "stops: it was removed")
+            self.record(caller.name, "stops: it was removed")
             caller.stop()
 
     def _is_cut(self, one: str, other: str) -> bool:
         left, right = self._sides
         return (one in left and other in right) or (one in right and other in left)
 
-    # --- what goes on by itself ---------------------------------------------------------------------------
+    # --- background work ----------------------------------------------------------------------------------
 
-    def _look_after(self) -> None:
-        """Connections, and the members that join: as `raftkv/node` does it, several times a second."""
+    def _maintain(self) -> None:
+        """Maintains connections and joining members several times per second, as `raftkv/node` does."""
         self._connect()
         for node in list(self.nodes.values()):
             if node.owner is not None and not node.is_member and self._is_expected(node):
@@ -271,10 +271,10 @@ class Cluster:
                 node._run()
             if node.engine is not None:
                 node.engine.maintain_members(self._change_due)
-        self.scheduler.after(0.02, None, self._look_after)
+        self.scheduler.after(0.02, None, self._maintain)
 
     def _is_expected(self, new: Node) -> bool:
-        """The leader added a member of this name, and has taken this empty disk for it."""
+        """Returns whether the leader has added this member and bound it to this empty disk."""
         engines = (node.engine for node in self.nodes.values())
         return any(engine and engine.membership.instance(new.name) == new.instance for engine in engines)
 
@@ -294,7 +294,7 @@ class Cluster:
 
     def put(self, key: str, value: str, name: str) -> None:
         def done(result: Sequence[Applied] | RaftkvError) -> None:
-            self._answer(f"put {key}={value}", result if isinstance(result, RaftkvError) else "done")
+            self._respond(f"put {key}={value}", result if isinstance(result, RaftkvError) else "done")
 
         try:
             self._engine(name).propose([encode(Put(key.encode(), value.encode()))], done, 2.0)
@@ -313,17 +313,17 @@ class Cluster:
 
         def done(error: RaftkvError | None) -> None:
             item = engine.machine.get(key.encode())
-            self._answer(f"read {key}", error or ("nothing" if item is None else item.value.decode()))
+            self._respond(f"read {key}", error or ("nothing" if item is None else item.value.decode()))
 
         try:
             engine.read_index(done, 2.0)
         except RaftkvError as error:
             done(error)
 
-    def _answer(self, request: str, answer: str | RaftkvError) -> None:
-        if isinstance(answer, RaftkvError):
-            answer = f"{answer.outcome}: {answer}"
-        self.scheduler.after(0.0, None, self.tell, "client", f"{request}: {answer}")
+    def _respond(self, request: str, response: str | RaftkvError) -> None:
+        if isinstance(response, RaftkvError):
+            response = f"{response.outcome}: {response}"
+        self.scheduler.after(0.0, None, self.record, "client", f"{request}: {response}")
 
     def cut(self, one: Sequence[str], other: Sequence[str]) -> None:
         self._sides = (one, other)
@@ -346,8 +346,8 @@ class Cluster:
     def slow(self, name: str, seconds: float) -> None:
         self.nodes[name].disk_s = seconds
 
-    def patience(self, name: str, seconds: float) -> None:
-        self.nodes[name].patience.seconds = seconds
+    def timeout(self, name: str, seconds: float) -> None:
+        self.nodes[name].timeout.seconds = seconds
 
     def campaign(self, name: str) -> None:
         """Starts an election as if the leader had handed over."""
@@ -364,16 +364,16 @@ class Cluster:
         self._leader().change_membership(Remove(name), self._changed)
 
     def _changed(self, result: Sequence[Applied] | RaftkvError) -> None:
-        self._answer("change of members", result if isinstance(result, RaftkvError) else "done")
+        self._respond("change of members", result if isinstance(result, RaftkvError) else "done")
 
     def logs(self) -> None:
         for node in self.nodes.values():
             if node.engine is None:
-                self.transcript.say(f"{node.name}  {'waits' if node.owner else 'down'}")
+                self.transcript.add_text(f"{node.name}  {'waits' if node.owner else 'down'}")
                 continue
             log = " ".join(f"{index}:{term}" for index, term in entries(node.engine.wal).items())
             applied = node.engine.core.last_applied
-            self.transcript.say(f"{node.name}  {node.role:22}  applied {applied}  entry:term  {log}")
+            self.transcript.add_text(f"{node.name}  {node.role:22}  applied {applied}  entry:term  {log}")
 
     def _engine(self, name: str) -> Engine:
         engine = self.nodes[name].engine
@@ -382,7 +382,9 @@ class Cluster:
 
     def _leader(self) -> Engine:
         engines = [node.engine for node in self.nodes.values() if node.engine is not None]
-        return max((each for each in engines if each.core.is_leader), key=lambda each: each.core.term)
+        return max(
+            (engine for engine in engines if engine.core.is_leader), key=lambda engine: engine.core.term
+        )
 
 
 def member(name: str) -> Member:
@@ -390,5 +392,5 @@ def member(name: str) -> Member:
 
 
 def entries(wal: Wal) -> dict[int, int]:
-    """index -> term"""
+    """Returns the term of each entry, by index."""
     return {index: term for _, index, term in wal[:]}

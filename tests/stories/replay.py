@@ -13,7 +13,7 @@ BLOCK = re.compile(r"^```text\n(> .*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND_S = 0.05
 
 
-def replayed(story: str) -> str:
+def replay(story: str) -> str:
     """Returns the story with its current output."""
     cluster = Cluster()
 
@@ -29,13 +29,13 @@ def replayed(story: str) -> str:
 
 def do(cluster: Cluster, line: str) -> list[str]:
     """Runs one command and returns the resulting events."""
-    for pattern, act in COMMANDS.items():
+    for pattern, action in COMMANDS.items():
         words = re.fullmatch(pattern, line)
         if words is not None:
-            act(cluster, *words.groups())
+            action(cluster, *words.groups())
             cluster.run(0.0 if line == "logs" or line.startswith("wait") else COMMAND_S)
             return cluster.transcript.take()
-    raise ValueError(f"{line!r} is no command: tests/stories/__init__.py lists them")
+    raise ValueError(f"{line!r} is not a command: tests/stories/__init__.py lists them")
 
 
 def seconds(text: str) -> float:
@@ -55,7 +55,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     rf"start {NODE}": Cluster.start,
     rf"wipe {NODE}": Cluster.wipe,
     rf"slow {NODE} {TIME}": lambda cluster, name, time: cluster.slow(name, seconds(time)),
-    rf"patience {NODE} {TIME}": lambda cluster, name, time: cluster.patience(name, seconds(time)),
+    rf"timeout {NODE} {TIME}": lambda cluster, name, time: cluster.timeout(name, seconds(time)),
     rf"campaign {NODE}": Cluster.campaign,
     rf"transfer to {NODE}": Cluster.transfer,
     rf"add {NODE}": Cluster.add,

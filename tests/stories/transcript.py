@@ -32,7 +32,7 @@ from raftkv.snapshot.codec import decode_manifest
 class Line:
     time_ms: int
     sources: list[str]
-    targets: list[str]  # none: no message, but something that the sources did
+    targets: list[str]  # empty for an event that is not a message
     text: str
 
     def __str__(self) -> str:
@@ -43,17 +43,19 @@ class Line:
 class Transcript:
     def __init__(self) -> None:
         self._lines: list[Line] = []
-        self._rounds: set[tuple[str, int]] = set()  # heartbeats that were told, whose echoes are too
-        self._matched: dict[tuple[str, str, int], int] = {}  # (follower, leader, term) -> what it said last
+        # Heartbeat rounds that were shown, so their replies are too.
+        self._rounds: set[tuple[str, int]] = set()
+        # (follower, leader, term) -> last acknowledged index.
+        self._matched: dict[tuple[str, str, int], int] = {}
 
     def event(self, now: float, source: str, text: str) -> None:
         self._add(Line(round(now * 1000), [source], [], text))
 
     def message(self, now: float, source: str, target: str, message: Message) -> None:
-        if self._says_something(source, target, message):
-            self._add(Line(round(now * 1000), [source], [target], in_words(message)))
+        if self._is_informative(source, target, message):
+            self._add(Line(round(now * 1000), [source], [target], describe(message)))
 
-    def say(self, text: str) -> None:
+    def add_text(self, text: str) -> None:
         self._lines.append(Line(0, [], [], text))
 
     def take(self) -> list[str]:
@@ -73,7 +75,7 @@ class Transcript:
                 return
         self._lines.append(new)
 
-    def _says_something(self, source: str, target: str, message: Message) -> bool:
+    def _is_informative(self, source: str, target: str, message: Message) -> bool:
         match message:
             case AppendEntries(entries=()) | StateHash():
                 return False
@@ -82,13 +84,13 @@ class Transcript:
             case Echo(_, sequence):
                 return (target, sequence) in self._rounds
             case AppendReply(term, _, True, index):
-                said = self._matched.get((source, target, term))
+                previous = self._matched.get((source, target, term))
                 self._matched[source, target, term] = index
-                return said != index
+                return previous != index
         return True
 
 
-def in_words(message: Message) -> str:
+def describe(message: Message) -> str:
     name = type(message).__name__
     match message:
         case PreVote(term, index, last_term) | RequestVote(term, index, last_term):
@@ -124,5 +126,7 @@ def content(entry: Entry) -> str:
     if entry.payload[:1] != COMMANDS:
         return "[no-op]"
     _, commands = decode_entry(entry.payload[1:])
-    puts = (f"{each.key.decode()}={each.value.decode()}" for each in commands if isinstance(each, Put))
+    puts = (
+        f"{command.key.decode()}={command.value.decode()}" for command in commands if isinstance(command, Put)
+    )
     return f"[{' '.join(puts)}]"

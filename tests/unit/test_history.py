@@ -33,21 +33,21 @@ APPENDS = [
 
 
 def rules(records: list[Record]) -> set[str]:
-    return {violation.rule for violation in history.judge(records)}
+    return {violation.rule for violation in history.check(records)}
 
 
 @pytest.mark.parametrize("value", ["c1.1;c1.2;", "c1.1;c1.2;c1.3;"])
 def test_history_with_acknowledged_tokens_once_and_unknown_at_most_once_passes(value: str) -> None:
-    assert history.judge([*APPENDS, record("get", "append/a", 10, result=value)]) == []
+    assert history.check([*APPENDS, record("get", "append/a", 10, result=value)]) == []
 
 
 @pytest.mark.parametrize(
     ("value", "evidence"),
     [
         ("c1.1;", "acknowledged 'c1.2;' is lost"),
-        ("c1.1;c1.2;c1.1;", "'c1.1;' is there 2 times"),
-        ("c1.1;c1.2;c1.3;c1.3;", "'c1.3;' is there 2 times"),
-        ("c1.2;c1.1;", "'c1.2;' stands before 'c1.1;'"),
+        ("c1.1;c1.2;c1.1;", "'c1.1;' appears 2 times"),
+        ("c1.1;c1.2;c1.3;c1.3;", "'c1.3;' appears 2 times"),
+        ("c1.2;c1.1;", "'c1.2;' precedes 'c1.1;'"),
         ("c1.1;c1.2;c9.1;", "'c9.1;' was never sent"),
     ],
 )
@@ -87,7 +87,7 @@ def test_a_counter_that_counts_twice_is_found() -> None:
 def test_keys_are_checked_independently() -> None:
     good = record("get", "register/a", 0, result=None)
     bad = record("get", "register/b", 0, result="ghost")
-    (violation,) = history.judge([good, bad])
+    (violation,) = history.check([good, bad])
     assert (violation.key, violation.records) == ("register/b", (bad,))
 
 
@@ -130,7 +130,7 @@ def test_a_read_older_than_an_acknowledged_write_to_another_key_is_found() -> No
 
 def test_an_unknown_model_is_an_error_not_a_pass() -> None:
     with pytest.raises(ValueError, match="no model for the key 'other/a'"):
-        history.judge([record("get", "other/a", 0, result=None)])
+        history.check([record("get", "other/a", 0, result=None)])
 
 
 def test_recorder_marks_unfinished_operations_as_unknown(tmp_path: Path) -> None:

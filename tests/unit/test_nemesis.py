@@ -12,10 +12,10 @@ from tests.campaigns.nemesis import (
     WEIGHTS,
     Fault,
     Kind,
+    has_quorum,
     links_of,
-    majority_stands,
+    quorum_intervals,
     schedule,
-    standing_stretches,
     victim,
 )
 from tests.campaigns.network import both_ways
@@ -24,8 +24,8 @@ THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
 
 
-def fault(kind: Kind, dice: float = 0.0) -> Fault:
-    return Fault(kind, 0, 1, "any", dice)
+def fault(kind: Kind, roll: float = 0.0) -> Fault:
+    return Fault(kind, 0, 1, "any", roll)
 
 
 def test_the_seed_determines_the_schedule() -> None:
@@ -53,7 +53,7 @@ def test_the_target_role_selects_the_victim() -> None:
     assert victim(leader, THREE, None) == "n3"
     follower = Fault("kill", 0, 1, "follower", 0.5)
     assert victim(follower, THREE, "n1") == "n3"
-    assert {victim(Fault("kill", 0, 1, "follower", dice / 10), FIVE, "n1") for dice in range(10)} == set(
+    assert {victim(Fault("kill", 0, 1, "follower", roll / 10), FIVE, "n1") for roll in range(10)} == set(
         FIVE[1:]
     )
 
@@ -75,23 +75,23 @@ def test_packet_loss_affects_all_links() -> None:
 @pytest.mark.parametrize("hit", ["n1", "n3"])
 def test_a_split_leaves_a_majority_without_the_victim(names: tuple[str, ...], hit: str) -> None:
     cut = links_of(fault("split"), names, hit)
-    assert majority_stands(names, names, cut)
+    assert has_quorum(names, names, cut)
     side = [name for name in names if (hit, name) not in cut]
     assert hit in side
-    assert not majority_stands(names, side, cut)
+    assert not has_quorum(names, side, cut)
 
 
 def test_a_majority_must_be_running_and_connected_in_both_directions() -> None:
-    assert majority_stands(THREE, ["n1", "n3"], set())
-    assert not majority_stands(THREE, ["n1"], set())
-    assert not majority_stands(THREE, ["n1", "n3"], {("n1", "n3")})
-    assert majority_stands(THREE, THREE, both_ways(["n1"], ["n3"]))
+    assert has_quorum(THREE, ["n1", "n3"], set())
+    assert not has_quorum(THREE, ["n1"], set())
+    assert not has_quorum(THREE, ["n1", "n3"], {("n1", "n3")})
+    assert has_quorum(THREE, THREE, both_ways(["n1"], ["n3"]))
     ring_broken = both_ways(["n1"], ["n3"]) | both_ways(["n1"], ["n2"]) | {("n2", "n3")}
-    assert not majority_stands(THREE, THREE, ring_broken)
-    assert not majority_stands(FIVE, ["n1", "n2"], set())
+    assert not has_quorum(THREE, THREE, ring_broken)
+    assert not has_quorum(FIVE, ["n1", "n2"], set())
 
 
 def test_intervals_with_a_working_majority() -> None:
     changes = [(0.0, True), (2.0, True), (3.0, False), (4.0, False), (6.0, True)]
-    assert standing_stretches(changes, 9.0) == [(0.0, 3.0), (6.0, 9.0)]
-    assert standing_stretches([(0.0, False)], 9.0) == []
+    assert quorum_intervals(changes, 9.0) == [(0.0, 3.0), (6.0, 9.0)]
+    assert quorum_intervals([(0.0, False)], 9.0) == []

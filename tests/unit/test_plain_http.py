@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.campaigns.plain_http import Connection, NoAnswer, NotSent
+from tests.campaigns.plain_http import Connection, NoResponse, NotSent
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -84,7 +84,7 @@ async def test_a_truncated_response_means_no_response_and_no_retry(response: byt
         writer.write(response)
 
     async with serving(handler) as connection:
-        with pytest.raises(NoAnswer):
+        with pytest.raises(NoResponse):
             await connection.request("PUT", "/", timeout_s=5)
     assert requests == 1
 
@@ -102,7 +102,7 @@ async def test_a_timeout_means_no_response_and_discards_the_connection() -> None
         await reader.read()
 
     async with serving(handler) as connection:
-        with pytest.raises(NoAnswer):
+        with pytest.raises(NoResponse):
             await connection.request("PUT", "/", timeout_s=0.05)
         assert (await connection.request("PUT", "/", timeout_s=5)).body == b"second"
 

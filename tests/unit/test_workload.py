@@ -63,7 +63,7 @@ async def serving(script: Script) -> AsyncIterator[int]:
 
 @asynccontextmanager
 async def client_of(
-    script: Script, *, give_up_s: float = 5.0, more: Mapping[str, Address] | None = None
+    script: Script, *, deadline_s: float = 5.0, more: Mapping[str, Address] | None = None
 ) -> AsyncIterator[Client]:
     """Returns a client that tries the scripted server, n1, first."""
     ticks = itertools.count()
@@ -75,7 +75,7 @@ async def client_of(
             Recorder(lambda: next(ticks)),
             Random(1),
             entries=["n1"],
-            give_up_s=give_up_s,
+            deadline_s=deadline_s,
         )
         yield client
         client.close()
@@ -136,7 +136,7 @@ async def test_a_write_that_was_not_applied_is_retried() -> None:
 async def test_a_write_with_a_key_is_retried_with_the_same_key() -> None:
     in_flight = problem(409, "in_flight", "unknown")
     script = Script(SILENCE, TIMEOUT, in_flight, NO_LEADER, WRITTEN)
-    async with client_of(script, give_up_s=10) as client:
+    async with client_of(script, deadline_s=10) as client:
         assert conclusion(await client.put("register/a", "v;")) == ("ok", False, 7)
     sent = "".join(script.heads).split("\r\n")
     assert [line for line in sent if line.startswith("Idempotency-Key")] == ["Idempotency-Key: c1/1"] * 5
@@ -144,10 +144,10 @@ async def test_a_write_with_a_key_is_retried_with_the_same_key() -> None:
 
 async def test_a_rejection_after_an_unknown_attempt_leaves_the_outcome_unknown() -> None:
     script = Script(SILENCE, *[NO_LEADER] * 50)
-    async with client_of(script, give_up_s=0.2) as client:
+    async with client_of(script, deadline_s=0.2) as client:
         assert (await client.put("register/a", "v;")).outcome == "unknown"
     script = Script(*[NO_LEADER] * 50)
-    async with client_of(script, give_up_s=0.2) as client:
+    async with client_of(script, deadline_s=0.2) as client:
         assert (await client.put("register/a", "v;")).outcome == "not_applied"
 
 

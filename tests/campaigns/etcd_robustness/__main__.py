@@ -31,7 +31,7 @@ from raftkv.kv.machine import Machine
 HERE = Path(__file__).parent
 PROGRAM = HERE.parents[2] / "build" / "etcd-robustness"
 TRAFFICS = ("etcd", "kubernetes", "kubernetes-create-delete")
-WHOLE_JOURNAL = ("--snapshot-entries-max", "1000000")
+KEEP_JOURNAL = ("--snapshot-entries-max", "1000000")
 
 Json = dict[str, Any]
 
@@ -47,31 +47,35 @@ def main(traffic: str, seconds: float, seed: int) -> None:
     subprocess.run([go, "build", "-buildvcs=false", "-o", PROGRAM, "."], cwd=HERE, check=True)
     with (
         tempfile.TemporaryDirectory(prefix="raftkv-robustness-") as directory,
-        LocalCluster(Path(directory), base_port=find_base_port(), extra_args=WHOLE_JOURNAL) as cluster,
+        LocalCluster(Path(directory), base_port=find_base_port(), extra_args=KEEP_JOURNAL) as cluster,
     ):
         cluster.start_all()
         cluster.wait_ready()
         arguments = [str(PROGRAM), traffic, *cluster.api_urls()]
-        with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as judge:
+        with subprocess.Popen(
+            arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+        ) as validator:
             try:
-                _expect(judge, b"started\n")
+                _expect(validator, b"started\n")
                 kills = _kill_nodes(cluster, random.Random(seed), seconds)
-                _expect(judge, b"stopped\n", after=b"true\n")
+                _expect(validator, b"stopped\n", after=b"true\n")
                 leader = cluster.wait_leader()
                 cluster.kill_all()
-                verdict, _ = judge.communicate(msgspec.json.encode(list(writes(cluster.node_dir(leader)))))
+                verdict, _ = validator.communicate(
+                    msgspec.json.encode(list(writes(cluster.node_dir(leader))))
+                )
             finally:
-                judge.kill()
+                validator.kill()
     click.echo(f"{traffic}, {kills} kills: {verdict.decode().strip() or 'INVALID'}")
-    sys.exit(judge.returncode)
+    sys.exit(validator.returncode)
 
 
-def _expect(judge: subprocess.Popen[bytes], line: bytes, after: bytes = b"") -> None:
-    assert judge.stdin is not None
-    assert judge.stdout is not None
-    judge.stdin.write(after)
-    if judge.stdout.readline() != line:
-        raise click.ClickException("the judge has failed; its output is above")
+def _expect(validator: subprocess.Popen[bytes], line: bytes, after: bytes = b"") -> None:
+    assert validator.stdin is not None
+    assert validator.stdout is not None
+    validator.stdin.write(after)
+    if validator.stdout.readline() != line:
+        raise click.ClickException("the validator failed; its output is above")
 
 
 def _kill_nodes(cluster: LocalCluster, rng: random.Random, seconds: float) -> int:
@@ -95,19 +99,22 @@ def writes(data_dir: Path) -> Iterator[Json]:
         if payload[:1] != b"\x00":
             continue
         log_time_ms, commands = command.decode_entry(payload[1:])
-        for each in commands:
-            if not machine.apply(index, log_time_ms, each).replayed and (request := _request(each)):
+        for operation in commands:
+            if not machine.apply(index, log_time_ms, operation).replayed and (request := _request(operation)):
                 yield request
 
 
-def _request(each: object) -> Json | None:
-    match each:
+def _request(command: object) -> Json | None:
+    match command:
         case operations.Put() | operations.Delete():
-            return {"Type": "txn", "Txn": {"OperationsOnSuccess": [_step(each)]}}
+            return {"Type": "txn", "Txn": {"OperationsOnSuccess": [_step(command)]}}
         case operations.RangeTransaction(ranges=compares, success=success, failure=failure):
             names = {"version": "ExpectedVersion", "mod_revision": "ExpectedRevision"}
             transaction = {
-                "Conditions": [{"Key": one.start.decode(), names[one.target]: one.value} for one in compares],
+                "Conditions": [
+                    {"Key": compare.start.decode(), names[compare.target]: compare.value}
+                    for compare in compares
+                ],
                 "OperationsOnSuccess": [_step(step) for step in success],
                 "OperationsOnFailure": [_step(step) for step in failure],
             }

@@ -1,4 +1,4 @@
-"""The tests of `k8s.io/apiserver/pkg/storage/etcd3`, each on a node of its own.
+"""Runs the tests of `k8s.io/apiserver/pkg/storage/etcd3`, each against a fresh node.
 
 They get their server from one package, which `testserver.go` replaces. It runs this module to start a node.
 The first build takes about 8 CPU-minutes.

@@ -28,7 +28,8 @@ def install(directory: Path) -> None:
         options = ["--prefix", str(directory), "--ignore-scripts", "--no-audit", "--no-fund"]
         subprocess.run(["npm", "install", *options, *PACKAGES], check=True)
     package = directory / "node_modules" / "etcd3"
-    shutil.copytree(package / "proto", package / "lib" / "proto", dirs_exist_ok=True)  # the tests look there
+    # The tests expect it there.
+    shutil.copytree(package / "proto", package / "lib" / "proto", dirs_exist_ok=True)
 
 
 def run(directory: Path, arguments: Sequence[str]) -> int:

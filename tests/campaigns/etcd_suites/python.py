@@ -53,10 +53,10 @@ def nodes(directory: Path) -> Iterator[None]:
         wait_ready()
         yield
     finally:
-        for each in started:
-            each.terminate()
-        for each in started:
-            each.wait()
+        for process in started:
+            process.terminate()
+        for process in started:
+            process.wait()
 
 
 def wait_ready() -> None:

@@ -36,25 +36,25 @@ _fcntl = fcntl.fcntl
 _find = ctypes.CDLL.__getattr__
 
 
-def fcntl_of_macos(file: int, command: int, *argument: Any) -> Any:
+def macos_fcntl(file: int, command: int, *argument: Any) -> Any:
     return os.fsync(file) if command == F_FULLFSYNC else _fcntl(file, command, *argument)
 
 
-def function_of_macos(library: ctypes.CDLL, name: str) -> Any:
+def macos_libc_function(library: ctypes.CDLL, name: str) -> Any:
     if name == "prctl":
         raise AttributeError(name)
     return _find(library, name)
 
 
-def refuse_what_is_linux(event: str, arguments: tuple[Any, ...]) -> None:
-    """Its /proc and /sys, and sockets with abstract names."""
+def reject_linux_features(event: str, arguments: tuple[Any, ...]) -> None:
+    """Rejects access to /proc and /sys, and abstract socket names."""
     if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith(("/proc", "/sys")):
-        raise PermissionError(f"{arguments[0]} is not there on macOS")
+        raise PermissionError(f"{arguments[0]} does not exist on macOS")
     if event == "socket.bind" and str(arguments[1]).startswith("\0"):
         raise OSError("macOS has no abstract names")
 
 
 fcntl.F_FULLFSYNC = F_FULLFSYNC
-fcntl.fcntl = fcntl_of_macos
-ctypes.CDLL.__getattr__ = function_of_macos  # type: ignore[method-assign]
-sys.addaudithook(refuse_what_is_linux)
+fcntl.fcntl = macos_fcntl
+ctypes.CDLL.__getattr__ = macos_libc_function  # type: ignore[method-assign]
+sys.addaudithook(reject_linux_features)

@@ -98,11 +98,11 @@ def _install_in_libraries() -> None:
 class OrderedSet(dict[Any, None]):
     """A deterministic replacement for `set`, whose order depends on the addresses of its objects."""
 
-    def add(self, each: Any) -> None:
-        self[each] = None
+    def add(self, item: Any) -> None:
+        self[item] = None
 
-    def discard(self, each: Any) -> None:
-        self.pop(each, None)
+    def discard(self, item: Any) -> None:
+        self.pop(item, None)
 
     def pop(self, *key: Any) -> Any:
         return super().pop(*key) if key else self.popitem()[0]

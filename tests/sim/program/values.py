@@ -28,7 +28,7 @@ from raftkv.service import cold_writes, reservations, stored_values
 from raftkv.values import garbage, maintenance, mover
 from raftkv.values import objects as object_format
 from raftkv.values.objects import Objects, parse_part_name
-from tests.campaigns.plain_http import NoAnswer, NotSent
+from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.history import Failure, Violation
 from tests.model.protocol import Attempt
 from tests.model.rest import Json, Rest
@@ -145,7 +145,7 @@ class Switcher(Role):
             in_store = not in_store
             attempt = Attempt(self.rng.choice(self.cluster.endpoints), 1.0, 2.0)
             body = b'{"in_store": %b}' % (b"true" if in_store else b"false")
-            with contextlib.suppress(NotSent, NoAnswer):
+            with contextlib.suppress(NotSent, NoResponse):
                 headers = {"Content-Type": "application/json", "Raftkv-Route": "forward"}
                 response = await self.rest.http(attempt, "PUT", "/v1/cluster/values", headers, body)
                 self.cluster.log(self.name, "switches to", in_store, response.status, response.body)
