@@ -29,7 +29,7 @@ from raftkv.system.futures import callback_for
 
 log = logging.getLogger("raftkv.backup")
 
-FIRST_S: Final = 600.0  # delay after a start or role change, so that many restarts cause few drills
+FIRST_DELAY_S: Final = 600.0  # delay after a start or role change, so that many restarts cause few drills
 POLL_INTERVAL_S: Final = 1.0
 SECONDS_MAX: Final = 6 * 3600.0  # per drill
 MEMORY_SHARE: Final = 0.5  # of the memory available when the drill starts
@@ -73,7 +73,7 @@ class Drills:
         return self._status
 
     async def _run(self) -> None:
-        first_s = min(FIRST_S, self._settings.interval_s)
+        first_s = min(FIRST_DELAY_S, self._settings.interval_s)
         due = time.monotonic() + first_s
         while True:
             await asyncio.sleep(min(POLL_INTERVAL_S, self._settings.interval_s))
@@ -92,19 +92,19 @@ class Drills:
             self._engine.compaction.request(callback_for(created))
             async with asyncio.timeout(SECONDS_MAX):
                 problem = await self._restore(await created)
+        except TimeoutError:  # a subclass of OSError
+            problem = f"a restore takes more than {SECONDS_MAX:g} s"
         except (RaftkvError, OSError) as error:
             problem = f"the drill could not be done: {error}"
-        except TimeoutError:
-            problem = f"a restore takes more than {SECONDS_MAX:g} s"
         seconds = time.monotonic() - started_at
-        known = self._status
+        before = self._status
         if problem:
             log.error("drill_failed node=%s seconds=%.1f error=%s", self._engine.name, seconds, problem)
-            self._status = replace(known, failures=known.failures + 1, seconds_last=seconds, error=problem)
+            self._status = replace(before, failures=before.failures + 1, seconds_last=seconds, error=problem)
             return
         log.info("drill_succeeded node=%s seconds=%.1f", self._engine.name, seconds)
         self._status = replace(
-            known, succeeded_at=time.time(), successes=known.successes + 1, seconds_last=seconds, error=""
+            before, succeeded_at=time.time(), successes=before.successes + 1, seconds_last=seconds, error=""
         )
 
     async def _restore(self, expected: Manifest) -> str:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.errors import RaftkvError
+from raftkv.node import drill_schedule
 from raftkv.node.drill import NICENESS, Request, problem_of
-from raftkv.node.drill_schedule import is_due_here
+from raftkv.node.drill_schedule import Drills, DrillSettings, is_due_here
 from raftkv.snapshot.codec import Manifest
 from tests.unit.backup_samples import Source
 from tests.unit.snapshot_samples import publish
@@ -92,6 +94,14 @@ def read_result(request: Request) -> bytes:
     with start(request) as process:
         assert process.stdout is not None
         return process.stdout.readline()
+
+
+async def test_drill_that_times_out_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(drill_schedule, "SECONDS_MAX", 0)
+    engine = SimpleNamespace(name="n1", compaction=SimpleNamespace(request=lambda done: None))
+    drills = Drills(DrillSettings(1.0, "file:///store", {}, (), lambda: None), engine)
+    await drills._drill()
+    assert drills.status().error == "a restore takes more than 0 s"
 
 
 def test_process_prints_one_result_line(tmp_path: Path) -> None:
