@@ -123,20 +123,20 @@ class Budget:
         """Tries to evict one of the caller's parts. Busy ones are eligible only if `busy` is set."""
         parts = self._parts.get(caller, {})
         candidates = [part for part in islice(parts, EVICTION_CANDIDATES_MAX) if part is not excluded]
-        working = []
+        busy_parts = []
         for part in candidates:
             if not part.holder.is_idle:
-                working.append(part)
-            elif _ended(part):
+                busy_parts.append(part)
+            elif _try_evict(part):
                 return True
-        if busy and any(map(_ended, working)):
+        if busy and any(map(_try_evict, busy_parts)):
             return True
         for part in candidates:  # rotate, so that the next call examines other parts
             parts[part] = parts.pop(part)
         return False
 
 
-def _ended(part: Part) -> bool:
+def _try_evict(part: Part) -> bool:
     if not part.holder.evict():
         return False
     part.release()

@@ -4,8 +4,8 @@ Normal results of a command, such as a false condition or a missing key, are val
 here means that something was rejected or interrupted, or that the process must stop. Its `outcome` tells the
 client:
 
-- `NOT_APPLIED`: the write did not happen and never will. Repeating it is safe.
-- `UNKNOWN`: it may have happened, or may still happen. Repeating it is safe only under an idempotency key.
+- `not_applied`: the write did not happen and never will. Repeating it is safe.
+- `unknown`: it may have happened, or may still happen. Repeating it is safe only under an idempotency key.
 
 `wire/problems.py` has the only table from these types to HTTP statuses.
 """
@@ -360,7 +360,7 @@ class InternalErrorOnWrite(InternalError):
     outcome = "unknown"
 
 
-# --- fatal errors --------------- ------------------------------------------------------------------
+# --- fatal errors ----------------------------------------------------------------------------------
 
 
 class Fatal(RaftkvError):

@@ -11,38 +11,19 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from operator import add
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-)
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 # In seconds, from a read served from memory to beyond the 5 s write timeout.
 BUCKETS = (
-    0.0001,
-    0.00025,
-    0.0005,
-    0.001,
-    0.0025,
-    0.005,
-    0.01,
-    0.025,
-    0.05,
-    0.1,
-    0.25,
-    0.5,
-    1.0,
-    2.5,
-    5.0,
-    10.0,
+    *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025),
+    *(0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
-
 
 # In seconds, for work much shorter than a request: a sync, applying a batch, or a timer's lag.
 SHORT_BUCKETS = (
@@ -241,9 +222,4 @@ def _histogram_family(name: str, distribution: Distribution) -> Metric:
 
 def cumulated(bounds: Iterable[float], counts: Iterable[int]) -> list[tuple[str, float]]:
     """Converts bucket counts to the cumulative form that Prometheus uses."""
-    total = 0
-    buckets: list[tuple[str, float]] = []
-    for bound, count in zip((*map(str, bounds), "+Inf"), counts, strict=True):
-        total += count
-        buckets.append((bound, total))
-    return buckets
+    return list(zip((*map(str, bounds), "+Inf"), accumulate(counts), strict=True))

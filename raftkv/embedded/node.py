@@ -199,7 +199,7 @@ class _Run:
         try:
             with self._reservations, asyncio.Runner(loop_factory=factory) as runner:
                 runner.run(self._serve())
-        except BaseException as error:  # noqa: BLE001 (the edge of the thread: the application gets the error)
+        except BaseException as error:  # noqa: BLE001 (the application gets the error from `stopped`)
             try:
                 log.error("node_stopped node=%s %s", self.config.name, error)
                 if should_replace(self.config, error):

@@ -136,11 +136,11 @@ class LeaseTable:
         """Returns the leases that hold a lock or wait for one. A lock's key ends with a slash and its lease's
         id in hexadecimal, which etcd's clients print as a signed number. This reads every leased key."""
         rows, _, _ = self.keys.read(b"", None, self.keys.count)
-        ids = ((_ID.unpack_from(prefix)[0], prefix) for prefix in rows)
+        ids = ((_ID.unpack_from(row)[0], row) for row in rows)
         locked = (
             lease
-            for lease, prefix in ids
-            if prefix.endswith((b"/%x" % lease, b"/%x" % (lease - (1 << 64))), _ID.size)
+            for lease, row in ids
+            if row.endswith((b"/%x" % lease, b"/%x" % (lease - (1 << 64))), _ID.size)
         )
         return list(dict.fromkeys(locked))
 

@@ -280,10 +280,10 @@ class TokenTable:
 
     def replace(self, other: TokenTable) -> int:
         """Replaces the tokens and roles with those of `other`. Returns the number of tokens removed."""
-        count, ids = RECORDS_MAX, {token.id for token in other}
+        ids = {token.id for token in other}
         removed = sum(token.id not in ids for token in self)
         before, after = (
-            dict(zip(*tokens.table.read(b"", None, count)[:2], strict=True)) for tokens in (self, other)
+            dict(zip(*tokens.table.read(b"", None, RECORDS_MAX)[:2], strict=True)) for tokens in (self, other)
         )
         for key in sorted(before.keys() - after.keys()):
             self.table.delete(key)

@@ -7,7 +7,7 @@ its result to the loop as a callback. No code here needs a lock.
 **Where to start.**
 
     raft_node.py       `RaftNode` starts and stops a member, and is the service layer's interface to it
-    startup.py         recovers the journal and the snapshot, and reconciles them
+    data_directory.py  opens its disk; `startup.py` reconciles the journal and the snapshot
     checkpoint.py      turns the start of a long journal into a snapshot, so that it need not fit in memory
     links.py           joins a cluster, admits peers, and delivers their messages
     commit_delay.py    lets the next append carry the commit index while writes follow each other closely
@@ -21,7 +21,7 @@ its result to the loop as a callback. No code here needs a lock.
 
 **Concepts.**
 
-- A `Worker` is an executor thread that runs its jobs in order. "journal" writes the log, and "snapshot" and
+- Each named **executor thread** runs its jobs in order. "journal" writes the log, and "snapshot" and
   "snapshot-read" keep slow work from delaying it.
 - A node is **formed** once its disk belongs to a cluster. Until then it rejects requests, and reports which
   members it is waiting for.

@@ -156,7 +156,7 @@ class _Target:
     has_worked: bool = False
     failures: int = 0  # consecutive
     last_error: str = ""
-    confirmed: bool = False  # `last_error` is not a passing glitch
+    confirmed: bool = False  # `last_error` is not transient
 
 
 class ClientUrlMonitor:

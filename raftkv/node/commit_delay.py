@@ -3,7 +3,7 @@
 A client that writes one key after another gets its response while the leader sends `Commit` to each follower.
 The next append says the same a moment later, so those messages only compete with it for the CPU. If the last
 `Commit` was overtaken like that, the next one is held for `HOLD_S`. It is not held for an isolated write, nor
-for a follower that waits for it because it has forwarded writes or asked for a read index.
+for a follower that waits for it because it has forwarded writes or requested a read index.
 
 A `Commit` only makes a follower apply sooner, so holding or dropping one never affects safety.
 """
@@ -31,7 +31,7 @@ class _Peer:
 
 
 class CommitDelay:
-    """`send` transmits a message, and `later` calls back after some seconds."""
+    """`send` transmits a message, and `call_later` calls back after some seconds."""
 
     def __init__(
         self,

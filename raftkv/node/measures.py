@@ -19,7 +19,7 @@ from raftkv.raft.engine import Engine
 from raftkv.raft.status import NodeStatus
 
 BYTES_BUCKETS = tuple(float(256 << 2 * power) for power in range(9))  # 256 B to 16 MiB, in factors of four
-_NONE = Histogram(SHORT_BUCKETS)
+_NO_APPLIES = Histogram(SHORT_BUCKETS)
 _NO_BATCHES = Histogram(COUNT_BUCKETS)
 
 
@@ -60,7 +60,7 @@ class Measures:
             self.collector_seconds += time.perf_counter() - self._collecting_since
 
 
-# --- samples ----- ----------------------------------------------------------------------------------------
+# --- samples ----------------------------------------------------------------------------------------------
 
 Samples = Iterable[Sample | Distribution]
 
@@ -73,7 +73,7 @@ def engine_samples(engine: Engine | None) -> Samples:
         yield Sample(name, help, 0.0 if engine is None else float(value(engine)), {}, counter=True)
     batches = _NO_BATCHES if engine is None else engine.proposals.batch_commands
     yield Distribution("batch_commands", "Client commands per log entry, on the leader.", batches)
-    applying = _NONE if engine is None else engine.apply_seconds
+    applying = _NO_APPLIES if engine is None else engine.apply_seconds
     yield Distribution("apply_seconds", "Time to apply one batch, which blocks the event loop.", applying)
 
 
@@ -82,9 +82,9 @@ def _snapshot_time_s(engine: Engine) -> float:
     return 0.0 if manifest is None else manifest.time_ms / 1000
 
 
-Numbers = tuple[tuple[str, str, Callable[[Engine], float]], ...]
+_EngineMetrics = tuple[tuple[str, str, Callable[[Engine], float]], ...]
 
-_GAUGES: Numbers = (
+_GAUGES: _EngineMetrics = (
     (
         "proposals_in_flight",
         "Commands accepted and not yet applied.",
@@ -111,30 +111,18 @@ _GAUGES: Numbers = (
         _snapshot_time_s,
     ),
 )
-_COUNTERS: Numbers = (
+_COUNTERS: _EngineMetrics = (
     ("campaigns", "Elections in which this node was a candidate.", lambda engine: engine.campaigns),
     ("commands_applied", "Client commands applied.", lambda engine: engine.applied_commands),
-    (
-        "writes_forwarded",
-        "Writes forwarded to the leader.",
-        lambda engine: engine.forwarder.writes,
-    ),
-    (
-        "read_rounds",
-        "ReadIndex rounds. Each serves all waiting reads.",
-        lambda engine: engine.reads.rounds,
-    ),
+    ("writes_forwarded", "Writes forwarded to the leader.", lambda engine: engine.forwarder.writes),
+    ("read_rounds", "ReadIndex rounds. Each serves all waiting reads.", lambda engine: engine.reads.rounds),
     ("snapshots_made", "Local snapshots taken.", lambda engine: engine.compaction.snapshots_taken),
     (
         "snapshot_failures",
         "Failed attempts to take a local snapshot.",
         lambda engine: engine.compaction.failures,
     ),
-    (
-        "snapshots_installed",
-        "Snapshots received from a leader.",
-        lambda engine: engine.catch_up.installed,
-    ),
+    ("snapshots_installed", "Snapshots received from a leader.", lambda engine: engine.catch_up.installed),
 )
 
 
@@ -156,24 +144,24 @@ def shell_samples(measures: Measures) -> Samples:
     yield Sample(
         "gc_seconds", "Time spent in garbage collection.", measures.collector_seconds, {}, counter=True
     )
-    for generation, known in enumerate(gc.get_stats()):
+    for generation, stats in enumerate(gc.get_stats()):
         labels = {"generation": str(generation)}
-        yield Sample("gc_collections", "Garbage collections.", known["collections"], labels, counter=True)
+        yield Sample("gc_collections", "Garbage collections.", stats["collections"], labels, counter=True)
 
 
-def membership_samples(known: NodeStatus) -> Samples:
+def membership_samples(status: NodeStatus) -> Samples:
     roles = {"voter": 0, "learner": 0}
-    for peer in known.peers:
+    for peer in status.peers:
         roles["learner" if peer.role == "learner" else "voter"] += 1
     for role, count in roles.items():
         yield Sample("members", "Number of voters and learners.", float(count), {"role": role})
     help = "How many more voters may fail. Below 0 there is no quorum."
-    yield Sample("failures_tolerated", help, float(known.quorum.tolerance), {})
+    yield Sample("failures_tolerated", help, float(status.quorum.tolerance), {})
     for role in ("leader", "follower", "candidate", "learner"):
-        yield Sample("role", "1 for this node's role.", float(known.role == role), {"role": role})
-    for peer in known.peers:
+        yield Sample("role", "1 for this node's role.", float(status.role == role), {"role": role})
+    for peer in status.peers:
         labels = {"peer": peer.name}
-        if peer.name != known.name:
+        if peer.name != status.name:
             yield Sample(
                 "peer_reachable",
                 "1 if the member is connected and responds to the leader.",

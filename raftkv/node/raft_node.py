@@ -12,36 +12,31 @@ import random
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
-from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import Draining, Fatal, NotReady, RaftkvError, TransferFailed
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
-from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.metrics import Distribution, Sample
-from raftkv.model import Applied, Member, Membership
+from raftkv.model import Applied, Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node import measures, startup, status
 from raftkv.node.client_urls import ClientUrlMonitor
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.drill_schedule import Drills, DrillSettings
+from raftkv.node.drill_schedule import Drills
 from raftkv.node.links import Links
 from raftkv.node.measures import Measures
+from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
 from raftkv.node.waiting import Waiting
 from raftkv.peers.forming import Formed
-from raftkv.peers.transport import Limits
-from raftkv.raft.compaction import CompactionLimits
-from raftkv.raft.core import Timing
-from raftkv.raft.engine import HISTORY, Engine
+from raftkv.raft.engine import Engine
 from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.membership import Change, Remove
 from raftkv.raft.messages import Message
@@ -50,7 +45,7 @@ from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
 from raftkv.system.futures import callback_for
-from raftkv.values.maintenance import Maintenance, MaintenanceSettings
+from raftkv.values.maintenance import Maintenance
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.node")
@@ -59,31 +54,6 @@ TICK_S = 0.02
 MEMBERS_TICKS = 10  # five times a second
 VERIFY_DISK_TICKS = 50
 CLOCK_STEP_S = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class NodeSettings:
-    """The node's settings as plain values. See raftkv/config/load.py for their sources."""
-
-    name: str
-    data_dir: Path
-    members: tuple[Member, ...]
-    secrets: tuple[bytes, ...]  # see `Transport.set_secrets`
-    listen: tuple[str, int]
-    timing: Timing = Timing()  # noqa: RUF009 (frozen)
-    compaction: CompactionLimits = CompactionLimits()  # noqa: RUF009 (frozen)
-    transport: Limits = Limits()  # noqa: RUF009 (frozen)
-    archive: ArchivePolicy = ArchivePolicy()  # noqa: RUF009 (frozen)
-    archive_interval_s: float = 1.0  # 0: the log is not archived
-    history: Window = HISTORY
-    lasting_history: Window | None = None  # for etcd's clients, if it differs
-    drill: DrillSettings | None = None
-    disk_keys: DiskKeys = NOT_ENCRYPTED  # for the journal; `open_store` has its own
-    joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
-    legacy_secret: bytes | None = None  # see `Transport`
-    values_in_store: bool = False
-    maintenance: MaintenanceSettings = MaintenanceSettings()  # noqa: RUF009 (frozen)
-    value_cache_bytes_max: int = 256 << 20
 
 
 class RaftNode:
@@ -115,28 +85,24 @@ class RaftNode:
         limits = settings.compaction  # a restart keeps as much of the log as the backup may still need
         self._log_bytes_kept = limits.log_bytes_max + (0 if remote is None else limits.backlog_bytes_max)
         self._on_fatal = on_fatal
-        self._workers = Executors()
+        self._executors = Executors()
         self._waiting = Waiting()
         self._measures = Measures()
         self.snapshots = Snapshots(
-            self._workers, remote, running=self._running, cluster=lambda: self._links.cluster
+            self._executors, remote, running=self._running, cluster=lambda: self._links.cluster
         )
-        self.values = (
-            None
-            if remote is None
-            else ValueStore(
+        self.values: ValueStore | None = None
+        self._maintenance: Maintenance | None = None
+        if remote is not None:
+            run = self._executors.run
+            self.values = ValueStore(
                 remote,
-                self._workers.run,
+                run,
                 self.committed_membership,
                 enabled=settings.values_in_store,
                 cache_bytes_max=settings.value_cache_bytes_max,
             )
-        )
-        self._maintenance: Maintenance | None = None
-        if remote is not None and self.values is not None:
-            self._maintenance = Maintenance(
-                settings.maintenance, remote, self.values, self, self._workers.run
-            )
+            self._maintenance = Maintenance(settings.maintenance, remote, self.values, self, run)
         self._drills: Drills | None = None
         self._disk: DataDirectory | None = None
         self._kernel_sync: KernelSync | None = None
@@ -148,7 +114,7 @@ class RaftNode:
         self._draining = False
         self._stopping = False
         self._was_ready = False
-        self._no_machine = Machine()
+        self._empty_machine = Machine()
         self._apply_callbacks: list[Callable[[], None]] = []
         self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
 
@@ -161,7 +127,7 @@ class RaftNode:
         """
         settings = self._settings
         self._kernel_sync = kernel_sync = KernelSync.open(asyncio.get_running_loop())
-        self._disk = disk = await self._workers.call(
+        self._disk = disk = await self._executors.call(
             "journal",
             lambda: DataDirectory.open(
                 settings.data_dir,
@@ -177,7 +143,7 @@ class RaftNode:
         disk.opened.wal.allow_spaced_frames(False)  # until a tick knows the protocol level
         self._links = Links(
             disk,
-            self._workers,
+            self._executors,
             members=settings.members,
             joining=settings.joining,
             listen=settings.listen,
@@ -309,7 +275,7 @@ class RaftNode:
 
         if not self._verifying_disk:
             self._verifying_disk = True
-            self._workers.run("snapshot-read", lambda: disk.verify(snapshot), verified)
+            self._executors.run("snapshot-read", lambda: disk.verify(snapshot), verified)
 
     async def wait_ready(self, on_waiting: Callable[[str], None] = lambda reason: None) -> None:
         """Returns once the node is ready and a linearizable read succeeds. Reports each new reason why it
@@ -357,14 +323,14 @@ class RaftNode:
         engine = self.engine
         if engine is None:
             return
-        until = asyncio.get_running_loop().time() + timeout_s
-        await self._waiting.until(lambda: not engine.proposals.outstanding, until)
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        await self._waiting.until(lambda: not engine.proposals.outstanding, deadline)
         if engine.core.is_leader and engine.transfer_leadership():
-            await self._waiting.until(lambda: not engine.core.is_leader, until)
+            await self._waiting.until(lambda: not engine.core.is_leader, deadline)
 
     def halt(self) -> None:
         """Stops taking part in consensus, without waiting for anything. `stop` must still be called."""
-        self._workers.stop()
+        self._executors.stop()
         if self._tick_handle is not None:
             self._tick_handle.cancel()
         if self.engine is not None:
@@ -387,19 +353,19 @@ class RaftNode:
         self.threads_left = not await self.snapshots.close()
         if self._settings.maintenance.mirror is not None and not self.threads_left:
             await asyncio.to_thread(self._settings.maintenance.mirror.bucket.close)
-        await self._workers.close()
+        await self._executors.close()
         if self._kernel_sync is not None:
             self._kernel_sync.close()
         if self._disk is not None:
             self._disk.opened.wal.close()
 
-    # --- Ports: the engine's I/O ----------------- --------------------------------------------------------
+    # --- Ports: the engine's I/O --------------------------------------------------------------------------
 
     def send(self, peer: str, message: Message) -> None:
         self._links.send(peer, message)
 
     def run(self, worker: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        self._workers.run(worker, job, done)
+        self._executors.run(worker, job, done)
 
     def soon(self, callback: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(callback)
@@ -407,7 +373,7 @@ class RaftNode:
     def fatal(self, error: Fatal) -> None:
         self._on_fatal(error)
 
-    # --- engine callbacks ---- ----------------------------------------------------------------------------
+    # --- engine callbacks ---------------------------------------------------------------------------------
 
     def _note_leadership(self) -> None:
         """Called when the role, term, leader or membership changes."""
@@ -437,7 +403,7 @@ class RaftNode:
 
     @property
     def machine(self) -> Machine:
-        return self._no_machine if self.engine is None else self.engine.machine
+        return self._empty_machine if self.engine is None else self.engine.machine
 
     @property
     def last_index(self) -> int:
@@ -539,8 +505,8 @@ class RaftNode:
                 "transferred"
             )
         core = engine.core
-        until = asyncio.get_running_loop().time() + self._settings.timing.election_timeout_s_max
-        await self._waiting.until(lambda: not core.is_leader and core.leader is not None, until)
+        deadline = asyncio.get_running_loop().time() + self._settings.timing.election_timeout_s_max
+        await self._waiting.until(lambda: not core.is_leader and core.leader is not None, deadline)
         if core.is_leader:
             raise TransferFailed(
                 f"{to or 'no other member'} did not take over within an election timeout, since it was not "
@@ -553,18 +519,23 @@ class RaftNode:
         assert self._disk is not None
         reason = self._not_ready()
         self._was_ready = self._was_ready or not reason
-        settings, engine, lead, backup = self._settings, self.engine, self.leadership, self.snapshots.backup
-        peers = status.peer_statuses(settings.name, lead, self._links)
+        settings, engine, leadership, backup = (
+            self._settings,
+            self.engine,
+            self.leadership,
+            self.snapshots.backup,
+        )
+        peers = status.peer_statuses(settings.name, leadership, self._links)
         if self._client_urls is not None:
             errors = self._client_urls.errors()
             peers = tuple(replace(peer, client_url_error=errors.get(peer.name, "")) for peer in peers)
         return NodeStatus(
             name=settings.name,
             cluster_id=self._links.cluster,
-            role=lead.role,
-            term=lead.term,
-            leader=lead.leader,
-            leader_url=lead.leader_url,
+            role=leadership.role,
+            term=leadership.term,
+            leader=leadership.leader,
+            leader_url=leadership.leader_url,
             commit_index=0 if engine is None else engine.core.commit_index,
             applied_index=0 if engine is None else engine.core.last_applied,
             journal=status.journal_status(self._disk.opened.wal, settings.data_dir),

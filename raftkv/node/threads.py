@@ -25,7 +25,7 @@ from raftkv.system.futures import callback_for
 
 T = TypeVar("T")
 
-DISK_WORKERS = ("journal", "snapshot", "snapshot-read")  # Every other thread calls the store.
+DISK_THREADS = ("journal", "snapshot", "snapshot-read")  # Every other thread calls the store.
 STORE_CALLS_MAX = 4  # concurrent client calls; each has a thread and may block for 15 s
 STORE_CALL_S = 20.0  # longer than any of the stores' own timeouts
 STOP_STORE_S = 1.0  # how long shutdown waits for the store
@@ -34,21 +34,21 @@ STOP_IDLE_S = 0.05  # after that time, how long it still waits for each thread
 
 class Executors:
     def __init__(self) -> None:
-        self._workers = {name: ExecutorThread(f"raftkv-{name}") for name in DISK_WORKERS}
+        self._threads = {name: ExecutorThread(f"raftkv-{name}") for name in DISK_THREADS}
         self._store_calls = 0
         self._stopping = False
 
-    def run(self, worker: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+    def run(self, name: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         """Runs `job`, then calls `done` on the loop with its result or exception. A no-op after `stop`."""
         if not self._stopping:
-            if worker not in self._workers:
-                self._workers[worker] = ExecutorThread(f"raftkv-{worker}")
-            self._workers[worker].submit(_reporting(job, done))
+            if name not in self._threads:
+                self._threads[name] = ExecutorThread(f"raftkv-{name}")
+            self._threads[name].submit(_reporting(job, done))
 
-    async def call(self, worker: str, job: Callable[[], T]) -> T:
+    async def call(self, name: str, job: Callable[[], T]) -> T:
         """Like `run`, but returns the result."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self.run(worker, job, callback_for(future))
+        self.run(name, job, callback_for(future))
         return await future
 
     async def call_store(self, job: Callable[[], T], *, timeout_s: float | None = STORE_CALL_S) -> T:
@@ -82,16 +82,16 @@ class Executors:
 
     async def leave_store(self) -> bool:
         """Stops the store's threads. Returns False if some are still blocked; only process exit ends them."""
-        workers = [worker for name, worker in self._workers.items() if name not in DISK_WORKERS]
+        threads = [thread for name, thread in self._threads.items() if name not in DISK_THREADS]
         deadline, ended = time.monotonic() + STOP_STORE_S, True
-        for worker in workers:
-            ended &= await asyncio.to_thread(worker.close, max(STOP_IDLE_S, deadline - time.monotonic()))
+        for thread in threads:
+            ended &= await asyncio.to_thread(thread.close, max(STOP_IDLE_S, deadline - time.monotonic()))
         return ended and not self._store_calls
 
     async def close(self) -> None:
         """Waits for all disk jobs to finish."""
-        for name in DISK_WORKERS:
-            await asyncio.to_thread(self._workers[name].close)
+        for name in DISK_THREADS:
+            await asyncio.to_thread(self._threads[name].close)
 
 
 class ExecutorThread:
@@ -129,7 +129,7 @@ def _reporting(job: Callable[[], Any], done: Callable[[Any], None]) -> Callable[
     def work() -> None:
         try:
             result = job()
-        except BaseException as error:  # noqa: BLE001 the door: whatever it is comes back to the loop
+        except BaseException as error:  # noqa: BLE001 (`done` receives every exception)
             result = error
         with suppress(RuntimeError):  # the loop closed before the store responded
             loop.call_soon_threadsafe(done, result)

@@ -6,6 +6,7 @@ import asyncio
 import heapq
 import itertools
 from collections.abc import Callable
+from contextlib import suppress
 
 _SPARE = 1_000  # abandoned waiters tolerated between sweeps, in addition to one per live waiter
 
@@ -40,14 +41,10 @@ class Waiting:
         async with asyncio.timeout(timeout_s):
             await future
 
-    async def until(self, condition: Callable[[], bool], until: float) -> None:
-        """Waits until `condition` holds, or the loop's clock reaches `until`. Only `changed` causes a
-        recheck.
-        """
-        try:
-            async with asyncio.timeout_at(until):
+    async def until(self, condition: Callable[[], bool], deadline: float) -> None:
+        """Waits for `condition` until `deadline` on the loop's clock. Only `changed` causes a recheck."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
                 while not condition():
                     self._changed.clear()
                     await self._changed.wait()
-        except TimeoutError:
-            pass

@@ -8,8 +8,8 @@ A call to a `@replicated` method is appended to a log under a key prefix. Every 
 and applies the calls in order to its own copy of the objects. The nodes see only keys and values: they run no
 application code, and their access control, encryption and backups apply as to any other data.
 
-**The problem.** A call must be applied once although its request may be repeated, the log must not grow for
-ever, and whoever can write the prefix must not be able to run code in its readers, as with pickle.
+**The problem.** A call must be applied once although its request may be repeated, the log must not grow
+forever, and whoever can write the prefix must not be able to run code in its readers, as with pickle.
 
     replica.py         `Replica`: sends this process's calls, applies the log, and writes checkpoints
     log.py             the keys of the log and of checkpoints, and why a repeated append does no harm

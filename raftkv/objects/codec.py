@@ -39,11 +39,11 @@ class Codec:
 
     def __init__(self, types: Iterable[type] = ()) -> None:
         self._types: dict[str, type] = {}
-        for each in (*_PLAIN, *_COLLECTIONS, *types):
-            if not isinstance(each, type):
-                raise TypeError(f"types must be classes, not {each!r}")
-            if self._types.setdefault(each.__qualname__, each) is not each:
-                raise ValueError(f"two registered types are named {each.__qualname__}")
+        for kind in (*_PLAIN, *_COLLECTIONS, *types):
+            if not isinstance(kind, type):
+                raise TypeError(f"types must be classes, not {kind!r}")
+            if self._types.setdefault(kind.__qualname__, kind) is not kind:
+                raise ValueError(f"two registered types are named {kind.__qualname__}")
 
     def encode(self, value: object) -> bytes:
         """Raises TypeError for a type that is not registered, and ValueError if nested too deeply."""
@@ -90,7 +90,7 @@ class _Encoder:
             self._remember(value)
         elif kind not in (tuple, frozenset):
             return self._instance(value, depth)
-        return [kind.__name__, *self._each(_flat(value.items()) if kind is dict else value, depth)]
+        return [kind.__name__, *self._encode_all(_flat(value.items()) if kind is dict else value, depth)]
 
     def _instance(self, value: Any, depth: int) -> list[Any]:
         kind = type(value)
@@ -103,13 +103,17 @@ class _Encoder:
             tag = "call"
         else:
             raise TypeError(f"{name} can't be replicated: its __reduce__ names a function, not the class")
-        encoded_arguments = self._each(arguments, depth)
+        encoded_arguments = self._encode_all(arguments, depth)
         self._remember(value)
-        rest = self.encode(state, depth + 1), self._each(items or (), depth), self._each(_flat(pairs), depth)
+        rest = (
+            self.encode(state, depth + 1),
+            self._encode_all(items or (), depth),
+            self._encode_all(_flat(pairs), depth),
+        )
         return [tag, name, encoded_arguments, *rest]
 
-    def _each(self, values: Iterable[Any], depth: int) -> list[Any]:
-        return [self.encode(each, depth + 1) for each in values]
+    def _encode_all(self, values: Iterable[Any], depth: int) -> list[Any]:
+        return [self.encode(item, depth + 1) for item in values]
 
     def _remember(self, value: object) -> None:
         self._seen[id(value)] = (len(self._seen), value)
@@ -142,22 +146,22 @@ class _Decoder:
             case ["frozenset", *items]:
                 return frozenset(map(self.decode, items))
             case ["list", *items]:
-                (made := self._remember([])).extend(map(self.decode, items))
+                (result := self._remember([])).extend(map(self.decode, items))
             case ["set", *items]:
-                (made := self._remember(set())).update(map(self.decode, items))
+                (result := self._remember(set())).update(map(self.decode, items))
             case ["dict", *items]:
-                (made := self._remember({})).update(self._pairs(items))
+                (result := self._remember({})).update(self._pairs(items))
             case ["new" | "call" as tag, str(name), list(arguments), state, list(items), list(pairs)]:
                 kind, values = self._type(name), map(self.decode, arguments)
-                made = self._remember(_NEW_OBJECT(kind, *values) if tag == "new" else kind(*values))
-                _set_state(made, self.decode(state))
+                result = self._remember(_NEW_OBJECT(kind, *values) if tag == "new" else kind(*values))
+                _set_state(result, self.decode(state))
                 for item in items:
-                    made.append(self.decode(item))
+                    result.append(self.decode(item))
                 for key, value in self._pairs(pairs):
-                    made[key] = value
+                    result[key] = value
             case _:
                 raise ValueError(f"can't decode a value: {str(node)[:80]}")
-        return made
+        return result
 
     def _pairs(self, items: list[Any]) -> Iterable[tuple[Any, Any]]:
         values = map(self.decode, items)
@@ -174,7 +178,7 @@ class _Decoder:
 
 
 def _flat(pairs: Iterable[tuple[Any, Any]] | None) -> Iterable[Any]:
-    return (each for pair in pairs or () for each in pair)
+    return (item for pair in pairs or () for item in pair)
 
 
 def _set_state(instance: Any, state: Any) -> None:

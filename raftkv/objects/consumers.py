@@ -49,7 +49,7 @@ class CallFailed(SyncObjException):  # type: ignore[misc]  # PySyncObj has no ty
 
 
 class Call(Completion[Any]):
-    """The result of a replicated call. Like an asyncio task, it logs an error that nobody has asked for."""
+    """The result of a replicated call. Like an asyncio task, it logs an error that nobody has retrieved."""
 
     def __init__(self, name: str) -> None:
         super().__init__()
@@ -90,16 +90,18 @@ class Consumers:
         self._codec = codec
         self._version = version
         self._objects = dict(objects)
-        self._consumers = {name: _consumer_of(each) for name, each in objects.items()}
+        self._consumers = {name: _consumer_of(value) for name, value in objects.items()}
         if len(set(map(id, self._consumers.values()))) < len(objects):
             raise ValueError("the same object is given under two names")
-        self._initial = {name: codec.encode(each._serialize()) for name, each in self._consumers.items()}
+        self._initial = self._states()
         self._applying_thread: int | None = None
         self._sender: Sender
 
     def attach(self, sender: Sender) -> None:
         """Routes the replicated calls of all objects to `sender`, from now on."""
-        classes = {name: self._intercepting(name, type(each)) for name, each in self._consumers.items()}
+        classes = {
+            name: self._intercepting(name, type(consumer)) for name, consumer in self._consumers.items()
+        }
         self._sender = sender
         for name, consumer in self._consumers.items():
             consumer.__class__, consumer._syncObj = classes[name], self
@@ -115,12 +117,12 @@ class Consumers:
                 consumer = self._consumer(name)
             case _:
                 raise ReplicaError("the log has an entry that is not a call")
-        found = getattr(type(consumer), method, None)
-        if not getattr(found, "replicated", False):
+        function = getattr(type(consumer), method, None)
+        if not getattr(function, "replicated", False):
             raise ReplicaError(f"the log calls {name}.{method}, which is not a replicated method here")
         self._applying_thread = threading.get_ident()
         try:
-            return _body_of(found)(consumer, *args, **kwargs), None
+            return _body_of(function)(consumer, *args, **kwargs), None
         except (MemoryError, RecursionError) as error:  # other replicas may have had enough room
             raise ReplicaError(f"{name}.{method} raised {type(error).__name__}") from error
         except Exception as error:  # noqa: BLE001 (the caller gets it)
@@ -131,8 +133,7 @@ class Consumers:
     def checkpoint(self) -> bytes:
         """Returns the state of all objects. Objects in their initial state are left out, so a new object can
         be deployed before older processes know it. Raises TypeError and ValueError."""
-        states = {name: self._codec.encode(each._serialize()) for name, each in self._consumers.items()}
-        changed = {name: state for name, state in states.items() if state != self._initial[name]}
+        changed = {name: state for name, state in self._states().items() if state != self._initial[name]}
         return b"\n".join((self._codec.encode(list(changed)), *changed.values()))
 
     def restore(self, checkpoint: bytes | None) -> None:
@@ -141,6 +142,10 @@ class Consumers:
         for name, state in (self._initial | dict(zip(self._decode(names), states, strict=True))).items():
             consumer = self._consumer(name)
             consumer._deserialize(self._decode(state))
+
+    def _states(self) -> dict[str, bytes]:
+        encode = self._codec.encode
+        return {name: encode(consumer._serialize()) for name, consumer in self._consumers.items()}
 
     # PySyncObj calls these two on a consumer's `_syncObj`.
 
@@ -157,21 +162,21 @@ class Consumers:
         """Returns a subclass whose MRO has overrides in front of each class with replicated methods. One set
         of overrides at the top would miss calls through `super()`."""
         bases = []
-        for each in kind.__mro__:
+        for base in kind.__mro__:
             overrides = {
-                attribute: self._override(name, each, method)
-                for attribute, method in vars(each).items()
+                attribute: self._override(name, base, method)
+                for attribute, method in vars(base).items()
                 if getattr(method, "replicated", False) is True and attribute != _versioned_name(method)
             }
-            if overrides or each is kind:
-                bases.append(type(each)(each.__name__, (each,), {"__module__": each.__module__, **overrides}))
+            if overrides or base is kind:
+                bases.append(type(base)(base.__name__, (base,), {"__module__": base.__module__, **overrides}))
         return type(kind)(kind.__name__, tuple(bases), {"__module__": kind.__module__})
 
     def _override(self, name: str, owner: type, method: Any) -> Callable[..., Any]:
         versions = {
-            each.ver: each
-            for attribute, each in vars(owner).items()
-            if getattr(each, "origName", None) == method.origName and attribute == _versioned_name(each)
+            version.ver: version
+            for attribute, version in vars(owner).items()
+            if getattr(version, "origName", None) == method.origName and attribute == _versioned_name(version)
         }
         if method.__code__ is not versions[method.ver].__code__:
             raise TypeError(f"@replicated must be the outermost decorator of {method.__qualname__}")
@@ -231,16 +236,16 @@ class Consumers:
             raise ReplicaError(str(error)) from error
 
 
-def _consumer_of(given: Any) -> Any:
-    if isinstance(given, SyncObj):
-        raise TypeError(f"derive {type(given).__name__} from SyncObjConsumer instead of SyncObj")
-    consumer = given if isinstance(given, SyncObjConsumer) else getattr(given, "_consumer", lambda: None)()
+def _consumer_of(value: Any) -> Any:
+    if isinstance(value, SyncObj):
+        raise TypeError(f"derive {type(value).__name__} from SyncObjConsumer instead of SyncObj")
+    consumer = value if isinstance(value, SyncObjConsumer) else getattr(value, "_consumer", lambda: None)()
     if not isinstance(consumer, SyncObjConsumer):
-        raise TypeError(f"{given!r} is not an instance of SyncObjConsumer")
+        raise TypeError(f"{value!r} is not an instance of SyncObjConsumer")
     if not hasattr(consumer, "_syncObj"):
-        raise TypeError(f"{type(given).__name__}.__init__ must call super().__init__()")
+        raise TypeError(f"{type(value).__name__}.__init__ must call super().__init__()")
     if consumer._syncObj is not None:
-        raise ValueError(f"this {type(given).__name__} already belongs to a replica; create a new one")
+        raise ValueError(f"this {type(value).__name__} already belongs to a replica; create a new one")
     return consumer
 
 

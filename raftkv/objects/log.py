@@ -109,14 +109,14 @@ class Log:
         for change in changes:
             if change.key == self._segment_key and change.type == "delete":
                 raise ReplicaError(f"the objects under {self.prefix!r} were deleted")
-            if change.value is not None and (found := _ENTRY.fullmatch(change.key, len(self.prefix))):
-                yield self._entry(int(found[1]), found[2], change.value)
+            if change.value is not None and (match := _ENTRY.fullmatch(change.key, len(self.prefix))):
+                yield self._entry(int(match[1]), match[2], change.value)
 
     def checkpoint_bytes_in(self, changes: Iterable[Change]) -> int | None:
         """Returns the approximate size of the checkpoint that one revision has started to store, if any."""
         for change in changes:
-            if change.value and (found := _CHUNK.fullmatch(change.key, len(self.prefix))) and found[2] == "1":
-                return len(change.value) * int(found[3])
+            if change.value and (match := _CHUNK.fullmatch(change.key, len(self.prefix))) and match[2] == "1":
+                return len(change.value) * int(match[3])
         return None
 
     def contents_of(self, listing: Iterable[Change]) -> Contents:
@@ -155,8 +155,8 @@ class Log:
 def _newest_checkpoint(values: dict[str, bytes]) -> tuple[int, bytes | None]:
     chunks: defaultdict[tuple[int, int], dict[int, bytes]] = defaultdict(dict)
     for key, value in values.items():
-        if found := _CHUNK.fullmatch(key):
-            chunks[int(found[1]), int(found[3])][int(found[2])] = value
+        if match := _CHUNK.fullmatch(key):
+            chunks[int(match[1]), int(match[3])][int(match[2])] = value
     for (segment, count), present in sorted(chunks.items(), reverse=True):
         if len(present) == count:
             return segment, b"".join(chunk for _, chunk in sorted(present.items()))

@@ -42,7 +42,7 @@ VALUE_BYTES: Final = 256 << 10  # of a checkpoint's chunk, and of an entry with 
 ENTRY_OVERHEAD_BYTES: Final = 200  # the key and the record around an entry
 QUEUED_CALLS_MAX: Final = 100_000  # as in PySyncObj
 RETRY_S: Final = 0.5
-WATCH_PATIENCE_S: Final = 2.5  # for the watch to deliver an append; doubled each time it runs out
+WATCH_TIMEOUT_S: Final = 2.5  # for the watch to deliver an append; doubled each time it runs out
 
 
 @dataclass(slots=True)
@@ -109,7 +109,7 @@ class Replica:
         self._queue_lock = threading.Lock()  # no call may be queued after the queue has been failed
         self._accepting = True
         self._batch: _Batch | None = None
-        self._news = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
+        self._changed = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
         self._task: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
@@ -189,7 +189,7 @@ class Replica:
     async def _start(self) -> None:
         if self._task is not None:
             raise RuntimeError("this Replica has been used; create a new one, with new objects")
-        limits = {each["name"]: each["value"] for each in (await self._client.limits())["limits"]}
+        limits = {limit["name"]: limit["value"] for limit in (await self._client.limits())["limits"]}
         # Escapes in a transaction's JSON can double the size of an entry.
         self._value_bytes = min(VALUE_BYTES, limits["value_bytes_max"] // 2, limits["body_bytes_max"] // 4)
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
@@ -206,7 +206,7 @@ class Replica:
         assert self._task is not None
         try:
             with suppress(Exception):  # the calls that are left fail, and say why
-                async with asyncio.timeout_at(self._client._requests.deadline(None)):
+                async with asyncio.timeout_at(self._client._requests.deadline()):
                     await self._until(lambda: not (self._queue or self._batch or self._checkpoints))
         finally:
             self._task.cancel()
@@ -217,7 +217,7 @@ class Replica:
             async with asyncio.TaskGroup() as self._tasks:
                 self._follower = self._tasks.create_task(self._follow())
                 self._tasks.create_task(self._send())
-        except* Exception as errors:  # noqa: BLE001 (the edge: the application gets the error)
+        except* Exception as errors:  # noqa: BLE001 (the application gets the error from `stopped`)
             self.stopped.fail(errors.exceptions[0])
         finally:
             self.connected = False
@@ -235,24 +235,23 @@ class Replica:
         return "the replica has stopped" + (f": {error}" if error else "")
 
     def _notify(self) -> None:
-        self._news.set()
-        self._news = asyncio.Event()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     async def _until(self, condition: Callable[[], object]) -> None:
         """Raises if the replica stops first."""
         while not condition():
             if self.stopped.done():
                 raise self.stopped.exception() or CallFailed(DISCARDED, self._why_stopped())
-            await self._news.wait()
+            await self._changed.wait()
 
     # --- the follower ---------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
         while True:
             try:
-                async with aclosing(
-                    follow(self._client._requests, self._log.prefix, self._revision)
-                ) as updates:
+                updates = follow(self._client._requests, self._log.prefix, self._revision)
+                async with aclosing(updates):
                     async for update in updates:
                         self._update(update)
             except ClientError as error:
@@ -358,19 +357,19 @@ class Replica:
         def is_settled() -> bool:
             return batch.done or self._segment != open_segment
 
-        in_doubt, patience_s = False, WATCH_PATIENCE_S
+        in_doubt, timeout_s = False, WATCH_TIMEOUT_S
         while not is_settled():
             try:
                 await self._log.append(entry, open_segment)
                 in_doubt, revision = True, self._revision
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(patience_s):
+                    async with asyncio.timeout(timeout_s):
                         await self._until(is_settled)
                 if not is_settled() and self._revision == revision:
                     # The watched node may be paused, which the watch itself would notice much later.
                     self._follower.cancel()
                     self._follower = self._tasks.create_task(self._follow())
-                    patience_s *= 2
+                    timeout_s *= 2
             except BadRequest as error:
                 batch.fail(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
             except ClientError as error:

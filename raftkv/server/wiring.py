@@ -19,7 +19,8 @@ from raftkv.kv import history
 from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles, Security
 from raftkv.node.client_urls import ClientUrlMonitor
 from raftkv.node.drill_schedule import DrillSettings
-from raftkv.node.raft_node import NodeSettings, RaftNode
+from raftkv.node.raft_node import RaftNode
+from raftkv.node.settings import NodeSettings
 from raftkv.peers.transport import Limits as TransportLimits
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.core import Timing

@@ -12,6 +12,7 @@ read the state machine directly once `reads.py` has found it fresh enough.
     writes.py         admits a write, proposes or forwards it, and reports its outcome
     idempotency.py    tracks the idempotency keys of writes in flight
     cold_writes.py    proposes a write again with the values that it needs from the store
+    reservations.py   reserves objects in the store for uploads
     stored_values.py  turns values in the store on and off, and runs the leader's work on them
     scans.py          a range of any size at one revision, read in steps
     exports.py        limits the number of concurrent exports

@@ -29,7 +29,7 @@ log = logging.getLogger("raftkv.service.capacity")
 Reason = Literal["quota", "disk", "memory"]
 
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
-CLEAR_PART = 8  # hysteresis: the alarm clears an eighth above the minimum
+CLEAR_DIVISOR = 8  # hysteresis: the alarm clears an eighth above the minimum
 KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
 # Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.
 REUSABLE_SHARE_MAX = 0.75
@@ -71,17 +71,17 @@ class Capacity:
     def read(self, reading: Reading, data_bytes: int = 0) -> None:
         """Records the current free disk space and memory. `data_bytes` is the state's `memory_of`."""
         self.reading = reading
-        free, least = reading.disk_free, self.disk_free_bytes_min
-        if self._is_low("disk", free, least):
+        free, minimum = reading.disk_free, self.disk_free_bytes_min
+        if self._is_low("disk", free, minimum):
             self._low["disk"] = (
-                f"the data directory's file system has {free} bytes left; below {least} "
+                f"the data directory's file system has {free} bytes left; below {minimum} "
                 "(--disk-free-bytes-min) writes that add data are rejected: free some space, or delete keys"
             )
-        available, least = reading.memory_available, self.memory_available_bytes_min
-        reusable = min(self._reusable_bytes(data_bytes), int(least * REUSABLE_SHARE_MAX))
-        if self._is_low("memory", None if available is None else available + reusable, least):
+        available, minimum = reading.memory_available, self.memory_available_bytes_min
+        reusable = min(self._reusable_bytes(data_bytes), int(minimum * REUSABLE_SHARE_MAX))
+        if self._is_low("memory", None if available is None else available + reusable, minimum):
             self._low["memory"] = (
-                f"the node has {available} bytes of memory left; below {least} "
+                f"the node has {available} bytes of memory left; below {minimum} "
                 "(--memory-available-bytes-min) writes that add data are rejected: add memory, or delete "
                 "keys"
             )
@@ -101,15 +101,15 @@ class Capacity:
         returned = max(0, self._resident_at_peak - resident)
         return max(0, self._peak_data_bytes - data_bytes - returned)
 
-    def _is_low(self, reason: Reason, free: int | None, least: int) -> bool:
-        was = reason in self._low
-        if free is None or not least:
+    def _is_low(self, reason: Reason, free: int | None, minimum: int) -> bool:
+        was_low = reason in self._low
+        if free is None or not minimum:
             low = False
         else:
-            low = free < (least + least // CLEAR_PART if was else least)
-        if low and not was:
-            log.warning("room_low what=%s left=%d least=%d", reason, free, least)
-        if was and not low:
+            low = free < (minimum + minimum // CLEAR_DIVISOR if was_low else minimum)
+        if low and not was_low:
+            log.warning("room_low what=%s left=%d least=%d", reason, free, minimum)
+        if was_low and not low:
             log.info("room_again what=%s left=%d", reason, free or 0)
             del self._low[reason]
         return low
@@ -127,7 +127,7 @@ class Capacity:
         """Returns a message for each reason why writes that grow the state are currently rejected."""
         reasons: dict[str, str] = {}
         if 0 < self.quota_bytes <= state_bytes:
-            reasons["quota"] = str(self._beyond(state_bytes))
+            reasons["quota"] = str(self._quota_exceeded(state_bytes))
         return {**reasons, **{str(reason): detail for reason, detail in self._low.items()}}
 
     # --- admitting writes --------------------------------------------------------------------------
@@ -143,10 +143,10 @@ class Capacity:
         if not self._low and enough:
             return len(commands)
         for number, command in enumerate(commands):
-            more = command.growth(Sizes(machine))
-            if more > 0 and (self._low or 0 < self.quota_bytes < used_bytes + more):
+            growth = command.growth(Sizes(machine))
+            if growth > 0 and (self._low or 0 < self.quota_bytes < used_bytes + growth):
                 return number
-            used_bytes += max(more, 0)
+            used_bytes += max(growth, 0)
         return len(commands)
 
     def refusal(self, machine: Machine) -> NoRoom:
@@ -154,9 +154,9 @@ class Capacity:
         self.refused += 1
         for reason, detail in self._low.items():
             return DiskSpaceLow(detail) if reason == "disk" else MemoryLow(detail)
-        return self._beyond(machine.bytes)
+        return self._quota_exceeded(machine.bytes)
 
-    def _beyond(self, state_bytes: int) -> QuotaExceeded:
+    def _quota_exceeded(self, state_bytes: int) -> QuotaExceeded:
         return QuotaExceeded(
             f"keys and values have {state_bytes} bytes; with this write they would have more than the quota "
             f"of {self.quota_bytes} (--quota-bytes): delete keys, which is always allowed, or raise it",

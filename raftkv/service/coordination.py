@@ -17,9 +17,7 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from raftkv.errors import (
-    BadRequest,
-)
+from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.history import DELETED, is_gone
 from raftkv.kv.leases import LOCK_KEYS_MAX
@@ -44,7 +42,7 @@ def claims(machine: Machine, prefix: bytes) -> list[Claim]:
     """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if there are too many
     keys to scan, since the holder's may be among the rest."""
     queue = [Claim(token, record.item(key, data)) for token, key, data in claim_records(machine, prefix)]
-    return sorted(queue, key=lambda each: each.token)
+    return sorted(queue, key=lambda claim: claim.token)
 
 
 def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> Claim | None:

@@ -64,12 +64,6 @@ class Exports:
     ) -> Iterator[TableView]:
         """Yields a point-in-time view of `start <= key < end`. Only a long view takes a slot, since others
         end immediately. Raises Overloaded."""
-        part = self._take_slot(caller, holder) if is_long else None
-        view = self._machine().view(start, end)
-        try:
-            with self._holds.reading():
-                yield view
-        finally:
-            view.close()
-            if part is not None:
-                part.release()
+        reading = self.slot(caller, holder) if is_long else self._holds.reading()
+        with reading, closing(self._machine().view(start, end)) as view:
+            yield view

@@ -177,12 +177,12 @@ class Feed:
                     return self._make_batch(revisions[-1][0], revisions)
                 changes = list(group)
                 if machine.objects.count and (cold := self._cold(changes)):
-                    _check_size(revision, size + sum(entry.length for entry in cold))
+                    _check_size(revision, size + sum(reference.length for reference in cold))
                     values = self._read_ahead
-                    if any(entry.digest not in values for entry in cold):
+                    if any(reference.digest not in values for reference in cold):
                         yield cold + self._cold_after(segment, revision)
                         values = self._fetched.pop(position)
-                    changes = [filled_change(entry, values) for entry in changes]
+                    changes = [filled_change(change, values) for change in changes]
                 part = self._encode(changes)
                 size += len(part)
                 if part and continues:

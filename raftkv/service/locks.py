@@ -1,6 +1,6 @@
 """Waits for locks and elections, for every protocol. `coordination.py` describes their keys.
 
-A request claims its place in the queue with one write, which any node can forward to the leader. It then
+A request joins the queue with one write, which any node can forward to the leader. It then
 waits on the node that its client is connected to, by watching the key ahead of its own. Waiting needs no
 leader, so it continues through elections and outages, and it takes nothing from other requests.
 
@@ -79,7 +79,7 @@ class LockRequest:
     wait_s: float = math.inf
     ttl_ms: int = 0  # if set, the node grants the lease and renews it while the request waits
     replaces_value: bool = False  # of a claim that an earlier request made
-    returns: bool = False  # the client will come back for its place, even after LockHeld
+    returns: bool = False  # the client will resume its position in the queue, even after LockHeld
     repeats: bool = False  # the client will repeat this request after an error
     owner: str = ""  # the id of the caller's token
     forwards: bool = True  # a follower may forward the writes

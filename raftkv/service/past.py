@@ -80,22 +80,22 @@ async def table_at(
 ) -> Table:
     """Returns the first `rows` rows of a range at `revision`. Of the keys that `fold` maps to the same
     prefix, it has only the first. Raises like `record_at`."""
-    began = machine()
-    check_revision(began, revision)
-    past = Past(began, revision, start, end, rows, lambda key: (fold and fold(key)) or key)
+    original = machine()
+    check_revision(original, revision)
+    past = Past(original, revision, start, end, rows, lambda key: (fold and fold(key)) or key)
     for _ in past.steps():
         await asyncio.sleep(0)
-    _check_same(machine, began)
+    _check_not_replaced(machine, original)
     return past.items
 
 
 async def count_at(machine: Callable[[], Machine], revision: int, start: Key, end: Key | None) -> int:
     """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
-    began = machine()
-    check_revision(began, revision)
+    original = machine()
+    check_revision(original, revision)
     existed: dict[Key, bool] = {}  # for each key that has changed since, whether it existed
     at = revision
-    while segments := list(began.history.after(at)):
+    while segments := list(original.history.after(at)):
         for number, segment in enumerate(segments, 1):
             if number % STEPS_AT_ONCE == 0:
                 await asyncio.sleep(0)
@@ -105,17 +105,17 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
                 if key >= start and (end is None or key < end):
                     existed.setdefault(key, old is not None)
         at = segments[-1].revisions[-1]
-        _check_same(machine, began)
-        if not began.history.has(at):
-            raise Compacted(revision, oldest_revision=began.history.floor)
-    items = began.items
-    more = sum(was - (items.get(key) is not None) for key, was in existed.items())
-    return items.count_within(start, end) + more
+        _check_not_replaced(machine, original)
+        if not original.history.has(at):
+            raise Compacted(revision, oldest_revision=original.history.floor)
+    items = original.items
+    difference = sum(was - (items.get(key) is not None) for key, was in existed.items())
+    return items.count_within(start, end) + difference
 
 
-def _check_same(machine: Callable[[], Machine], began: Machine) -> None:
+def _check_not_replaced(machine: Callable[[], Machine], original: Machine) -> None:
     """Raises NotReady if the state machine has been replaced, since the old one may have been cleared."""
-    if machine() is not began:
+    if machine() is not original:
         raise NotReady("this node installed a snapshot during the request; try again")
 
 

@@ -42,21 +42,13 @@ def memory_limit(root: Path = Path("/")) -> int:
 
 
 def memory_resident(root: Path = Path("/")) -> int | None:
-    fields = _text(root / "proc/self/statm").split()
+    fields = cgroups.read_or_empty(root / "proc/self/statm").split()
     return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if len(fields) > 1 else None
 
 
 def _system_available(root: Path) -> int | None:
-    for line in _text(root / "proc/meminfo").splitlines():
+    for line in cgroups.read_or_empty(root / "proc/meminfo").splitlines():
         name, _, rest = line.partition(":")
         if name == "MemAvailable":
             return int(rest.split()[0]) * 1024
     return None
-
-
-def _text(path: Path) -> str:
-    """Returns the file's text, or "" if it can't be read."""
-    try:
-        return path.read_text()
-    except (OSError, UnicodeDecodeError):
-        return ""

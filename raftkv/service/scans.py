@@ -187,11 +187,11 @@ def _operation_ranges(operation: Operation) -> Iterator[Range]:
             yield lock, prefix_end(lock)
             yield from _operation_ranges(command)
         case Transaction(compare=compares, success=success, failure=failure):
-            yield from ((entry.key, entry.key + b"\0") for entry in compares)
+            yield from ((compare.key, compare.key + b"\0") for compare in compares)
             if isinstance(operation, RangeTransaction):
-                yield from ((entry.start, entry.end) for entry in operation.ranges)
-            for entry in (*success, *failure):
-                yield from _operation_ranges(entry)
+                yield from ((compare.start, compare.end) for compare in operation.ranges)
+            for step in (*success, *failure):
+                yield from _operation_ranges(step)
         case _:
             raise AssertionError(f"{operation} is not a read")
 
@@ -199,7 +199,7 @@ def _operation_ranges(operation: Operation) -> Iterator[Range]:
 def _merged(ranges: Iterable[Range]) -> list[Range]:
     """Returns ranges that cover the same keys, in order and without overlaps."""
     merged: list[Range] = []
-    for start, end in sorted(ranges, key=lambda each: each[0]):
+    for start, end in sorted(ranges, key=lambda bounds: bounds[0]):
         if end is not None and end <= start:
             continue
         if not merged or (merged[-1][1] is not None and merged[-1][1] < start):

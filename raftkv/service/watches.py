@@ -287,7 +287,7 @@ class Watches:
     async def _fetch(self, feed: Feed, position: int) -> None:
         try:
             values = await self._resolver.fetch(feed.needs[position], STALE_S, keep=False)
-        except Exception as error:  # the edge: a blocked watcher must not wait forever
+        except Exception as error:  # a blocked watcher must not wait forever
             if not isinstance(error, RaftkvError):
                 log.exception("watch_failed position=%d", position)
             failure = error if isinstance(error, RaftkvError) else InternalError("see this node's log")

@@ -58,7 +58,7 @@ def _groups(root: Path, controller: str) -> list[Path]:
     """Returns the directories of the process's groups for this controller, and those of their ancestors."""
     top = root / "sys/fs/cgroup"
     groups = [top]
-    for line in _text(root / "proc/self/cgroup").splitlines():
+    for line in read_or_empty(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:
             mounts = [top]
@@ -72,10 +72,11 @@ def _groups(root: Path, controller: str) -> list[Path]:
 
 
 def _read_fields(path: Path) -> list[str]:
-    return _text(path).split()
+    return read_or_empty(path).split()
 
 
-def _text(path: Path) -> str:
+def read_or_empty(path: Path) -> str:
+    """Returns the text of a file in /proc or /sys, or "" if it can't be read."""
     try:
         return path.read_text()
     except (OSError, UnicodeDecodeError):

@@ -308,7 +308,7 @@ async def test_a_watch_that_hangs_is_replaced(client: Client, monkeypatch) -> No
                 await asyncio.Future()
 
     monkeypatch.setattr(replica, "follow", hang_once)
-    monkeypatch.setattr(replica, "WATCH_PATIENCE_S", 0.01)
+    monkeypatch.setattr(replica, "WATCH_TIMEOUT_S", 0.01)
     async with replicated_object(client, ReplCounter()) as counter:
         assert [await counter.inc(), await counter.inc()] == [1, 2]
 

@@ -13,7 +13,8 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.model import Identity, Member, Membership
 from raftkv.node import startup
-from raftkv.node.raft_node import NodeSettings, RaftNode
+from raftkv.node.raft_node import RaftNode
+from raftkv.node.settings import NodeSettings
 from raftkv.peers import identity
 from raftkv.peers.handshake import AdmissionState
 from raftkv.raft.membership import Remove, changed

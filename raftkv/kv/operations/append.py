@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     Condition,
     Given,
@@ -21,9 +22,6 @@ from raftkv.kv.operations.parameter import VALUE, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class Appended(Result, frozen=True, gc=False, tag="a"):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Final, Self
+from typing import ClassVar, Final, Self
 
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.machine import prefix_end
+from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations.operation import (
     ALL_KEYS,
     TOO_MUCH,
@@ -25,10 +25,6 @@ from raftkv.kv.operations.parameter import PREV, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.model import Item, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
-
 
 PREVIOUS_BYTES_MAX: Final = 8 << 20  # the default size of a list page
 

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 import msgspec
 
 from raftkv.kv import operations
 from raftkv.kv.leases import LOCK_KEYS_MAX
-from raftkv.kv.machine import prefix_end
+from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations.operation import Idempotency, Incoming, Operation, Rights, Sizes
 from raftkv.kv.record import Key
 from raftkv.model import Reference, Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class LockLost(Refused, frozen=True, gc=False, tag="k!"):

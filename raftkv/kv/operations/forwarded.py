@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
-from raftkv.kv.operations.operation import Idempotency, Operation, Rights
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations.operation import ClusterOperation, Idempotency
 from raftkv.model import Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class ForwardedResults(Result, frozen=True, gc=False, tag="F"):
@@ -19,7 +17,7 @@ class ForwardedResults(Result, frozen=True, gc=False, tag="F"):
     count: int
 
 
-class Forwarded(Operation, frozen=True, tag="F"):
+class Forwarded(ClusterOperation, frozen=True, tag="F"):
     """The next `count` commands were forwarded in `session`, numbered from `first`. It changes nothing."""
 
     since: ClassVar[int] = 5
@@ -31,6 +29,3 @@ class Forwarded(Operation, frozen=True, tag="F"):
 
     def apply(self, machine: Machine, revision: int) -> ForwardedResults:
         return ForwardedResults(self.session, self.first, self.count)
-
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
+from typing import Any, ClassVar, Literal, Self, get_args
 
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     Condition,
     Given,
@@ -21,9 +22,6 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.model import Item, Reference, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 Pair = tuple[Key, Record]
 Order = Literal["key", "value", "version", "create_revision", "mod_revision"]
@@ -96,8 +94,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     @classmethod
     def of(cls, start: Key, end: Key | None, given: Given, settings: Settings) -> Self:
-        chosen = (given["order"], given["descending"], given["keys_only"])
-        return cls(start, end, given["limit"], settings.list_bytes_max, *chosen)
+        options = (given["order"], given["descending"], given["keys_only"])
+        return cls(start, end, given["limit"], settings.list_bytes_max, *options)
 
     def apply(self, machine: Machine, revision: int) -> GotRange:
         items, start, end = machine.items, self.start, self.end
@@ -152,14 +150,14 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     def select(self, pairs: Iterable[Pair]) -> GotRange:
         matches = self.matching(pairs)
-        chosen = []
+        items = []
         size = 0
         for key, stored in matches[: max(self.limit, 0)]:
-            chosen.append(record.item(key, record.without_value(stored) if self.keys_only else stored))
+            items.append(record.item(key, record.without_value(stored) if self.keys_only else stored))
             size += len(key) + (0 if self.keys_only else len(stored) + record.cold_bytes(stored))
             if size >= self.bytes_max:
                 break
-        return GotRange(tuple(chosen), len(matches))
+        return GotRange(tuple(items), len(matches))
 
     def _fits(self, stored: Record) -> bool:
         created, modified, _ = record.revisions(stored)

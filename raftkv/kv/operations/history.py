@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from raftkv.kv.history import Window
-from raftkv.kv.operations.operation import Idempotency, Operation, Rights
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations.operation import ClusterOperation, Idempotency
 from raftkv.model import Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class HistoryKept(Result, frozen=True, gc=False, tag="h"):
@@ -26,7 +24,7 @@ class NotInHistory(Refused, frozen=True, gc=False, tag="o"):
     newest: int
 
 
-class KeepHistory(Operation, frozen=True, tag="h"):
+class KeepHistory(ClusterOperation, frozen=True, tag="h"):
     """Each leader's first command. It sets the history's `Window`, and records the leader's clock in Unix ms.
     The first one starts the history, and moves an empty store to revision 1.
     """
@@ -42,9 +40,6 @@ class KeepHistory(Operation, frozen=True, tag="h"):
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
         machine.keep_history(Window(self.changes, self.bytes, self.age_ms), self.time_ms)
         return HistoryKept(machine.open_history.floor)
-
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
 
 class BeginTerm(KeepHistory, frozen=True, tag="H"):
@@ -66,7 +61,7 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
         return kept
 
 
-class MakeHistoryLast(Operation, frozen=True, tag="M"):
+class MakeHistoryLast(ClusterOperation, frozen=True, tag="M"):
     """A client of etcd's API has appeared, so the window for such clients applies from now on."""
 
     since: ClassVar[int] = 5
@@ -77,11 +72,8 @@ class MakeHistoryLast(Operation, frozen=True, tag="M"):
         machine.open_history.make_lasting()
         return HistoryKept(machine.open_history.floor)
 
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
-
-class Adopt(Operation, frozen=True, tag="C"):
+class Adopt(ClusterOperation, frozen=True, tag="C"):
     """Assigns the state to the cluster with this id. If it belonged to another cluster, it was restored, and
     its revision jumps above any that the other cluster can have issued: see `kv.history`.
     """
@@ -100,11 +92,8 @@ class Adopt(Operation, frozen=True, tag="C"):
             history.set_level(history.level, machine.log_time_ms)
         return HistoryKept(history.floor)
 
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
-
-class Compact(Operation, frozen=True, tag="c"):
+class Compact(ClusterOperation, frozen=True, tag="c"):
     """Discards the history before `revision`, which stays readable."""
 
     since: ClassVar[int] = 2
@@ -120,9 +109,6 @@ class Compact(Operation, frozen=True, tag="c"):
             return NotInHistory(self.revision, history.floor, machine.revision)
         history.compact(self.revision)
         return HistoryKept(self.revision)
-
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
     def range_keys(self, machine: Machine) -> int:
         """Dropping ten changes takes about as long as deleting one key."""

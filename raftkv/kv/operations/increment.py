@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 from raftkv.kv import record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, references
 from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 DIGITS_MAX = 20  # of a sum
 _INTEGER = re.compile(rb"-?[0-9]{1,32}")
@@ -74,11 +72,8 @@ class Increment(KeyWrite, frozen=True, tag="i"):
         return Incremented(revision, total)
 
     def needs(self, machine: Machine) -> list[Reference]:
-        return [
-            reference
-            for reference in references([machine.lookup(self.key)])
-            if reference.length <= _INTEGER_BYTES_MAX
-        ]
+        stored = references([machine.lookup(self.key)])
+        return [reference for reference in stored if reference.length <= _INTEGER_BYTES_MAX]
 
     def size_after(self, before: int | None) -> int:
         """An existing number is assumed not to grow."""

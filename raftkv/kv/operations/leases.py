@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from raftkv.kv.history import DELETED, EXPIRED
 from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, is_id
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
 from raftkv.model import Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class LeaseGranted(Result, frozen=True, gc=False, tag="l+"):
@@ -44,10 +42,10 @@ def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
     leases = machine.leases
     if not lease:
         return LeaseRefused("too_many") if leases.count >= LEASES_MAX else None
-    granted = leases.get(lease)
-    if granted is None:
+    entry = leases.get(lease)
+    if entry is None:
         return LeaseRefused("missing")
-    return LeaseRefused("too_many") if granted.keys >= KEYS_MAX and not machine.level else None
+    return LeaseRefused("too_many") if entry.keys >= KEYS_MAX and not machine.level else None
 
 
 class GrantLease(Operation, frozen=True, tag="l"):
@@ -112,16 +110,16 @@ class EndLease(Operation, frozen=True, tag="e"):
 
     def apply(self, machine: Machine, revision: int) -> LeaseEnded | LeaseRefused:
         leases = machine.leases
-        granted = leases.get(self.lease)
-        if granted is None or (self.granted and self.granted != granted.granted):
+        entry = leases.get(self.lease)
+        if entry is None or (self.granted and self.granted != entry.granted):
             return LeaseRefused("missing")
         remaining_ms = (
-            machine.lease_end_ms(granted) - machine.log_time_ms if self.expired and machine.level else 0
+            machine.lease_end_ms(entry) - machine.log_time_ms if self.expired and machine.level else 0
         )
         if remaining_ms > 0:  # a renewal was logged after the leader's timer ran out
             leases.news.append((self.lease, remaining_ms))
             return LeaseRefused("exists")
-        keys = leases.keys_of(self.lease, granted.keys)
+        keys = leases.keys_of(self.lease, entry.keys)
         for key in keys:
             machine.remove(key, revision, EXPIRED if self.expired else DELETED)
         if leases.get(self.lease) is not None:  # an own lease was removed with its last key
@@ -133,5 +131,5 @@ class EndLease(Operation, frozen=True, tag="e"):
         caller.check_writes()
 
     def range_keys(self, machine: Machine) -> int:
-        granted = machine.leases.get(self.lease)
-        return 0 if granted is None else granted.keys
+        entry = machine.leases.get(self.lease)
+        return 0 if entry is None else entry.keys

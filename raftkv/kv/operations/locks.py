@@ -1,23 +1,21 @@
 """Joining and leaving the queue of a lock. `service/locks.py` describes the layout and does the waiting.
 
 When a request stops waiting, its node removes the claim, and keeps trying if it cannot reach the leader. By
-then the client may have asked again through another node, with the same lease and so the same key. A claim
+then the client may have retried through another node, with the same lease and so the same key. A claim
 therefore names the request that waits for it, and only that request can abandon it.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from raftkv.kv import record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.leases import EndLease, GrantLease, LeaseEnded, LeaseRefused
-from raftkv.kv.operations.operation import Idempotency, Operation, Rights
+from raftkv.kv.operations.operation import ClusterOperation, Idempotency
 from raftkv.kv.operations.put import LeasedPut, Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class ClaimLock(LeasedPut, frozen=True, tag="L"):
@@ -53,7 +51,7 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
         return result
 
 
-class AbandonLock(Operation, frozen=True, tag="A"):
+class AbandonLock(ClusterOperation, frozen=True, tag="A"):
     """Deletes the key if the request `waiter` still waits for it. With `revokes`, ends its lease instead."""
 
     since: ClassVar[int] = 5
@@ -71,9 +69,6 @@ class AbandonLock(Operation, frozen=True, tag="A"):
             return EndLease(self.lease).apply(machine, revision)
         machine.remove(self.key, revision)
         return LeaseEnded(revision, 1)
-
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
     def range_keys(self, machine: Machine) -> int:
         return EndLease(self.lease).range_keys(machine) if self.revokes else 0

@@ -7,19 +7,17 @@ that it needs (`permit`), and how much it can grow the data (`growth`). `__init_
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self
+from typing import Any, ClassVar, Final, Literal, Protocol, Self
 
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.kv.tokens import Token
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 # The most keys that a transaction's ranges may cover below level 5. That many take 5 to 50 ms.
 RANGE_KEYS_MAX: Final = 10_000
@@ -181,6 +179,13 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
     def size_bytes(self) -> int:
         """The size of its key and value, which counts against the limit on bytes in flight."""
         return 0
+
+
+class ClusterOperation(Operation, frozen=True):
+    """An operation that only a node or an administrator of the whole cluster may request."""
+
+    def permit(self, caller: Rights) -> None:
+        caller.check_cluster()
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):

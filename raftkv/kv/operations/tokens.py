@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
-from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operation, Rights, Sizes
 from raftkv.kv.operations.users import UserCommand
 from raftkv.kv.tokens import PREFIX_ROLES, ROLES_MAX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
 from raftkv.model import Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class TokenCreated(Result, frozen=True, gc=False, tag="k"):
@@ -118,7 +116,7 @@ class RevokeToken(Operation, frozen=True, tag="r"):
         caller.check_admin()
 
 
-class SetRole(Operation, frozen=True, tag="R"):
+class SetRole(ClusterOperation, frozen=True, tag="R"):
     """Defines or replaces a role, with immediate effect on every token that has it."""
 
     since: ClassVar[int] = 4
@@ -127,21 +125,18 @@ class SetRole(Operation, frozen=True, tag="R"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> RoleChanged | RoleRefused:
-        known = machine.tokens.roles
-        if self.role.name not in known and len(known) >= ROLES_MAX:
+        roles = machine.tokens.roles
+        if self.role.name not in roles and len(roles) >= ROLES_MAX:
             return RoleRefused("too_many")
         machine.tokens.set_role(self.role)
         machine.revision = revision
         return RoleChanged(revision)
 
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
-
     def growth(self, sizes: Sizes) -> int:
         return 1
 
 
-class DeleteRole(Operation, frozen=True, tag="R-"):
+class DeleteRole(ClusterOperation, frozen=True, tag="R-"):
     """Tokens keep the role's name, which permits nothing until the role is defined again."""
 
     since: ClassVar[int] = 4
@@ -157,9 +152,6 @@ class DeleteRole(Operation, frozen=True, tag="R-"):
         machine.tokens.delete_role(self.role)
         machine.revision = revision
         return RoleChanged(revision)
-
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
 
 TokenCommand = CreateToken | CreateIdentityToken | RevokeToken | SetRole | DeleteRole | UserCommand

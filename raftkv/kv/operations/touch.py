@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 from raftkv.errors import BadRequest
 from raftkv.kv import record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.leases import LeaseRefused, refusal
 from raftkv.kv.operations.operation import (
     Condition,
@@ -21,9 +22,6 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.model import Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class Touch(KeyWrite, frozen=True, tag="u"):
@@ -58,12 +56,12 @@ class Touch(KeyWrite, frozen=True, tag="u"):
         if refused is not None:
             return refused
         lease = self.lease or (machine.own_lease(self.ttl_ms) if self.ttl_ms else 0)
-        kept = record.item(self.key, old)
+        item = record.item(self.key, old)
         new = record.pack(
-            kept.create_revision, revision, kept.version + 1, kept.content_type, kept.value, lease
+            item.create_revision, revision, item.version + 1, item.content_type, item.value, lease
         )
-        if kept.reference is not None:
-            new = record.with_reference(new, kept.reference)
+        if item.reference is not None:
+            new = record.with_reference(new, item.reference)
         machine.store(block, self.key, old, revision, new)
         return Written(revision, False)
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, assert_never
+from typing import Any, ClassVar, Final, Literal, Self, assert_never
 
 import msgspec
 
 from raftkv.kv import operations, record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.append import Append
 from raftkv.kv.operations.delete import RangeDeleted
 from raftkv.kv.operations.get import GotRange
@@ -25,9 +26,6 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
 from raftkv.model import Item, Reference, Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "exists"]
 RangeTarget = Literal["value", "mod_revision", "create_revision", "version", "exists", "lease"]
@@ -101,13 +99,11 @@ class Transaction(Operation, frozen=True, tag="t"):
         # the same: that changes the order in which a lease's changes enter the state hash.
         if len(branch) == 1 and isinstance(branch[0], KeyOperation) and machine.level:
             result = branch[0].apply(machine, revision)
-            return (
-                result
-                if isinstance(result, Refused)
-                else TransactionDone(succeeded, machine.revision, (result,))
-            )
+            if isinstance(result, Refused):
+                return result
+            return TransactionDone(succeeded, machine.revision, (result,))
         plan = succeeded, _planned(branch, machine)
-        return machine.atomically(lambda: _follow(plan, machine, revision))
+        return machine.atomically(lambda: _apply_plan(plan, machine, revision))
 
     def plan(self, machine: Machine) -> Plan:
         succeeded = self.holds(machine)
@@ -240,13 +236,13 @@ def _planned(branch: tuple[operations.Step, ...], machine: Machine) -> list[Any]
     return [step.plan(machine) if isinstance(step, Transaction) else step for step in branch]
 
 
-def _follow(plan: Plan, machine: Machine, revision: int) -> Result:
+def _apply_plan(plan: Plan, machine: Machine, revision: int) -> Result:
     succeeded, steps = plan
     responses: list[Result] = []
     size = 0
     for step in steps:
-        within = isinstance(step, tuple)
-        response = _follow(step, machine, revision) if within else step.apply(machine, revision)
+        is_nested = isinstance(step, tuple)
+        response = _apply_plan(step, machine, revision) if is_nested else step.apply(machine, revision)
         if isinstance(response, Refused):
             return response
         responses.append(response)

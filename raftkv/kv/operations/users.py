@@ -6,12 +6,12 @@ the store's, and check their conditions in etcd's order.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from msgspec.structs import replace
 
-from raftkv.kv.machine import prefix_end
-from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
+from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Sizes
 from raftkv.kv.tokens import (
     PERMISSIONS_MAX,
     PREFIX_ROLES,
@@ -27,9 +27,6 @@ from raftkv.kv.tokens import (
     User,
 )
 from raftkv.model import Refused, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 Reason = Literal[
     "anonymous",
@@ -56,7 +53,7 @@ class AuthRefused(Refused, frozen=True, gc=False, tag="U!"):
     reason: Reason
 
 
-class AuthCommand(Operation, frozen=True):
+class AuthCommand(ClusterOperation, frozen=True):
     """`anonymous`: the request was admitted without a token. It must not take effect if `auth enable` got
     into the log before it."""
 
@@ -72,9 +69,6 @@ class AuthCommand(Operation, frozen=True):
     def change(self, tokens: TokenTable) -> Reason | None:
         """Changes the table, or returns the reason for rejecting the command."""
         raise NotImplementedError
-
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
 
 class SwitchAuth(AuthCommand, frozen=True, tag="Ue"):

@@ -1,0 +1,42 @@
+"""The settings of a `RaftNode`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.kv.history import Window
+from raftkv.model import Member
+from raftkv.node.drill_schedule import DrillSettings
+from raftkv.peers.transport import Limits
+from raftkv.raft.compaction import CompactionLimits
+from raftkv.raft.core import Timing
+from raftkv.raft.engine import HISTORY
+from raftkv.values.maintenance import MaintenanceSettings
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSettings:
+    """The node's settings as plain values. See raftkv/config/load.py for their sources."""
+
+    name: str
+    data_dir: Path
+    members: tuple[Member, ...]
+    secrets: tuple[bytes, ...]  # see `Transport.set_secrets`
+    listen: tuple[str, int]
+    timing: Timing = Timing()  # noqa: RUF009 (frozen)
+    compaction: CompactionLimits = CompactionLimits()  # noqa: RUF009 (frozen)
+    transport: Limits = Limits()  # noqa: RUF009 (frozen)
+    archive: ArchivePolicy = ArchivePolicy()  # noqa: RUF009 (frozen)
+    archive_interval_s: float = 1.0  # 0: the log is not archived
+    history: Window = HISTORY
+    lasting_history: Window | None = None  # for etcd's clients, if it differs
+    drill: DrillSettings | None = None
+    disk_keys: DiskKeys = NOT_ENCRYPTED  # for the journal; `open_store` has its own
+    joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
+    legacy_secret: bytes | None = None  # see `Transport`
+    values_in_store: bool = False
+    maintenance: MaintenanceSettings = MaintenanceSettings()  # noqa: RUF009 (frozen)
+    value_cache_bytes_max: int = 256 << 20
