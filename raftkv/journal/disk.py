@@ -7,9 +7,11 @@ OSError. Nothing is retried.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import os
+import struct
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
@@ -64,11 +66,16 @@ class Disk(Protocol):
 
 _NO_PREALLOCATION = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 
+_statx = getattr(ctypes.CDLL(None), "statx", None)  # only Linux has it
+_STATX = struct.Struct("=I12xI236x")  # struct statx: stx_mask and stx_nlink
+_AT_EMPTY_PATH, _STATX_NLINK = 0x1000, 0x4
+
 
 class OsFile:
     def __init__(self, descriptor: int, kernel_sync: KernelSync | None) -> None:
         self._descriptor = descriptor
         self._kernel_sync = kernel_sync
+        self._status = ctypes.create_string_buffer(_STATX.size)
         self._has_link_count = os.fstat(descriptor).st_nlink > 0  # some FUSE file systems always report 0
 
     def preallocate(self, size: int) -> bool:
@@ -103,11 +110,24 @@ class OsFile:
     def _deletion_error(self) -> OSError | None:
         """Writes and syncs of a deleted file succeed, but its data is gone once the process exits."""
         try:
-            if self._has_link_count and os.fstat(self._descriptor).st_nlink == 0:
+            if self._has_link_count and self._link_count() == 0:
                 return FileNotFoundError(errno.ENOENT, "the file was deleted")
         except OSError as error:
             return error
         return None
+
+    def _link_count(self) -> int:
+        """Avoids fstat where it can. Since Linux 6.13, reading a file's timestamps makes the next write
+        update the inode, which slows the next sync."""
+        if (
+            _statx is not None
+            and _statx(self._descriptor, b"", _AT_EMPTY_PATH, _STATX_NLINK, self._status) == 0
+        ):
+            count: int
+            mask, count = _STATX.unpack_from(self._status)
+            if mask & _STATX_NLINK:
+                return count
+        return os.fstat(self._descriptor).st_nlink
 
     def close(self) -> None:
         if self._descriptor >= 0:

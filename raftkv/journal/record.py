@@ -376,7 +376,7 @@ class Reset:
     payload: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Each write makes one, and a frozen one takes four times as long.
 class Carry:
     """The state between two segments. `base` is the log's first entry, or None if the log is empty."""
 

@@ -78,7 +78,7 @@ class Recovery:
     removed: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Each write makes one, and a frozen one takes four times as long.
 class Batch:
     """The staged records that `cut` took, for `write`. Callers use only `position`, which is durable once the
     batch is synced."""
@@ -94,6 +94,14 @@ class Batch:
 
 class Wal:
     """The write-ahead log; see the module docstring. Create one with `Wal.open`."""
+
+    __slots__ = (  # see docs/profile.md
+        "__dict__", "_before", "_bytes_before", "_commit_index", "_commit_index_written", "_cut_below",
+        "_deletable", "_disk", "_durable_first_index", "_ends", "_evicted_base", "_evicted_terms",
+        "_in_flight", "_parts", "_positions", "_reader", "_record_count", "_released", "_staged_index",
+        "_term", "_voted_for", "_writer", "disk_bytes", "durable_position", "entries", "on_sync", "position",
+        "recovery", "segments", "sync_count", "sync_seconds_last",
+    )  # fmt: skip
 
     @classmethod
     def open(

@@ -41,16 +41,15 @@ GROUP_BYTES_MAX = 1 << 31  # half of a frame's limit, which leaves room for a ca
 WRITING_FRAME = "writing a frame"
 
 
-@dataclass(frozen=True, slots=True)
 class Group:
     """Encoded records that become one frame."""
 
-    parts: Sequence[bytes]
-    record_count: int
+    __slots__ = ("frame_bytes", "parts", "record_count")
 
-    @property
-    def frame_bytes(self) -> int:
-        return FRAME_OVERHEAD_BYTES + sum(map(len, self.parts))
+    def __init__(self, parts: Sequence[bytes], record_count: int) -> None:
+        self.parts = parts
+        self.record_count = record_count
+        self.frame_bytes = FRAME_OVERHEAD_BYTES + sum(map(len, parts))
 
 
 @dataclass(slots=True)
@@ -74,6 +73,7 @@ class Writer:
         draw_salt: Callable[[int], bytes],
     ) -> None:
         self.segments: list[Segment] = []  # oldest first; the last one is written to
+        self.disk_bytes = 0  # of all segments
         self.spaces_frames = True
         self.sync_count = 0
         self.sync_seconds_last = 0.0
@@ -91,10 +91,6 @@ class Writer:
         self._offset = 0
         self._limit = 0
         self._failure: JournalFailed | None = None
-
-    @property
-    def disk_bytes(self) -> int:
-        return sum(segment.bytes for segment in self.segments)
 
     def begin(self, groups: Sequence[Group], last_index: int) -> None:
         """Writes a segment that restarts the journal with `groups`, and supersedes all older segments."""
@@ -159,7 +155,7 @@ class Writer:
         with self._failing(f"deleting {name}", 0):
             self._disk.unlink(name)
             self._disk.sync_directory()
-        del self.segments[0]
+        self.disk_bytes -= self.segments.pop(0).bytes
 
     def remove(self, names: Sequence[str]) -> None:
         """Deletes files that nothing depends on, in any order."""
@@ -189,6 +185,7 @@ class Writer:
             self._disk.rename(unfinished_name(self._number), name)
             self._disk.sync_directory()
         self.segments.append(Segment(self._number, size if preallocated else content, 0))
+        self.disk_bytes += self.segments[-1].bytes
         self._limit = size
         self._number += 1
 
