@@ -79,6 +79,14 @@ class Server(connection.Server, Protocol):
 
 
 class Http2Connection(asyncio.Protocol):
+    __slots__ = (  # see docs/profile.md
+        "__dict__", "_block", "_block_bytes_max", "_block_since", "_block_stream", "_blocks", "_closed",
+        "_cut", "_ended", "_has_backlog", "_has_preface", "_leaving", "_newest", "_ops", "_out", "_owed",
+        "_ping_acks", "_ping_timer_runs", "_room", "_slot", "_slots", "_stalled", "_stay", "_streams",
+        "_taking", "_tasks", "_transport", "_unparsed", "_unparsed_since", "_waiting", "active_at",
+        "certificate", "control_credit", "first_window", "memory", "paused", "server", "who", "window",
+    )  # fmt: skip
+
     def __init__(self, server: Server, *, ops: bool = False) -> None:
         limits = server.limits
         self.server = server

@@ -39,6 +39,7 @@ DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept 
 # The delay after a failed snapshot, which usually means that the disk is full.
 RETRY_S = 10.0
 SNAPSHOTS_KEPT = 2
+SHARE_MIN = 0.5  # No member takes a snapshot before this fraction of the limits.
 LOG_BYTES_MAX = 64 << 20  # the default
 
 Done = Callable[[Manifest | BaseException], None]
@@ -145,8 +146,9 @@ class Compaction:
         if self._wanted_first > self._core.first_index and self._clock() >= self._next_drop_at:
             self._next_drop_at = self._clock() + DROP_INTERVAL_S
             self._drop_entries()
-        self._start_if_due()
-        self._evict_if_due()
+        if self._reaches_limits(self._snapshot_end(), SHARE_MIN):  # The exact checks cost half of a tick.
+            self._start_if_due()
+            self._evict_if_due()
 
     @property
     def _scale(self) -> float:
@@ -194,7 +196,7 @@ class Compaction:
         It differs between members. Otherwise all of them would be busy at once, and every write would wait.
         """
         name, voters = self._core.name, self._core.voters
-        return 1 - sum(voter < name for voter in voters) / (2 * len(voters))
+        return 1 - (1 - SHARE_MIN) * sum(voter < name for voter in voters) / len(voters)
 
     def _start_if_due(self) -> None:
         covered = self._snapshot_end()

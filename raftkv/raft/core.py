@@ -80,6 +80,14 @@ class Core(MembershipTracker):
     `commit_due` is. So one message serves all the reasons that the input produced.
     """
 
+    __slots__ = (  # see docs/profile.md
+        "_awake_since", "_election_deadline", "_handed_over", "_last_append", "_next_heartbeat",
+        "_partial_message_at", "_pre_votes", "_reported", "_silent_ms", "_ticked_at", "_unechoed_sequence",
+        "_vote_request", "_votes", "apply", "broadcast_due", "clock", "commit_due", "connected",
+        "last_contact", "last_leader_contact", "matched_term", "offer_snapshot", "on_membership", "on_role",
+        "progress", "rng", "send", "sequence", "timeout_now_sent", "timing",
+    )  # fmt: skip
+
     def __init__(
         self,
         *,

@@ -83,6 +83,17 @@ class _ApplyPaused(Exception):
 class Engine:
     """The methods in the first section are the inputs. Each also runs the work that it makes possible."""
 
+    __slots__ = (  # see docs/profile.md
+        "__dict__", "_advance_is_due", "_applied_bytes", "_applied_commands", "_auth_switches", "_clock",
+        "_first_commands", "_gate", "_history", "_history_level", "_history_term", "_lasting_history",
+        "_led_term", "_log_catch_up", "_long_entries", "_membership_changed", "_membership_logged", "_ports",
+        "_quorum_lost", "_recovered_index", "_reported_term", "_results", "_role_changed", "_state_discarded",
+        "_sync_started_at", "_syncing", "_unix_time", "agreement", "applied_commands", "apply_seconds",
+        "campaigns", "catch_up", "changes", "compaction", "core", "deadlines", "draining", "forwarder",
+        "machine", "member_of", "name", "on_applied", "on_membership", "on_role", "proposals", "reads",
+        "receiver", "stopped", "transfer", "wal",
+    )  # fmt: skip
+
     def __init__(
         self,
         *,

@@ -21,6 +21,8 @@ class MembershipTracker(PySyncObjAdapter):
     The first one stands for all that precede it. `instance` identifies this member's disk.
     """
 
+    __slots__ = ("configurations", "disks", "instance", "peers", "voters")
+
     def __init__(
         self, name: str, instance: str, log: Log, configurations: Sequence[tuple[int, Membership]]
     ) -> None:

@@ -97,6 +97,18 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     append.
     """
 
+    # PySyncObj's own attributes are here if every write uses them; see docs/profile.md.
+    __slots__ = (
+        "_SyncObj__commandsWaitingCommit", "_SyncObj__conf", "_SyncObj__connectedNodes",
+        "_SyncObj__lastResponseTime", "_SyncObj__leaderCommitIndex", "_SyncObj__needLoadDumpFile",
+        "_SyncObj__newAppendEntriesTime", "_SyncObj__numOneSecondDumps", "_SyncObj__onReadyCalled",
+        "_SyncObj__onTickCallbacks", "_SyncObj__onTickCallbacksLock", "_SyncObj__otherNodes",
+        "_SyncObj__raftElectionDeadline", "_SyncObj__raftState", "_SyncObj__readonlyNodes",
+        "_SyncObj__selfNode", "_SyncObj__serializer", "_SyncObj__startTime", "_SyncObj__transferInProgress",
+        "_SyncObj__transport", "_journal", "_poller", "_response", "is_leader", "log", "name", "role",
+        "visible_index",
+    )  # fmt: skip
+
     _SyncObj__raftCurrentTerm = vars(RaftState)["term"]
     _SyncObj__votedForNodeId = vars(RaftState)["voted_for"]
     _SyncObj__raftCommitIndex = vars(RaftState)["commit_index"]
@@ -108,6 +120,8 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
 
     def __init__(self, name: str, log: Log) -> None:
         """Restores the term, the vote and the commit index from `log`."""
+        for slot in PySyncObjAdapter.__slots__:  # PySyncObj's constructor reads them all before it sets some
+            setattr(self, slot, None)
         self.name = name
         self.log = log
         self.role: Role = "follower"
