@@ -19,6 +19,9 @@ _KVS: Final = b"\x12"  # RangeResponse.kvs, and Event.kv
 _EVENTS: Final = b"\x5a"  # WatchResponse.events
 _DELETE: Final = b"\x08\x01"  # Event.type
 _PREV_KV: Final = b"\x1a"  # Event.prev_kv
+_COPIED_BYTES_MAX: Final = 512  # a copy of a longer value costs more than a view
+
+Piece = bytes | memoryview
 
 # Varints are looked up 14 bits at a time: the last group of a number, and a group that more follow.
 _LAST: Final = [bytes((n,)) if n < 0x80 else bytes((n & 0x7F | 0x80, n >> 7)) for n in range(1 << 14)]
@@ -57,17 +60,20 @@ _KVS_SIZE, _PREV_KV_SIZE = _Prefixes(_KVS), _Prefixes(_PREV_KV)
 
 def key_values(
     keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool = False, prefix: _Prefixes = _KVS_SIZE
-) -> list[bytes]:
+) -> list[Piece]:
     """Returns the pieces of a repeated `KeyValue` field. Each value is a piece, so a join copies it once."""
-    parts: list[bytes] = []
+    parts: list[Piece] = []
     for key, stored in zip(keys, records, strict=True):
-        try:
-            created, modified, version, lease, value_at = record.fields(stored)
-        except LookupError:  # the value is in the store
-            if not keys_only:
-                raise not_inline(record.item(key, stored)) from None
-            created, modified, version, lease, value_at = record.fields(record.without_value(stored))
-        value = b"" if keys_only else stored[value_at:]
+        created, modified, version, extras = record.unpack_head(stored)
+        lease, value_at = 0, record.HEAD_BYTES
+        if keys_only:
+            lease, value_at = record.lease(stored), len(stored)
+        elif extras:
+            if record.is_reference(stored):
+                raise not_inline(record.item(key, stored))
+            _, _, _, lease, value_at = record.fields(stored)
+        size = len(stored) - value_at
+        value = stored[value_at:] if size <= _COPIED_BYTES_MAX else memoryview(stored)[value_at:]
         revision = varint(created)
         head = b"".join(
             (
@@ -78,10 +84,10 @@ def key_values(
                 b"\x18",
                 revision if modified == created else varint(modified),
                 _VERSION[version] + b"\x30" + varint(lease) if lease else _VERSION[version],
-                _VALUE[len(value)],
+                _VALUE[size],
             )
         )
-        parts += (prefix[len(head) + len(value)], head, value)
+        parts += (prefix[len(head) + size], head, value)
     return parts
 
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from raftkv.api.request import Request
 from raftkv.errors import Compacted
 from raftkv.etcd.conversions import compacted, header, key_value
-from raftkv.etcd.encoding import key_values, range_stream_response
+from raftkv.etcd.encoding import Piece, key_values, range_stream_response
 from raftkv.etcd.errors import FUTURE_REVISION, INVALID_SORT, NO_KEY, Refused
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from raftkv.etcd.responses import LargeMessage
@@ -140,7 +140,7 @@ class _Part(NamedTuple):
         records = self.selection.records[self.rows]
         return sum(map(len, self._encode(map(blank, records) if self._has_references else records)))
 
-    async def encode(self) -> list[bytes]:
+    async def encode(self) -> list[Piece]:
         records = self.selection.records[self.rows]
         if self._has_references:
             is_short = len(records) == len(self.selection.records)
@@ -153,7 +153,7 @@ class _Part(NamedTuple):
     def _has_references(self) -> bool:
         return self.selection.has_references and not self.keys_only
 
-    def _encode(self, records: Iterable[Record]) -> list[bytes]:
+    def _encode(self, records: Iterable[Record]) -> list[Piece]:
         return key_values(self.selection.keys[self.rows], records, keys_only=self.keys_only)
 
 
@@ -177,7 +177,8 @@ async def _read(context: Request, request: RangeRequest) -> tuple[RangeResponse,
     parts: list[_Part] = []
     for part in selection.parts(PART_BYTES, keys_only=request.keys_only):
         parts.append(_Part(context, selection, part, request.keys_only))
-        await context.next_turn()
+        if len(keys) > scans.KEYS_PER_STEP:
+            await context.next_turn()
     return RangeResponse(header=began, more=more, count=count), parts, selection.memory_bytes
 
 

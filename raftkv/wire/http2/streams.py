@@ -225,7 +225,8 @@ class Stream:
         link, number, size = self.link, self.number, len(prefix) + len(data)
         if trailers is not GRPC_OK or size > self.window or size > link.window or link.paused:
             self.begin(200, GRPC_HEADERS[1:])
-            self.send(prefix + data)
+            for piece in (prefix, data) if size > PAYLOAD_BYTES_MAX else (prefix + data,):  # no large copy
+                self.send(piece)
             self.end(trailers)
             return
         link.window -= size
