@@ -71,10 +71,13 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """
 
     final: ClassVar[bool] = True  # if False, it is not stored under an idempotency key
+    failed: ClassVar[bool] = False  # if True, nothing was written
 
 
 class Refused(Result, frozen=True, gc=False):
     """The command was rejected, and nothing has changed."""
+
+    failed: ClassVar[bool] = True
 
 
 class Cold(Refused, frozen=True, gc=False, tag="V?"):
@@ -86,9 +89,13 @@ class Cold(Refused, frozen=True, gc=False, tag="V?"):
 class IdempotencyMismatch(Result, frozen=True, gc=False):
     """The idempotency key was used before, for a different request."""
 
+    failed: ClassVar[bool] = True
+
 
 class IdempotencyExpired(Result, frozen=True, gc=False):
     """The sequence number is below the client's window of stored outcomes, which starts at `lowest`."""
+
+    failed: ClassVar[bool] = True
 
     lowest: int
 

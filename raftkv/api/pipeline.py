@@ -48,6 +48,7 @@ from raftkv.api.telemetry.request_log import Ended, RequestLog
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.config.limits import Limits
 from raftkv.errors import Draining, InternalError, InternalErrorOnWrite, NotLeader, Overloaded, RaftkvError
+from raftkv.kv.operations.operation import KeyWrite
 from raftkv.kv.record import Record, is_reference
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
@@ -87,6 +88,7 @@ class Pipeline:
         credentials: Credentials | None,
     ) -> None:
         self.service = service
+        self._consensus = service.consensus  # for its machine, without the cost of a property
         self.admission = admission
         self.router = router
         self.limits = limits
@@ -116,6 +118,8 @@ class Pipeline:
             if guarded:
                 self._recognize(request)
             plan = request.endpoint.decode(request)  # type: ignore[misc]  # only such endpoints come here
+            if request.parsed.values and type(plan) is Write:
+                plan.command = writes.fenced(request, plan.command)
             if not self._can_start(request, plan):
                 return False
         except Exception:  # noqa: BLE001  # `serve` hits the same error, and reports it
@@ -123,11 +127,11 @@ class Pipeline:
         request.plan = plan
         try:
             if guarded or admission.audit.writes:
-                self._count_and_authorize(request)
+                self._count_and_authorize(request, plan)  # type: ignore[arg-type]  # a Write or a Lookup
             if type(plan) is Write:
                 self._write(request, plan)
             else:
-                self._read(request, cast(Lookup, plan))
+                self._read_barrier(request, plan)  # type: ignore[arg-type]  # a Lookup
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
             self.fail(request, error)
         return True
@@ -138,20 +142,27 @@ class Pipeline:
 
     def _can_start(self, request: Request, plan: Plan) -> bool:
         if type(plan) is Write:
-            return writes.is_short(request, plan.command)
+            command = plan.command  # It must go into the log, and need no turn.
+            return isinstance(command, KeyWrite) or not (
+                command.only_reads or request.many_range_keys(command)
+            )
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision
             return revision is None or revision <= self.service.machine.revision
         return False
 
-    def _count_and_authorize(self, request: Request) -> None:
+    def _count_and_authorize(self, request: Request, plan: Write | Lookup) -> None:
         if request.caller is not request.connection.caller:
             request.connection.identified(request)
         self.admission.check_rate(request.caller)
         self._authorize(request)
+        operation = plan.command if isinstance(plan, Write) else plan.operation
+        if operation is not None:
+            request.permit(operation)
 
     def _write(self, request: Request, plan: Write) -> None:
-        command = writes.permitted(request, plan.command)
+        command = plan.command
+        writes.check_history_and_leases(request, command)
         if request.head.idempotency_key is not None:
             command = writes.under_key(request, command)
         self.service.write_soon(
@@ -167,7 +178,7 @@ class Pipeline:
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
             return
-        if self.service.machine.objects.count and has_cold_value(outcome[0].result):
+        if self._consensus.machine.objects.count and has_cold_value(outcome[0].result):
             self.service.resolver.committed_soon(
                 outcome[0], partial(self._written, request), request.timeout_s
             )
@@ -179,16 +190,15 @@ class Pipeline:
             response = self.refusal(request, error)
         self._finish(request, response)
 
-    def _read(self, request: Request, plan: Lookup) -> None:
-        if plan.operation is not None:
-            request.permit(plan.operation)
-        self._read_barrier(request, plan)
-
     def _read_barrier(self, request: Request, plan: Lookup) -> None:
         service = self.service
         waiting = service.reads.in_flight
         service.read_barrier_soon(plan.freshness, partial(self._fresh, request), timeout_s=request.timeout_s)
-        if waiting < PREFETCHES_MAX and service.machine.objects.count and waiting < service.reads.in_flight:
+        if (
+            waiting < PREFETCHES_MAX
+            and self._consensus.machine.objects.count
+            and waiting < service.reads.in_flight
+        ):
             self._prefetch(request, plan)
 
     def _prefetch(self, request: Request, plan: Lookup) -> None:
@@ -209,7 +219,7 @@ class Pipeline:
 
     def _lookup(self, request: Request) -> None:
         plan: Lookup = request.plan  # type: ignore[assignment]  # only lookups come here
-        record = self.service.machine.lookup(plan.key)
+        record = self._consensus.machine.lookup(plan.key)
         if record is not None and is_reference(record):
             self._resolve(request, plan, record)
         elif record is not None and len(record) > LONG_BYTES:
@@ -401,7 +411,7 @@ class Pipeline:
 
     def _encode_record(self, request: Request, plan: Lookup, record: Record | None) -> Response | Steps:
         self.admission.recheck_token(request.caller)  # the token may have been revoked during the wait
-        request.revision = self.service.machine.revision
+        request.revision = self._consensus.machine.revision
         return plan.encode(request, plan.key, record)
 
     def _instead_of_relay(self, request: Request, error: NotLeader) -> Response | None:

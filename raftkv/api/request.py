@@ -21,7 +21,7 @@ from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.kv.operations import Command, Get, GetRange
+from raftkv.kv.operations import Command, Fenced, Get, GetRange
 from raftkv.kv.record import Record
 from raftkv.metrics import Derive, RequestTimes
 from raftkv.raft.protocol import WITH_OWNED_KEYS
@@ -265,8 +265,8 @@ class Request(msgspec.Struct, eq=False, gc=False):
     @property
     def cause(self) -> bytes:
         """The request's key or prefix, for the load statistics."""
-        plan = self.plan
-        key = getattr(plan.command if isinstance(plan, Write) else plan, "key", None)
+        subject = self.plan.command if isinstance(self.plan, Write) else self.plan
+        key = getattr(subject.command if isinstance(subject, Fenced) else subject, "key", None)
         return key or self.rest or self.query.get("prefix") or b""
 
     @property
@@ -346,7 +346,7 @@ class Request(msgspec.Struct, eq=False, gc=False):
 
     def many_range_keys(self, command: Command) -> int:
         """Returns the number of keys that every node will scan for this write, or 0 if they are few."""
-        keys = command.range_keys(self.pipeline.service.machine)
+        keys = command.range_keys(self.pipeline.service.consensus.machine)
         return keys if keys > RANGE_KEYS_LONG else 0
 
     async def range_turn(self, command: Command) -> int:
@@ -421,8 +421,9 @@ def key_of(request: Request) -> bytes:
 
 def refuse_conditions(request: Request) -> None:
     """Rejects conditional headers that the route would ignore, making the write unconditional."""
+    headers = request.head.headers
     for name in CONDITION_HEADERS:
-        if name in request.headers and request.route.effect == "write" and name not in request.route.headers:
+        if name in headers and request.route.effect == "write" and name not in request.route.headers:
             raise BadRequest(
                 f"header {name}: {request.what} does not take it; conditions apply to a write of one key, "
                 "or use compare in /v1/txn"
@@ -451,7 +452,7 @@ async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body
 
 def refuse_encoding(request: Request) -> None:
     """Rejects a Content-Encoding. It is not stored, so readers could not decode the value."""
-    encoding = request.headers.get("Content-Encoding")
+    encoding = request.head.headers.get("Content-Encoding")
     if encoding is not None and encoding.lower() != "identity":
         raise UnsupportedMediaType(
             f"header Content-Encoding: {quoted(encoding)} is not supported; use identity, or omit the header"
@@ -460,8 +461,8 @@ def refuse_encoding(request: Request) -> None:
 
 def refuse_media_type(request: Request, *allowed: str) -> None:
     refuse_encoding(request)
-    sent = request.headers.get("Content-Type")
-    kind = media_type(sent)
+    sent = request.head.headers.get("Content-Type")
+    kind = sent if sent in allowed else media_type(sent)
     if kind is not None and kind not in allowed:
         raise UnsupportedMediaType(
             f"header Content-Type: {quoted(sent or '')} is not supported here; allowed: {', '.join(allowed)}"

@@ -15,9 +15,8 @@ from raftkv.api.admission import Admission
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, Forbidden, NotReady
 from raftkv.kv.operations import Command, Condition, EndLease, Fenced, KeyWrites, Put
-from raftkv.kv.operations.operation import KeyWrite
 from raftkv.kv.record import Key
-from raftkv.model import Applied, IdempotencyExpired, IdempotencyMismatch, Refused, Result
+from raftkv.model import Applied, Result
 from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.service.coordination import lock_prefix
 from raftkv.service.idempotency import keyed
@@ -29,7 +28,6 @@ from raftkv.wire.problems import refusal
 
 # Larger writes are fingerprinted in a thread. This size takes 0.5 ms, and a 4 MiB transaction takes 7 ms.
 HASHED_BYTES_MAX: Final = 256 << 10
-FAILURES: Final = (Refused, IdempotencyMismatch, IdempotencyExpired)
 
 
 async def write(
@@ -74,13 +72,6 @@ async def write(
     return result_of(request, applied, first=not attempt)
 
 
-def is_short(request: Request, command: Command) -> bool:
-    """Whether the command goes into the log and can be applied without waiting for a turn."""
-    if request.parsed.values:
-        command = fenced(request, command)
-    return isinstance(command, KeyWrite) or not (command.only_reads or request.many_range_keys(command))
-
-
 def permitted(request: Request, command: Command) -> Command:
     """Returns the command, fenced if requested. Raises NotReady and the errors of `Request.permit`."""
     if request.parsed.values:
@@ -106,7 +97,7 @@ def result_of(request: Request, applied: Applied, *, first: bool = True) -> Resu
     if applied.replayed and first:
         request.add_header("Raftkv-Replayed", "true")
     result = applied.result
-    if isinstance(result, FAILURES) and (error := refusal(result)) is not None:
+    if result.failed and (error := refusal(result)) is not None:
         raise error
     return result
 

@@ -13,7 +13,7 @@ the only time that the state machine ever sees.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import get_args
 
@@ -25,8 +25,9 @@ ENTRY_VERSION = 1
 
 _HEAD = struct.Struct("<BQ")
 _LENGTH = struct.Struct("<I")
+_unpack_length = _LENGTH.unpack_from
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
+_decode: Callable[[bytes | memoryview], Command] = msgspec.msgpack.Decoder(Command).decode
 _TAGS = frozenset(kind.__struct_config__.tag for kind in get_args(Command))
 
 
@@ -38,7 +39,7 @@ def encode(command: Command) -> bytes:
 def decode(data: bytes) -> Command:
     """The inverse of `encode`. Raises ValueError."""
     try:
-        return _decoder.decode(data)
+        return _decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ValueError(_unreadable(memoryview(data), error)) from error
 
@@ -76,21 +77,20 @@ def decode_entry(payload: bytes) -> tuple[int, Sequence[Command]]:
             "that wrote it, or a newer one"
         )
     commands: list[Command] = []
-    view = memoryview(payload)
-    at = _HEAD.size
-    while at < len(payload):
-        if at + _LENGTH.size > len(payload):
-            raise ValueError(f"log entry ends inside a length at byte {at}")
-        (length,) = _LENGTH.unpack_from(payload, at)
-        at += _LENGTH.size
-        if at + length > len(payload):
-            raise ValueError(f"log entry ends inside a command at byte {at}")
+    view, size, length_bytes = memoryview(payload), len(payload), _LENGTH.size
+    end = _HEAD.size
+    while end < size:
+        start = end + length_bytes
+        if start > size:
+            raise ValueError(f"log entry ends inside a length at byte {end}")
+        end = start + _unpack_length(payload, end)[0]
+        if end > size:
+            raise ValueError(f"log entry ends inside a command at byte {start}")
         try:
-            commands.append(_decoder.decode(view[at : at + length]))
+            commands.append(_decode(view[start:end]))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            reason = _unreadable(view[at : at + length], error)
-            raise ValueError(f"log entry holds an unreadable command at byte {at}: {reason}") from error
-        at += length
+            reason = _unreadable(view[start:end], error)
+            raise ValueError(f"log entry holds an unreadable command at byte {start}: {reason}") from error
     return log_time_ms, commands
 
 

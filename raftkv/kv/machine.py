@@ -351,7 +351,7 @@ class Machine:
             self._undo.append((key, old))
         elif self._changes is not None:
             self._changes.append((revision, key, old, new))
-            if self.leases.count:
+            if self.leases.leases.count:  # The property would cost a tenth of a put.
                 self.leases.move(key, _lease(old), _lease(new))
         self.items.store(block, key, old, new)
         self.revision = revision

@@ -31,7 +31,7 @@ _REFERENCE = struct.Struct("<QQQ32s?")
 _LEASED = 1 << 31
 _IN_STORE = 1 << 30
 _pack_head = _HEAD.pack
-_unpack_head = _HEAD.unpack_from
+unpack_head = _HEAD.unpack_from  # the first four fields, for hot paths
 _unpack_mod = _MOD.unpack_from
 assert _HEAD.size == HEAD_BYTES
 assert _REFERENCE.size == REFERENCE_BYTES
@@ -52,13 +52,13 @@ def pack(
 
 def revisions(record: Record) -> tuple[int, int, int]:
     """Returns `(create_revision, mod_revision, version)`."""
-    create_revision, mod_revision, version, _ = _unpack_head(record)
+    create_revision, mod_revision, version, _ = unpack_head(record)
     return create_revision, mod_revision, version
 
 
 def fields(record: Record) -> tuple[int, int, int, int, int]:
     """Returns `(create_revision, mod_revision, version, lease, offset of the value)`. See `value`."""
-    create_revision, mod_revision, version, length = _unpack_head(record)
+    create_revision, mod_revision, version, length = unpack_head(record)
     if length < _IN_STORE:
         return create_revision, mod_revision, version, 0, HEAD_BYTES + length
     return create_revision, mod_revision, version, lease(record), _value_at(length)
@@ -79,7 +79,7 @@ def revision_and_value(record: Record) -> tuple[int, bytes] | None:
     """A fast path that unpacks the head only once. Returns `(mod_revision, value)`, or None if the record has
     a content type, a lease or a reference.
     """
-    _, revision, _, length = _unpack_head(record)
+    _, revision, _, length = unpack_head(record)
     return None if length else (revision, record[HEAD_BYTES:])
 
 
@@ -99,7 +99,7 @@ def _value_at(length: int) -> int:
 
 def value(record: Record) -> bytes:
     """Raises LookupError if the value is in the store."""
-    return record[_value_at(_unpack_head(record)[3]) :]
+    return record[_value_at(unpack_head(record)[3]) :]
 
 
 def has_value(record: Record, expected: bytes) -> bool:
@@ -113,24 +113,24 @@ def has_value(record: Record, expected: bytes) -> bool:
 def value_length(record: Record) -> int:
     """Returns the value's length, wherever it is."""
     stored_at = reference(record)
-    return len(record) - _type_at(_unpack_head(record)[3])[1] if stored_at is None else stored_at.length
+    return len(record) - _type_at(unpack_head(record)[3])[1] if stored_at is None else stored_at.length
 
 
 def without_value(record: Record) -> Record:
     if is_reference(record):
         return with_value(record, b"")
-    return record[: _type_at(_unpack_head(record)[3])[1]]
+    return record[: _type_at(unpack_head(record)[3])[1]]
 
 
 def replaced(record: Record, mod_revision: int, value: bytes) -> Record:
     """Returns the record's next version, with the same create revision, content type and lease."""
-    create_revision, _, version, length = _unpack_head(record)
+    create_revision, _, version, length = unpack_head(record)
     head = _pack_head(create_revision, mod_revision, version + 1, length & ~_IN_STORE)
     return head + record[HEAD_BYTES : _type_at(length)[1]] + value if length else head + value
 
 
 def item(key: bytes, record: Record) -> Item:
-    create_revision, mod_revision, version, length = _unpack_head(record)
+    create_revision, mod_revision, version, length = unpack_head(record)
     if not length:
         return Item(key, record[HEAD_BYTES:], DEFAULT_CONTENT_TYPE, create_revision, mod_revision, version)
     begin, end = _type_at(length)
@@ -182,7 +182,7 @@ def with_value(record: Record, value: bytes) -> Record:
 
 
 def _with_tail(record: Record, flag: int, tail: bytes) -> Record:
-    create_revision, mod_revision, version, length = _unpack_head(record)
+    create_revision, mod_revision, version, length = unpack_head(record)
     head = _pack_head(create_revision, mod_revision, version, length & ~_IN_STORE | flag)
     if length == _IN_STORE:  # It has neither a content type nor a lease.
         return head + tail

@@ -9,10 +9,13 @@ from __future__ import annotations
 import re
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Sequence
+from itertools import compress, repeat
+from operator import is_not
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 from msgspec import UNSET, UnsetType, defstruct
+from msgspec.structs import astuple
 
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge, RaftkvError
@@ -257,12 +260,12 @@ def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[S
 
 
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
-    present = [name for name in OperationBody.__struct_fields__ if getattr(body, name) is not UNSET]
+    present = list(compress(OperationBody.__struct_fields__, map(is_not, astuple(body), repeat(UNSET))))
     if len(present) != 1:
         raise BadRequest(f"{at}: it has {len(present)} operations; expected {_OPERATIONS}")
     (name,) = present
     payload, at = getattr(body, name), f"{at}.{name}"
-    if isinstance(payload, TransactionBody):
+    if name == "txn":
         return _transaction(payload, f"{at}.", limits, within=True)
     if name not in ON_RANGE:
         return _on_key(name, payload, None, at, limits)

@@ -75,7 +75,7 @@ def _decode_read(request: Request) -> Plan:
         contradictory = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
         if "after" in query or "revision" in query or contradictory:
             return partial(_read_in_steps, request, key)
-    may_omit_value = request.method == "HEAD" or "If-None-Match" in request.head.headers
+    may_omit_value = request.endpoint.method == "HEAD" or "If-None-Match" in request.head.headers
     return Lookup(key, _encode_lookup, freshness, None, not may_omit_value)
 
 

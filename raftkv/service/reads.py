@@ -66,7 +66,8 @@ class Reads:
         if self._consensus.reads_at_once():
             done(None)
             return
-        self._check_in_flight()
+        if self.in_flight >= self._in_flight_max:
+            raise self._overloaded()
         self.in_flight += count
 
         def ended(error: RaftkvError | None) -> None:
@@ -79,18 +80,18 @@ class Reads:
             self.in_flight -= count
             raise
 
-    def _check_in_flight(self) -> None:
-        if self.in_flight >= self._in_flight_max:
-            raise Overloaded(
-                f"{self.in_flight} reads are already waiting (--reads-in-flight-max {self._in_flight_max}); "
-                "try again shortly"
-            )
+    def _overloaded(self) -> Overloaded:
+        return Overloaded(
+            f"{self.in_flight} reads are already waiting (--reads-in-flight-max {self._in_flight_max}); "
+            "try again shortly"
+        )
 
     async def _wait_for_revision(self, revision: int, timeout_s: float) -> None:
         machine = self._consensus.machine
         if machine.revision >= revision:
             return
-        self._check_in_flight()
+        if self.in_flight >= self._in_flight_max:
+            raise self._overloaded()
         self.in_flight += 1
         try:
             await self._consensus.wait_revision(revision, timeout_s=timeout_s)

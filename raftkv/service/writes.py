@@ -94,12 +94,8 @@ class Writes:
         leadership = self._consensus.leadership
         if leadership.role != "leader":
             raise not_leading(leadership, self._name, lambda: self._consensus.status().ready_reason)
-        if not keyed:
-            self._check_draining()
-
-    def _check_draining(self) -> None:
-        if self.draining:
-            raise Draining("this node is shutting down and accepts no more writes; try another node")
+        if self.draining and not keyed:
+            raise _draining()
 
     def write_soon(
         self,
@@ -137,7 +133,8 @@ class Writes:
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, timeout_s, size_bytes, owner)
             return 1
-        self.check_leads(keyed=True)
+        if self._consensus.leadership.role != "leader":
+            self.check_leads()
         if len(commands) == 1 and commands[0].idempotency is None:  # the common case
             return self._propose(commands, (), done, timeout_s, size_bytes, owner, origin)
         new = self.keys.count_new(commands)
@@ -261,7 +258,9 @@ class Writes:
         complete. `keys` are their idempotency keys. Raises if the first one is rejected."""
         try:
             count = self._admit(commands, size_bytes, owner, keyed=bool(keys))
-            count, response_bytes = self._responses_that_fit(commands[:count])
+            first, response_bytes = commands[0], 0
+            if count > 1 or type(first) is not Put or first.return_previous:
+                count, response_bytes = self._responses_that_fit(commands[:count])
             if count < len(commands):
                 commands = commands[:count]
                 keys = keys_of(commands)
@@ -316,7 +315,8 @@ class Writes:
     def _admit(self, commands: Sequence[Command], size_bytes: int, owner: str, *, keyed: bool) -> int:
         """How many of the first commands there is capacity for. Raises Draining, Overloaded or NoRoom if
         there is none."""
-        self._check_draining()
+        if self.draining:
+            raise _draining()
         if type(commands[0]) is RenewLeases:  # a lease that is renewed in time must survive an overload
             return 1
         free = self._free_slots(size_bytes)
@@ -352,6 +352,10 @@ class Writes:
                 f"(--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
             )
         return free
+
+
+def _draining() -> Draining:
+    return Draining("this node is shutting down and accepts no more writes; try another node")
 
 
 def _now() -> float:

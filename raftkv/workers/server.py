@@ -28,7 +28,6 @@ from raftkv.access.guard import Unverified
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Lookup, Plan, Request, Write
 from raftkv.api.telemetry.samples import http_samples, tls_samples
-from raftkv.api.writes import fenced
 from raftkv.errors import RaftkvError, Unauthenticated
 from raftkv.http.app import ApiServer
 from raftkv.http.connection import address_of, certificate_of
@@ -74,10 +73,9 @@ class WorkerPipeline(Pipeline):
         if request.caller.bucket is not None:
             return False
         if type(plan) is Write:
-            command = fenced(request, plan.command)
-            if command.level >= WITH_HISTORY or self.service.leadership.leader is None:
+            if plan.command.level >= WITH_HISTORY or self.service.leadership.leader is None:
                 return False
-            request.permit(command)
+            request.permit(plan.command)
         if self.admission.guard is not None:
             self._authorize(request)
         return super()._can_start(request, plan)

@@ -55,7 +55,7 @@ class Put(KeyWrite, frozen=True, tag="p"):
             new = record.pack(revision, revision, 1, self.content_type, self.value)
             machine.store(block, key, None, revision, new)
             return Written(revision, True)
-        created, _, version = record.revisions(old)
+        created, _, version, _ = record.unpack_head(old)
         new = record.pack(created, revision, version + 1, self.content_type, self.value)
         machine.store(block, key, old, revision, new)
         return Written(revision, False, record.item(key, old) if self.return_previous else None)
