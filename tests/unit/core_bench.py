@@ -62,7 +62,7 @@ class MemoryLog(MemoryJournal):  # type: ignore[misc]
         return self._durable_index
 
     def bytes_behind(self, index: int) -> int:
-        return sum(len(payload) for payload, at, _ in self.entries if at > index)
+        return sum(len(payload) for payload, entry_index, _ in self.entries if entry_index > index)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         super().add(command, idx, term)
@@ -95,7 +95,7 @@ def membership_of(voters: tuple[str, ...], learners: tuple[str, ...] = ()) -> Me
 
 
 class Bench:
-    """One core named `name`; `sent` holds (peer, message, position) in order."""
+    """A single core named `name`. `sent` holds (peer, message, position) in order."""
 
     def __init__(
         self,
@@ -190,7 +190,7 @@ class RecordingTransport(Transport):  # type: ignore[misc]
 
 
 class StockNode:
-    """PySyncObj's own class, driven by hand, in virtual time (`monkeypatch` undoes the clock)."""
+    """PySyncObj's unmodified class, driven manually in virtual time. `monkeypatch` restores the clock."""
 
     def __init__(
         self, monkeypatch: Any, name: str = "n1", peers: tuple[str, ...] = ("n2", "n3"), **conf: Any

@@ -64,7 +64,7 @@ def problem(
     outcome: str = "not_applied",
     retryable: bool = False,
     settled: bool = False,
-    **more: object,
+    **fields: object,
 ) -> Reply:
     document = {
         "status": status,
@@ -75,7 +75,7 @@ def problem(
         "settled": settled,
     }
     headers = {"Content-Type": "application/problem+json", "Request-Id": "r1"}
-    headers |= {str(name).replace("_", "-"): str(value) for name, value in more.items()}
+    headers |= {str(name).replace("_", "-"): str(value) for name, value in fields.items()}
     return Reply(status, json.dumps(document).encode(), headers)
 
 
@@ -89,10 +89,10 @@ def redirect(url: str, status: int = 307) -> Reply:
 
 def refused_port() -> str:
     """Returns a URL where nothing listens. The socket stays open so that no other test gets the port."""
-    with socket.socket() as kept:
-        kept.bind(("127.0.0.1", 0))
-        port = kept.getsockname()[1]
-        kept.detach()
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        port = sock.getsockname()[1]
+        sock.detach()
     return f"http://127.0.0.1:{port}"
 
 
@@ -152,7 +152,7 @@ class FakeNode:
                 self.requests.append(request)
                 if "expect" in request.headers:
                     writer.write(CONTINUE)
-                if not await self._answer(request, writer):
+                if not await self._respond(request, writer):
                     break
         except (ConnectionError, asyncio.IncompleteReadError):
             pass
@@ -160,7 +160,7 @@ class FakeNode:
             self._open.discard(writer)
             writer.transport.abort()
 
-    async def _answer(self, request: Request, writer: asyncio.StreamWriter) -> bool:
+    async def _respond(self, request: Request, writer: asyncio.StreamWriter) -> bool:
         step = self.script.pop(0) if len(self.script) > 1 else self.script[0]
         if not isinstance(step, Reply | Drop | Silence | Raw):
             step = step(request)
@@ -183,7 +183,7 @@ class FakeNode:
                 await writer.drain()
         return (
             "transfer-encoding" not in request.headers
-        )  # a streamed body is not read: nothing can follow it
+        )  # a streamed body is not read, so no request can follow it
 
 
 async def _read_request(reader: asyncio.StreamReader, connection: int) -> Request | None:

@@ -1,5 +1,6 @@
-"""Real Raft ports on loopback: nodes that record what they receive, and a bare peer that has the secret and
-may misbehave. Waits are on conditions, with a deadline.
+"""Real Raft ports on loopback: nodes that record what they receive, and a bare peer that may misbehave.
+
+The bare peer knows the cluster's secret. All waits are on conditions, with a deadline.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def instance_of(name: str) -> str:
 
 @dataclass
 class Node:
-    """One Raft port and what it received, in order."""
+    """A Raft port that records what it receives, in order."""
 
     name: str
     secrets: tuple[bytes, ...] = (SECRET,)
@@ -155,7 +156,7 @@ class BarePeer:
         self.writer.write(dialer.greeting)
         while True:
             data = await self.reader.read(65536)
-            assert data, "the port hung up during the handshake"
+            assert data, "the port closed the connection during the handshake"
             for event in dialer.feed(data):
                 match event:
                     case Send():

@@ -39,19 +39,19 @@ def test_planted_divergence_is_reported_once_and_persists(caplog: pytest.LogCapt
     trio = Trio()
     leader = trio.elect()
     write(trio, leader)
-    wrong = trio.follower_of(leader)
-    machine = wrong.engine.machine
+    diverged = trio.follower_of(leader)
+    machine = diverged.engine.machine
     machine.apply(machine.applied_index, machine.log_time_ms, Put(b"planted", b"here alone"))
     with caplog.at_level(logging.ERROR, "raftkv.raft"):
         write(trio, leader)
-    divergence = wrong.engine.agreement.divergence
+    divergence = diverged.engine.agreement.divergence
     assert divergence is not None
     assert divergence.leader == leader.name
     assert divergence.hash != divergence.leaders_hash
-    assert wrong.engine.agreement.mismatches >= 2
+    assert diverged.engine.agreement.mismatches >= 2
     assert [record.message.split()[0] for record in caplog.records] == ["state_diverged"]
     for node in trio.nodes.values():
-        if node is not wrong:
+        if node is not diverged:
             assert node.engine.agreement.divergence is None
 
 
@@ -82,12 +82,12 @@ def test_hash_from_a_non_leader_or_old_term_is_ignored() -> None:
 
 
 def test_leader_snapshot_clears_the_divergence_alarm() -> None:
-    trio, leader, behind = leader_with_lagging_follower()
-    agreement = behind.engine.agreement
+    trio, leader, lagging = leader_with_lagging_follower()
+    agreement = lagging.engine.agreement
     agreement.divergence = Divergence(2, "00", "11", leader.name)
     trio.cut.clear()
     trio.wait(1.0)
-    assert behind.engine.machine.keys == 40
+    assert lagging.engine.machine.keys == 40
     assert agreement.divergence is None
     write(trio, leader)
     assert agreement.checks

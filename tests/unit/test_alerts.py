@@ -18,7 +18,7 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "cluster" / "monitoring"
-RECORDS = Path(__file__).parent / "recordings"
+RECORDINGS_DIR = Path(__file__).parent / "recordings"
 OPERATIONS = (ROOT / "docs" / "operations.md").read_text()
 RULES: list[dict[str, Any]] = [
     rule
@@ -47,12 +47,12 @@ class Case(NamedTuple):
 
 
 def node(metric: str, instance: str = "n1:8402", **labels: str) -> str:
-    known = {"job": "raftkv", "instance": instance} | labels
-    return metric + "{" + ",".join(f'{name}="{value}"' for name, value in known.items()) + "}"
+    all_labels = {"job": "raftkv", "instance": instance} | labels
+    return metric + "{" + ",".join(f'{name}="{value}"' for name, value in all_labels.items()) + "}"
 
 
-def on_all(metric: str, *values: str, **labels: str) -> Series:
-    return {node(metric, f"n{at + 1}:8402", **labels): value for at, value in enumerate(values)}
+def per_node(metric: str, *values: str, **labels: str) -> Series:
+    return {node(metric, f"n{index + 1}:8402", **labels): value for index, value in enumerate(values)}
 
 
 def steady(value: float) -> str:
@@ -60,12 +60,12 @@ def steady(value: float) -> str:
 
 
 def histogram(metric: str, slow: str, fast: str, **labels: str) -> Series:
-    """A histogram with 100 observations per step, below or above the fast bound."""
+    """Returns a histogram with 100 fast observations per step."""
     return {node(metric + "_bucket", le=bound, **labels): "0+100x400" for bound in (fast, slow, "+Inf")}
 
 
-def shifted(series: Series, fast: str) -> Series:
-    """The same histogram with nothing in the fast bucket."""
+def slowed(series: Series, fast: str) -> Series:
+    """Returns the same histogram with an empty fast bucket."""
     return {name: steady(0) if f'le="{fast}"' in name else values for name, values in series.items()}
 
 
@@ -76,11 +76,11 @@ def requests(*counts: tuple[str, str], route: str = "/v1/kv/{key}") -> Series:
     }
 
 
-UP = on_all("up", *[steady(1)] * 3)
-LEADS = on_all("raftkv_is_leader", steady(1), steady(0))
-VOTERS = on_all("raftkv_members", *[steady(3)] * 3, role="voter")
+UP = per_node("up", *[steady(1)] * 3)
+ONE_LEADER = per_node("raftkv_is_leader", steady(1), steady(0))
+VOTERS = per_node("raftkv_members", *[steady(3)] * 3, role="voter")
 SYNCS = histogram("raftkv_journal_sync_seconds", slow="0.25", fast="0.001")
-LATE = histogram("raftkv_loop_late_seconds", slow="0.25", fast="0.001")
+LOOP_LAG = histogram("raftkv_loop_late_seconds", slow="0.25", fast="0.001")
 PUTS = histogram("raftkv_http_request_seconds", slow="1.0", fast="0.005", route="/v1/kv/{key}", method="PUT")
 TRANSACTIONS = histogram(
     "raftkv_http_request_seconds", slow="1.0", fast="0.005", route="/etcdserverpb.KV/Txn", method="POST"
@@ -88,45 +88,51 @@ TRANSACTIONS = histogram(
 RANGES = histogram(
     "raftkv_http_request_seconds", slow="9.0", fast="1.0", route="/etcdserverpb.KV/Range", method="POST"
 )
-REACHED = on_all("raftkv_peer_reachable", steady(1), peer="n2")
-FULL = on_all("raftkv_disk_bytes", steady(100e9))
-WRITTEN = on_all("raftkv_revision", "0+10x400")
-NOTHING_WRITTEN = on_all("raftkv_revision", steady(10))
-LOG_IS_THERE = on_all("raftkv_log_archive_lag_seconds", steady(1))
+REACHABLE = per_node("raftkv_peer_reachable", steady(1), peer="n2")
+FULL = per_node("raftkv_disk_bytes", steady(100e9))
+WRITTEN = per_node("raftkv_revision", "0+10x400")
+NOTHING_WRITTEN = per_node("raftkv_revision", steady(10))
+LOG_ARCHIVED = per_node("raftkv_log_archive_lag_seconds", steady(1))
 
 CASES = [
     Case(
         "RaftkvUnavailable",  # no node leads
-        bad={**on_all("raftkv_is_leader", *[steady(0)] * 3), **UP, **VOTERS},
-        good={**on_all("raftkv_is_leader", "0x1 1x400", "1x3 0x400", "0x400"), **UP, **VOTERS},  # an election
+        bad={**per_node("raftkv_is_leader", *[steady(0)] * 3), **UP, **VOTERS},
+        good={
+            **per_node("raftkv_is_leader", "0x1 1x400", "1x3 0x400", "0x400"),
+            **UP,
+            **VOTERS,
+        },  # an election
         minutes=3,
     ),
     Case(
         "RaftkvUnavailable",  # no node responds
-        bad=on_all("up", *[steady(0)] * 3),
-        good={**on_all("up", "1x9 0x2 1x400", "1x5 0x2 1x400", "1x1 0x2 1x400"), **VOTERS},  # one by one
+        bad=per_node("up", *[steady(0)] * 3),
+        good={**per_node("up", "1x9 0x2 1x400", "1x5 0x2 1x400", "1x1 0x2 1x400"), **VOTERS},  # one by one
         minutes=6,
     ),
     Case(
         "RaftkvUnavailable",  # no nodes exist, or only a minority
         bad={node("up", job="another"): steady(1)},
-        good={**on_all("up", steady(1), steady(1)), **VOTERS},
+        good={**per_node("up", steady(1), steady(1)), **VOTERS},
         minutes=3,
     ),
     Case(
         "RaftkvUnavailable",
-        bad={**on_all("up", steady(1)), **VOTERS, **on_all("raftkv_is_leader", steady(1))},
-        good={**on_all("up", steady(1)), **on_all("raftkv_members", steady(1), role="voter")},
+        bad={**per_node("up", steady(1)), **VOTERS, **per_node("raftkv_is_leader", steady(1))},
+        good={**per_node("up", steady(1)), **per_node("raftkv_members", steady(1), role="voter")},
         minutes=3,
     ),
     Case(
         "RaftkvQuorumAtRisk",
         bad={
-            **on_all("raftkv_failures_tolerated", *[steady(0)] * 3, "-1+0x400"),  # one can't reach the others
-            **on_all("raftkv_members", steady(5), role="voter"),
+            **per_node(
+                "raftkv_failures_tolerated", *[steady(0)] * 3, "-1+0x400"
+            ),  # one can't reach the others
+            **per_node("raftkv_members", steady(5), role="voter"),
         },
         good={  # one node down must not page
-            **on_all("raftkv_failures_tolerated", steady(0), steady(0)),
+            **per_node("raftkv_failures_tolerated", steady(0), steady(0)),
             **VOTERS,
         },
         minutes=30,
@@ -134,160 +140,165 @@ CASES = [
     Case(
         "RaftkvMemberAway",
         bad={
-            **on_all("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),
-            **on_all("raftkv_peer_reachable", steady(1), peer="n2"),
+            **per_node("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),
+            **per_node("raftkv_peer_reachable", steady(1), peer="n2"),
         },
         good={  # one of the two reaches it, or it recovers
-            **on_all("raftkv_peer_reachable", steady(0), steady(1), peer="n3"),
-            **on_all("raftkv_peer_reachable", "0x20 1x400", peer="n2"),
+            **per_node("raftkv_peer_reachable", steady(0), steady(1), peer="n3"),
+            **per_node("raftkv_peer_reachable", "0x20 1x400", peer="n2"),
         },
         minutes=30,
     ),
     Case(
         "RaftkvNodeNotReady",
-        bad={**on_all("raftkv_ready", steady(1), steady(0)), **LEADS},
-        good={**on_all("raftkv_ready", "0x20 1x400", steady(1)), **LEADS},
+        bad={**per_node("raftkv_ready", steady(1), steady(0)), **ONE_LEADER},
+        good={**per_node("raftkv_ready", "0x20 1x400", steady(1)), **ONE_LEADER},
         minutes=30,
     ),
     Case(
         "RaftkvNodeNotReady",  # another alert fires if no node can be ready
-        bad={**on_all("raftkv_ready", steady(1), steady(0)), **LEADS},
+        bad={**per_node("raftkv_ready", steady(1), steady(0)), **ONE_LEADER},
         good={
-            **on_all("raftkv_ready", *[steady(0)] * 3),
-            **on_all("raftkv_is_leader", *[steady(0)] * 3),
+            **per_node("raftkv_ready", *[steady(0)] * 3),
+            **per_node("raftkv_is_leader", *[steady(0)] * 3),
         },
         minutes=30,
     ),
     Case(
         "RaftkvRestarting",
-        bad=on_all("raftkv_process_start_time_seconds", "1000+0x8 2000+0x8 3000+0x8 4000+0x100"),
-        good=on_all("raftkv_process_start_time_seconds", "1000+0x30 2000+0x400"),
+        bad=per_node("raftkv_process_start_time_seconds", "1000+0x8 2000+0x8 3000+0x8 4000+0x100"),
+        good=per_node("raftkv_process_start_time_seconds", "1000+0x30 2000+0x400"),
         minutes=16,
     ),
     Case(
         "RaftkvLeaderFlapping",
-        bad=on_all("raftkv_leader_changes_total", "0+1x400"),
-        good=on_all("raftkv_leader_changes_total", "0x9 1x2 2x2 3x2 4x2 5x400"),  # a restart of five
+        bad=per_node("raftkv_leader_changes_total", "0+1x400"),
+        good=per_node(
+            "raftkv_leader_changes_total", "0x9 1x2 2x2 3x2 4x2 5x400"
+        ),  # a five-node cluster restarts
     ),
     Case(
         "RaftkvPeerUnreachable",
-        bad=on_all("raftkv_peer_reachable", steady(0), steady(1), peer="n3"),
-        good=on_all("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),  # it is down for all peers
+        bad=per_node("raftkv_peer_reachable", steady(0), steady(1), peer="n3"),
+        good=per_node("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),  # it is down for all peers
     ),
     Case(
         "RaftkvClientUrlFailing",
-        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="client_url_failing"),
-        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="client_url_failing"),
+        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="client_url_failing"),
+        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="client_url_failing"),
     ),
     Case(
         "RaftkvFollowerLagging",
-        bad={**on_all("raftkv_peer_lag", "2000+10x400", peer="n2"), **REACHED},
-        good={**on_all("raftkv_peer_lag", "0+0x20 50000+0x3 0+0x400", peer="n2"), **REACHED},  # briefly
+        bad={**per_node("raftkv_peer_lag", "2000+10x400", peer="n2"), **REACHABLE},
+        good={**per_node("raftkv_peer_lag", "0+0x20 50000+0x3 0+0x400", peer="n2"), **REACHABLE},  # briefly
     ),
     Case(
         "RaftkvFollowerLagging",
-        bad={**on_all("raftkv_peer_lag", "2000+0x4 _x400", "_x5 2000+0x400", peer="n2"), **REACHED},
-        good={**on_all("raftkv_peer_lag", "_x10 50000 0x400", peer="n2"), **REACHED},  # for its new leader
+        bad={**per_node("raftkv_peer_lag", "2000+0x4 _x400", "_x5 2000+0x400", peer="n2"), **REACHABLE},
+        good={
+            **per_node("raftkv_peer_lag", "_x10 50000 0x400", peer="n2"),
+            **REACHABLE,
+        },  # for its new leader
     ),
     Case(
         "RaftkvFollowerLagging",  # another alert covers a member that is down
-        bad={**on_all("raftkv_peer_lag", "0+500x400", peer="n2"), **REACHED},
+        bad={**per_node("raftkv_peer_lag", "0+500x400", peer="n2"), **REACHABLE},
         good={
-            **on_all("raftkv_peer_lag", "0+500x400", peer="n2"),
-            **on_all("raftkv_peer_reachable", "1x5 0x400", peer="n2"),
+            **per_node("raftkv_peer_lag", "0+500x400", peer="n2"),
+            **per_node("raftkv_peer_reachable", "1x5 0x400", peer="n2"),
         },
     ),
     Case(
         "RaftkvStateDiverged",
-        bad=on_all("raftkv_state_diverged", steady(0), steady(1)),
-        good=on_all("raftkv_state_diverged", steady(0), steady(0)),
+        bad=per_node("raftkv_state_diverged", steady(0), steady(1)),
+        good=per_node("raftkv_state_diverged", steady(0), steady(0)),
     ),
-    Case("RaftkvFsyncSlow", bad=shifted(SYNCS, "0.001"), good=SYNCS),
+    Case("RaftkvFsyncSlow", bad=slowed(SYNCS, "0.001"), good=SYNCS),
     Case(
         "RaftkvDiskLow",
-        bad=on_all("raftkv_alarm", steady(1), alarm="disk_low"),
+        bad=per_node("raftkv_alarm", steady(1), alarm="disk_low"),
         good={
-            **on_all("raftkv_alarm", steady(0), alarm="disk_low"),
-            **on_all("raftkv_alarm", steady(1), alarm="no_leader"),
+            **per_node("raftkv_alarm", steady(0), alarm="disk_low"),
+            **per_node("raftkv_alarm", steady(1), alarm="no_leader"),
         },
     ),
     Case(
         "RaftkvDiskFilling",
-        bad={**on_all("raftkv_disk_free_bytes", "20000000000-60000000x400"), **FULL},
-        good={**on_all("raftkv_disk_free_bytes", "20000000000-100000x400"), **FULL},
+        bad={**per_node("raftkv_disk_free_bytes", "20000000000-60000000x400"), **FULL},
+        good={**per_node("raftkv_disk_free_bytes", "20000000000-100000x400"), **FULL},
         minutes=45,
     ),
     Case(
         "RaftkvSnapshotFailing",
-        bad=on_all("raftkv_snapshot_failing", steady(1)),
-        good=on_all("raftkv_snapshot_failing", steady(0)),
+        bad=per_node("raftkv_snapshot_failing", steady(1)),
+        good=per_node("raftkv_snapshot_failing", steady(0)),
     ),
     Case(
         "RaftkvBackupFailing",
         bad={
-            **on_all("raftkv_archive_failing", steady(0)),
-            **on_all("raftkv_log_archive_failing", steady(1)),
+            **per_node("raftkv_archive_failing", steady(0)),
+            **per_node("raftkv_log_archive_failing", steady(1)),
         },
         good={
-            **on_all("raftkv_archive_failing", steady(0)),
-            **on_all("raftkv_log_archive_failing", steady(0)),
-            **on_all("raftkv_alarm", steady(0), alarm="log_archive_gap"),
+            **per_node("raftkv_archive_failing", steady(0)),
+            **per_node("raftkv_log_archive_failing", steady(0)),
+            **per_node("raftkv_alarm", steady(0), alarm="log_archive_gap"),
         },
     ),
     Case(
         "RaftkvBackupFailing",  # only the leader has no store
-        bad={**LEADS, node("raftkv_archive_failing", "n2:8402"): steady(0)},
-        good={**LEADS, node("raftkv_archive_failing"): steady(0)},
+        bad={**ONE_LEADER, node("raftkv_archive_failing", "n2:8402"): steady(0)},
+        good={**ONE_LEADER, node("raftkv_archive_failing"): steady(0)},
     ),
     Case(
         "RaftkvBackupOld",
-        bad={**on_all("raftkv_archive_age_seconds", "3000+10x400"), **WRITTEN},
-        good={**on_all("raftkv_archive_age_seconds", "3000+10x400"), **NOTHING_WRITTEN},
+        bad={**per_node("raftkv_archive_age_seconds", "3000+10x400"), **WRITTEN},
+        good={**per_node("raftkv_archive_age_seconds", "3000+10x400"), **NOTHING_WRITTEN},
         minutes=60,
     ),
     Case(
         "RaftkvBackupOld",  # with the log in the store, a snapshot may be old
-        bad=on_all("raftkv_log_archive_lag_seconds", steady(200)),
-        good={**on_all("raftkv_archive_age_seconds", "3000+10x400"), **WRITTEN, **LOG_IS_THERE},
+        bad=per_node("raftkv_log_archive_lag_seconds", steady(200)),
+        good={**per_node("raftkv_archive_age_seconds", "3000+10x400"), **WRITTEN, **LOG_ARCHIVED},
         minutes=60,
     ),
     Case(
         "RaftkvDrillFailing",
-        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="drill_failing"),
-        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="drill_failing"),
+        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="drill_failing"),
+        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="drill_failing"),
     ),
     Case(
         "RaftkvDrillFailing",  # the member that ran them is down
         bad={
-            **on_all("raftkv_drill_succeeded_timestamp_seconds", "60x4"),
-            **on_all("raftkv_drill_interval_seconds", steady(300), steady(300)),
+            **per_node("raftkv_drill_succeeded_timestamp_seconds", "60x4"),
+            **per_node("raftkv_drill_interval_seconds", steady(300), steady(300)),
         },
         good={
-            **on_all("raftkv_drill_succeeded_timestamp_seconds", "0+30x400"),
-            **on_all("raftkv_drill_interval_seconds", steady(300), steady(300)),
+            **per_node("raftkv_drill_succeeded_timestamp_seconds", "0+30x400"),
+            **per_node("raftkv_drill_interval_seconds", steady(300), steady(300)),
         },
     ),
     Case(
         "RaftkvDrillFailing",  # none ever succeeded, or the last success is past Prometheus's retention
         bad={
-            **on_all("raftkv_process_start_time_seconds", steady(0), "0+30x400"),
-            **on_all("raftkv_drill_interval_seconds", steady(300), steady(300)),
+            **per_node("raftkv_process_start_time_seconds", steady(0), "0+30x400"),
+            **per_node("raftkv_drill_interval_seconds", steady(300), steady(300)),
         },
         good={  # a new cluster, and nodes without drills
-            **on_all("raftkv_process_start_time_seconds", "0+30x400", steady(0)),
-            **on_all("raftkv_drill_interval_seconds", steady(300)),
+            **per_node("raftkv_process_start_time_seconds", "0+30x400", steady(0)),
+            **per_node("raftkv_drill_interval_seconds", steady(300)),
         },
     ),
     Case(
         "RaftkvValuesLost",
-        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="values_lost"),
-        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="values_lost"),
+        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="values_lost"),
+        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="values_lost"),
     ),
     *(
         Case(
             "RaftkvValuesUnprotected",
-            bad=on_all("raftkv_alarm", steady(0), steady(1), alarm=alarm),
-            good=on_all("raftkv_alarm", steady(0), steady(0), alarm=alarm),
+            bad=per_node("raftkv_alarm", steady(0), steady(1), alarm=alarm),
+            good=per_node("raftkv_alarm", steady(0), steady(0), alarm=alarm),
             minutes=20,
         )
         for alarm in ("scrub_failing", "mirror_failing")
@@ -295,106 +306,113 @@ CASES = [
     Case(
         "RaftkvNoRoom",
         bad={
-            **on_all("raftkv_room_refusing", steady(0), steady(1), what="disk"),
-            **on_all("raftkv_is_leader", steady(0), steady(1)),
+            **per_node("raftkv_room_refusing", steady(0), steady(1), what="disk"),
+            **per_node("raftkv_is_leader", steady(0), steady(1)),
         },
         good={  # concerns only a follower
-            **on_all("raftkv_room_refusing", steady(0), steady(1), what="disk"),
-            **on_all("raftkv_is_leader", steady(1), steady(0)),
+            **per_node("raftkv_room_refusing", steady(0), steady(1), what="disk"),
+            **per_node("raftkv_is_leader", steady(1), steady(0)),
         },
     ),
     Case(
         "RaftkvQuotaNear",
-        bad=on_all("raftkv_alarm", steady(1), alarm="quota_near"),
-        good=on_all("raftkv_alarm", steady(0), alarm="quota_near"),
+        bad=per_node("raftkv_alarm", steady(1), alarm="quota_near"),
+        good=per_node("raftkv_alarm", steady(0), alarm="quota_near"),
     ),
     Case(
         "RaftkvHistoryCut",
-        bad=on_all("raftkv_alarm", steady(1), alarm="history_cut"),
-        good=on_all("raftkv_alarm", steady(0), alarm="history_cut"),
+        bad=per_node("raftkv_alarm", steady(1), alarm="history_cut"),
+        good=per_node("raftkv_alarm", steady(0), alarm="history_cut"),
     ),
     Case(
         "RaftkvHighErrorRate",
-        bad={**requests(("200", "0+90x400"), ("503", "0+10x400")), **LEADS},
-        good={**requests(("200", "0+99x400"), ("404", "0+50x400"), ("503", "0+1x400")), **LEADS},
+        bad={**requests(("200", "0+90x400"), ("503", "0+10x400")), **ONE_LEADER},
+        good={**requests(("200", "0+99x400"), ("404", "0+50x400"), ("503", "0+1x400")), **ONE_LEADER},
     ),
     Case(
         "RaftkvHighErrorRate",
-        bad={**requests(("200", "0+0x400"), ("504", "0+10x400")), **LEADS},
-        good={**requests(("200", "0+1x400"), ("503", "0+0.1x400")), **LEADS},  # one in ten, at night
+        bad={**requests(("200", "0+0x400"), ("504", "0+10x400")), **ONE_LEADER},
+        good={**requests(("200", "0+1x400"), ("503", "0+0.1x400")), **ONE_LEADER},  # one in ten, at night
         minutes=60,
     ),
     Case(
         "RaftkvHighErrorRate",
-        bad={**requests(("200", "0+90x400"), ("503", "0+10x400"), route="/etcdserverpb.KV/Txn"), **LEADS},
-        good={**requests(("200", "0+90x400")), **requests(("503", "0+50x400"), route="/readyz"), **LEADS},
+        bad={
+            **requests(("200", "0+90x400"), ("503", "0+10x400"), route="/etcdserverpb.KV/Txn"),
+            **ONE_LEADER,
+        },
+        good={
+            **requests(("200", "0+90x400")),
+            **requests(("503", "0+50x400"), route="/readyz"),
+            **ONE_LEADER,
+        },
     ),
     Case(
         "RaftkvOverloaded",
         bad=requests(("200", "0+90x400"), ("429", "0+100x400")),
         good=requests(("200", "0+90x400"), ("429", "0+1x400")),
     ),
-    Case("RaftkvWritesSlow", bad=shifted(PUTS, "0.005"), good=PUTS),
-    Case("RaftkvWritesSlow", bad=shifted(TRANSACTIONS, "0.005"), good={**TRANSACTIONS, **RANGES}),
-    Case("RaftkvLoopBlocked", bad=shifted(LATE, "0.001"), good=LATE),
+    Case("RaftkvWritesSlow", bad=slowed(PUTS, "0.005"), good=PUTS),
+    Case("RaftkvWritesSlow", bad=slowed(TRANSACTIONS, "0.005"), good={**TRANSACTIONS, **RANGES}),
+    Case("RaftkvLoopBlocked", bad=slowed(LOOP_LAG, "0.001"), good=LOOP_LAG),
     Case(
         "RaftkvMemoryNear",
         bad={
-            **on_all("raftkv_memory_available_bytes", steady(100e6)),
-            **on_all("raftkv_memory_limit_bytes", steady(1e9)),
+            **per_node("raftkv_memory_available_bytes", steady(100e6)),
+            **per_node("raftkv_memory_limit_bytes", steady(1e9)),
         },
         good={
-            **on_all("raftkv_memory_available_bytes", steady(500e6)),
-            **on_all("raftkv_memory_limit_bytes", steady(1e9)),
+            **per_node("raftkv_memory_available_bytes", steady(500e6)),
+            **per_node("raftkv_memory_limit_bytes", steady(1e9)),
         },
     ),
     Case(
         "RaftkvFilesNear",
         bad={
-            **on_all("raftkv_process_open_fds", steady(900)),
-            **on_all("raftkv_process_max_fds", steady(1024)),
+            **per_node("raftkv_process_open_fds", steady(900)),
+            **per_node("raftkv_process_max_fds", steady(1024)),
         },
         good={
-            **on_all("raftkv_process_open_fds", steady(100)),
-            **on_all("raftkv_process_max_fds", steady(1024)),
+            **per_node("raftkv_process_open_fds", steady(100)),
+            **per_node("raftkv_process_max_fds", steady(1024)),
         },
     ),
     Case(
         "RaftkvCertificateExpiring",
         bad={
-            **on_all("raftkv_tls_certificate_expiry_seconds", "1209700-10x400", use="api"),
-            **on_all("raftkv_alarm", steady(1), alarm="certificate_expiring"),
+            **per_node("raftkv_tls_certificate_expiry_seconds", "1209700-10x400", use="api"),
+            **per_node("raftkv_alarm", steady(1), alarm="certificate_expiring"),
         },
         good={  # valid for a day, and renewed in time
-            **on_all("raftkv_tls_certificate_expiry_seconds", "86400-30x60 86400-30x340", use="api"),
-            **on_all("raftkv_alarm", steady(0), alarm="certificate_expiring"),
+            **per_node("raftkv_tls_certificate_expiry_seconds", "86400-30x60 86400-30x340", use="api"),
+            **per_node("raftkv_alarm", steady(0), alarm="certificate_expiring"),
         },
         minutes=45,
     ),
     Case(
         "RaftkvCertificateReloadFailing",
-        bad=on_all("raftkv_tls_reload_failing", steady(1), port="api"),
-        good=on_all("raftkv_tls_reload_failing", steady(0), port="api"),
+        bad=per_node("raftkv_tls_reload_failing", steady(1), port="api"),
+        good=per_node("raftkv_tls_reload_failing", steady(0), port="api"),
     ),
     Case(
         "RaftkvIssuerFailing",
-        bad=on_all("raftkv_alarm", steady(1), alarm="issuer_failing"),
-        good=on_all("raftkv_alarm", steady(0), alarm="issuer_failing"),
+        bad=per_node("raftkv_alarm", steady(1), alarm="issuer_failing"),
+        good=per_node("raftkv_alarm", steady(0), alarm="issuer_failing"),
     ),
     Case(
         "RaftkvAuditFailing",
-        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="audit_failing"),
-        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="audit_failing"),
+        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="audit_failing"),
+        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="audit_failing"),
     ),
     Case(
         "RaftkvDenials",
-        bad=on_all("raftkv_auth_denials_total", "0+100x400", code="unauthenticated"),
-        good=on_all("raftkv_auth_denials_total", "0+1x400", code="unauthenticated"),
+        bad=per_node("raftkv_auth_denials_total", "0+100x400", code="unauthenticated"),
+        good=per_node("raftkv_auth_denials_total", "0+1x400", code="unauthenticated"),
     ),
     Case(
         "RaftkvSecurityOff",
-        bad=on_all("raftkv_security_on", steady(1), steady(0), what="auth"),
-        good=on_all("raftkv_security_on", steady(1), steady(1), what="auth"),
+        bad=per_node("raftkv_security_on", steady(1), steady(0), what="auth"),
+        good=per_node("raftkv_security_on", steady(1), steady(1), what="auth"),
         minutes=65,
     ),
 ]
@@ -417,23 +435,23 @@ def promtool_test(alert: str, series: Series, minutes: int, *, fires: bool) -> d
 
 
 @needs_promtool
-def test_every_alert_fires_and_stays_silent(tmp_path: Path) -> None:
+def test_every_alert_fires_only_when_it_should(tmp_path: Path) -> None:
     """Each case evaluates only its own rule."""
     files = []
     for rule in RULES:
-        alone = tmp_path / f"{rule['alert']}.yml"
-        alone.write_text(yaml.safe_dump({"groups": [{"name": "alone", "rules": [rule]}]}))
+        rule_file = tmp_path / f"{rule['alert']}.yml"
+        rule_file.write_text(yaml.safe_dump({"groups": [{"name": "alone", "rules": [rule]}]}))
         tests = [
             promtool_test(case.alert, series, case.minutes, fires=fires)
             for case in CASES
             if case.alert == rule["alert"]
             for series, fires in ((case.bad, True), (case.good, False))
         ]
-        document = {"rule_files": [alone.name], "evaluation_interval": f"{STEP_S}s", "tests": tests}
+        document = {"rule_files": [rule_file.name], "evaluation_interval": f"{STEP_S}s", "tests": tests}
         files.append(tmp_path / f"{rule['alert']}_test.yml")
         files[-1].write_text(json.dumps(document))  # JSON is valid YAML
-    done = subprocess.run(["promtool", "test", "rules", *files], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(["promtool", "test", "rules", *files], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 class Recorded(NamedTuple):
@@ -463,7 +481,7 @@ def test_recorded_metrics_raise_only_the_expected_alerts_in_time(name: str, tmp_
     recorded = RECORDINGS[name]
     firing = 'ALERTS{alertstate="firing"}'
 
-    def told(expression: str, minute: int, alerts: Iterable[str]) -> dict[str, Any]:
+    def alert_test(expression: str, minute: int, alerts: Iterable[str]) -> dict[str, Any]:
         samples = [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in alerts]
         return {
             "expr": f"group by (alertname) ({expression})",
@@ -471,15 +489,15 @@ def test_recorded_metrics_raise_only_the_expected_alerts_in_time(name: str, tmp_
             "exp_samples": samples,
         }
 
-    lines = (RECORDS / f"{name}.txt").read_text().splitlines()
+    lines = (RECORDINGS_DIR / f"{name}.txt").read_text().splitlines()
     series = [line.split("} ") for line in lines]
     test = {
         "interval": f"{STEP_S}s",
         "input_series": [{"series": f"{labels}}}", "values": values} for labels, values in series],
         "promql_expr_test": [
-            told(f"count_over_time({firing}[{recorded.minutes}m])", recorded.minutes, recorded.alerts),
+            alert_test(f"count_over_time({firing}[{recorded.minutes}m])", recorded.minutes, recorded.alerts),
             *(
-                told(f'{firing} and on (alertname) ALERTS{{alertname="{alert}"}}', minute, [alert])
+                alert_test(f'{firing} and on (alertname) ALERTS{{alertname="{alert}"}}', minute, [alert])
                 for alert, minute in recorded.alerts.items()
             ),
         ],
@@ -487,8 +505,8 @@ def test_recorded_metrics_raise_only_the_expected_alerts_in_time(name: str, tmp_
     document = {"rule_files": [str(MONITORING / "alerts.yml")], "evaluation_interval": f"{STEP_S}s"}
     file = tmp_path / "recording_test.yml"
     file.write_text(json.dumps({**document, "tests": [test]}))
-    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_every_alert_has_test_cases() -> None:
@@ -499,8 +517,8 @@ def test_every_alert_has_test_cases() -> None:
 @pytest.mark.parametrize("check", [("rules", "alerts.yml"), ("config", "prometheus.yml")])
 def test_promtool_accepts_the_files(check: tuple[str, str]) -> None:
     command = ["promtool", "check", check[0], str(MONITORING / check[1])]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["alert"])
@@ -517,8 +535,8 @@ def test_every_alert_has_a_description_and_runbook_link(rule: dict[str, Any]) ->
 
 
 def test_every_runbook_belongs_to_an_alert() -> None:
-    described = re.findall(r"^### Alert: (\w+)$", OPERATIONS, re.MULTILINE)
-    assert described == [rule["alert"] for rule in RULES]
+    documented = re.findall(r"^### Alert: (\w+)$", OPERATIONS, re.MULTILINE)
+    assert documented == [rule["alert"] for rule in RULES]
 
 
 def test_dashboard_matches_its_generator() -> None:

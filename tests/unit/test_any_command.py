@@ -71,7 +71,7 @@ class ValueGenerator:
                 return tuple(map(self._value, items))
             case inspect.StructType(cls=cls):
                 return self._struct(cls)
-        raise AssertionError(f"{kind}: say here what its values are")
+        raise AssertionError(f"{kind}: add a generator for this type")
 
 
 @pytest.mark.parametrize("seed", seeds(4))

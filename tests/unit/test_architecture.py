@@ -1,4 +1,4 @@
-"""Imports point one way, and each heavy library lives in one place. Read from the source, never imported.
+"""Imports point one way, and each heavy library lives in one place. The source is parsed, never imported.
 
 `http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv`, and `node -> peers -> raft`.
 `server` may import everything. `cluster` starts processes and may import `raftkv`, never the other way. No
@@ -20,8 +20,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 # The imports allowed to each part. A part is a folder or file of raftkv/.
-WORDS = {"errors", "model", "system"}
-SERVING = WORDS | {
+FOUNDATION = {"errors", "model", "system"}
+SERVING = FOUNDATION | {
     "access",
     "budget",
     "config.limits",
@@ -38,18 +38,18 @@ PARTS = {
     "model": {"errors"},
     "system": {"errors"},
     "budget": set[str](),
-    "config": WORDS | {"access.secret", "net.addresses"},
-    "metrics": WORDS,
+    "config": FOUNDATION | {"access.secret", "net.addresses"},
+    "metrics": FOUNDATION,
     "encryption": {"errors"},
-    "net": WORDS,
-    "kv": WORDS,
-    "journal": WORDS | {"encryption", "kv"},
-    "snapshot": WORDS | {"encryption", "kv", "journal.disk"},  # the one seam to a file system
-    "backup": WORDS | {"encryption", "kv", "snapshot"},
-    "values": WORDS | {"backup", "kv", "metrics"},
-    "raft": WORDS | {"kv", "journal", "snapshot", "metrics", "backup.status"},
-    "peers": WORDS | {"net", "raft"},
-    "node": WORDS
+    "net": FOUNDATION,
+    "kv": FOUNDATION,
+    "journal": FOUNDATION | {"encryption", "kv"},
+    "snapshot": FOUNDATION | {"encryption", "kv", "journal.disk"},  # the one seam to a file system
+    "backup": FOUNDATION | {"encryption", "kv", "snapshot"},
+    "values": FOUNDATION | {"backup", "kv", "metrics"},
+    "raft": FOUNDATION | {"kv", "journal", "snapshot", "metrics", "backup.status"},
+    "peers": FOUNDATION | {"net", "raft"},
+    "node": FOUNDATION
     | {
         "backup",
         "encryption",
@@ -62,16 +62,16 @@ PARTS = {
         "snapshot",
         "values",
     },
-    "service": WORDS | {"budget", "backup", "kv", "metrics", "raft", "snapshot", "values"},
-    "access": WORDS | {"budget", "kv", "net.tls.contexts"},
-    "wire": WORDS | {"access", "budget", "config.limits", "kv", "service"},
+    "service": FOUNDATION | {"budget", "backup", "kv", "metrics", "raft", "snapshot", "values"},
+    "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
+    "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.
     "api": SERVING | {"backup", "client.responses", "client.retry"},
     "rest": SERVING | {"api", "backup", "snapshot"},
     "etcd": SERVING | {"api"},
     "http": SERVING | {"api", "rest"},
     "workers": SERVING | {"api", "http", "rest"},
-    "client": WORDS | {"net.resolver", "net.tls"},
+    "client": FOUNDATION | {"net.resolver", "net.tls"},
     "embedded": {"client", "config", "errors", "peers.identity", "server.node", "system"},
     "objects": {"client", "errors", "system"},
     "testing": {"client", "embedded"},
@@ -133,7 +133,7 @@ def imports(module: str, tree: ast.AST, *, package: bool = False) -> Iterator[tu
                 yield node.lineno, name
 
 
-def inside(name: str, prefix: str) -> bool:
+def is_within(name: str, prefix: str) -> bool:
     return name == prefix or name.startswith(prefix + ".")
 
 
@@ -144,19 +144,19 @@ def violations(module: str, source: str, *, package: bool = False) -> list[str]:
         problems.append(f"{module}: a thing lives where it belongs, not in a module of this name")
     part = module.split(".")[1] if "." in module else ""
     for line, name in imports(module, ast.parse(source), package=package):
-        where = f"{module}:{line} imports {name}"
+        location = f"{module}:{line} imports {name}"
         library = name.split(".")[0]
-        if library in LIBRARIES and not any(inside(module, prefix) for prefix in LIBRARIES[library]):
-            problems.append(f"{where}: allowed only in {LIBRARIES[library] or 'no module'}")
-        if not inside(module, "raftkv"):
+        if library in LIBRARIES and not any(is_within(module, prefix) for prefix in LIBRARIES[library]):
+            problems.append(f"{location}: allowed only in {LIBRARIES[library] or 'no module'}")
+        if not is_within(module, "raftkv"):
             continue
         if library == "cluster":
-            problems.append(f"{where}: raftkv never imports cluster")
+            problems.append(f"{location}: raftkv never imports cluster")
         if library == "raftkv" and part not in COMPOSITION_ROOTS:
             target = name.split(".")[1] if "." in name else ""
             allowed = PARTS.get(part, set()) | {part}
-            if is_part(target) and not any(inside(name, f"raftkv.{prefix}") for prefix in allowed):
-                problems.append(f"{where}: {part or 'raftkv'} may import only {sorted(allowed)}")
+            if is_part(target) and not any(is_within(name, f"raftkv.{prefix}") for prefix in allowed):
+                problems.append(f"{location}: {part or 'raftkv'} may import only {sorted(allowed)}")
     return problems
 
 
@@ -174,33 +174,39 @@ def modules() -> Iterator[tuple[str, Path]]:
 
 def test_imports_point_one_way() -> None:
     problems = [
-        sentence
+        violation
         for name, path in modules()
-        for sentence in violations(name, path.read_text(), package=path.name == "__init__.py")
+        for violation in violations(name, path.read_text(), package=path.name == "__init__.py")
     ]
     assert not problems, "\n".join(problems)
 
 
 def cycles(sources: Mapping[str, str]) -> set[str]:
     """Returns the modules that are on an import cycle or between two cycles."""
-    wants: dict[str, set[str]] = {}
+    dependencies: dict[str, set[str]] = {}
     for module, source in sources.items():
         names = {name for _, name in imports(module, ast.parse(source))}
-        homes = {name.rpartition(".")[0] for name in names}  # the modules that define imported names
-        wants[module] = sources.keys() & (names | homes) - {module}
+        defining_modules = {
+            name.rpartition(".")[0] for name in names
+        }  # the modules that define imported names
+        dependencies[module] = sources.keys() & (names | defining_modules) - {module}
     while True:
-        wanted = set().union(*wants.values())
-        inner = {module: wants[module] & wants.keys() for module in wanted & wants.keys() if wants[module]}
-        if inner == wants:
+        wanted = set().union(*dependencies.values())
+        inner = {
+            module: dependencies[module] & dependencies.keys()
+            for module in wanted & dependencies.keys()
+            if dependencies[module]
+        }
+        if inner == dependencies:
             return set(inner)
-        wants = inner
+        dependencies = inner
 
 
 def test_no_import_cycles() -> None:
     """A package's `__init__` does not count: it is imported with any of its modules."""
     sources = {name: path.read_text() for name, path in modules() if path.name != "__init__.py"}
     cyclic = cycles(sources)
-    assert not cyclic, f"a circle of imports: {sorted(cyclic)}"
+    assert not cyclic, f"import cycle: {sorted(cyclic)}"
 
 
 def test_type_only_import_cycle_is_detected() -> None:

@@ -20,7 +20,7 @@ from tests.sim.bucket import MemoryBucket
 from tests.unit.snapshot_samples import CLUSTER
 
 
-def an_entry(index: int) -> Entry:
+def make_entry(index: int) -> Entry:
     return 1 + index // 50, b"\0" + encode_entry(index * 10, [b"entry %d" % index])
 
 
@@ -34,11 +34,11 @@ class Log:
         self.archived = StoredLog(self.store, CLUSTER)
 
     def begin(self, index: int = 1, newest: Newest | None = None) -> Newest:
-        return self.archived.begin(newest, index, an_entry(index)[0] if index > 1 else 0)
+        return self.archived.begin(newest, index, make_entry(index)[0] if index > 1 else 0)
 
     def add(self, newest: Newest, last: int) -> Newest:
         first = newest.last + 1
-        entries = [an_entry(index) for index in range(first, last + 1)]
+        entries = [make_entry(index) for index in range(first, last + 1)]
         return self.archived.add(newest, Addition(entries, (Clock(first, 5, 5),), as_of_ms=last * 10 + 5))
 
     def fill(self, last: int, newest: Newest | None = None) -> Newest:
@@ -50,12 +50,12 @@ class Log:
     def stretches(self) -> tuple[Stretch, ...]:
         return self.store.catalogue(CLUSTER).log
 
-    def walked(self, index: int, stretch: int = -1) -> list[Entry]:
+    def read_from(self, index: int, stretch: int = -1) -> list[Entry]:
         return [
             entry
             for segment in self.archived.walk(self.stretches()[stretch], index, self.archived.newest())
-            for at, entry in enumerate(segment.entries, segment.head.first)
-            if at > index
+            for entry_index, entry in enumerate(segment.entries, segment.head.first)
+            if entry_index > index
         ]
 
     def sealed(self) -> list[int]:
@@ -64,7 +64,7 @@ class Log:
 
 
 def entries(first: int, last: int) -> list[Entry]:
-    return [an_entry(index) for index in range(first, last + 1)]
+    return [make_entry(index) for index in range(first, last + 1)]
 
 
 @pytest.fixture
@@ -74,11 +74,11 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
     return Log()
 
 
-# --- bytes -----------------------------------------------------------------------------------------------
+# --- Encoding --------------------------------------------------------------------------------------------
 
 
-def a_head(first: int, term: int = 0, **more: object) -> Head:
-    return Head(cluster=CLUSTER, first=first, last=0, base_term=term, previous="", raw_bytes=0, **more)  # type: ignore[arg-type]
+def make_head(first: int, term: int = 0, **fields: object) -> Head:
+    return Head(cluster=CLUSTER, first=first, last=0, base_term=term, previous="", raw_bytes=0, **fields)  # type: ignore[arg-type]
 
 
 @given(
@@ -88,7 +88,7 @@ def a_head(first: int, term: int = 0, **more: object) -> Head:
 )
 def test_range_round_trips(payloads: list[bytes], first: int, term: int) -> None:
     original = [(term, payload) for payload in payloads]
-    written, data = encode_range(a_head(first, term, clocks=(Clock(first, 7, 9),)), original)
+    written, data = encode_range(make_head(first, term, clocks=(Clock(first, 7, 9),)), original)
     decoded = decode_range(data)
     assert list(decoded.entries) == original
     assert (decoded.head, decoded.sha256, decoded.bytes) == (written.head, written.sha256, len(data))
@@ -98,22 +98,22 @@ def test_range_round_trips(payloads: list[bytes], first: int, term: int) -> None
 
 def test_times_are_log_time_plus_the_entry_clock_offset() -> None:
     clocks = (Clock(10, 1_000, 1_000), Clock(12, 500, 1_000), Clock(13, 500, 500))
-    decoded, _ = encode_range(a_head(10, log_time_ms=95, clocks=clocks), [(1, b"\1"), *entries(11, 14)])
+    decoded, _ = encode_range(make_head(10, log_time_ms=95, clocks=clocks), [(1, b"\1"), *entries(11, 14)])
     assert list(decoded.times()) == [(1_095, 1_095), (1_110, 1_110), (620, 1_120), (630, 630), (640, 640)]
     assert decoded.head.bounds_ms == (620, 1_120)
 
 
 def test_any_bit_flip_or_truncation_is_rejected() -> None:
-    _, data = encode_range(a_head(7, clocks=(Clock(7, 1, 1),)), entries(7, 9))
+    _, data = encode_range(make_head(7, clocks=(Clock(7, 1, 1),)), entries(7, 9))
     rng = random.Random(4)
     for _ in range(500):
-        broken = bytearray(data)
+        corrupt = bytearray(data)
         if rng.random() < 0.5:
-            broken[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+            corrupt[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         else:
-            del broken[rng.randrange(len(data)) :]
+            del corrupt[rng.randrange(len(data)) :]
         with pytest.raises(SnapshotDamaged):
-            decode_range(bytes(broken))
+            decode_range(bytes(corrupt))
 
 
 # --- writing ---------------------------------------------------------------------------------------------
@@ -127,7 +127,7 @@ def test_log_is_readable_from_every_index(log: Log, last: int) -> None:
     assert reloaded is not None
     assert (reloaded.last, reloaded.range.head, reloaded.version) == (last, newest.range.head, newest.version)
     for index in range(1, last + 1):
-        assert log.walked(index) == entries(index + 1, last)
+        assert log.read_from(index) == entries(index + 1, last)
     assert log.fill(last + 3, reloaded).last == last + 3
 
 
@@ -139,38 +139,38 @@ def test_object_count_is_small_for_any_interval(log: Log, monkeypatch: pytest.Mo
 
 def test_concurrent_leaders_write_one_history(log: Log) -> None:
     newest = log.fill(3)
-    one = log.add(newest, 9)
+    first = log.add(newest, 9)
     with pytest.raises(StoreFenced):
         log.add(newest, 14)
-    again = log.archived.newest()
-    assert again is not None
-    assert again.last == one.last == 9
-    assert log.walked(1) == entries(2, 9)
-    end = log.fill(20, again)
-    assert log.walked(1) == entries(2, end.last)
+    reloaded = log.archived.newest()
+    assert reloaded is not None
+    assert reloaded.last == first.last == 9
+    assert log.read_from(1) == entries(2, 9)
+    end = log.fill(20, reloaded)
+    assert log.read_from(1) == entries(2, end.last)
 
 
-@pytest.mark.parametrize("more", [0, 2, -2])
+@pytest.mark.parametrize("extra_entries", [0, 2, -2])
 @pytest.mark.parametrize("by_the_next_leader", [False, True])
 def test_log_continues_from_a_range_sealed_by_a_crashed_leader(
-    log: Log, more: int, by_the_next_leader: bool
+    log: Log, extra_entries: int, by_the_next_leader: bool
 ) -> None:
     """It crashed before advancing the register. The next leader has as many entries, more, or fewer."""
     newest = log.fill(30)
     register = f"{CLUSTER}.log"
     before = log.bucket.objects[register]
-    dead = log.add(newest, 36)
+    crashed = log.add(newest, 36)
     assert log.sealed()[-1] == newest.range.head.first
     log.bucket.objects[register] = before
     reloaded = log.archived.newest() if by_the_next_leader else newest
     assert reloaded is not None
-    assert log.walked(30) == entries(31, dead.last)
-    end = log.add(reloaded, 36 + more)
+    assert log.read_from(30) == entries(31, crashed.last)
+    end = log.add(reloaded, 36 + extra_entries)
     end = log.add(end, 42)
-    assert log.walked(1) == entries(2, end.last)
+    assert log.read_from(1) == entries(2, end.last)
 
 
-def test_a_log_of_another_history_is_refused(log: Log) -> None:
+def test_a_log_of_another_history_is_rejected(log: Log) -> None:
     newest = log.fill(4)
     other = Log()
     other.bucket.objects = dict(log.bucket.objects)
@@ -186,8 +186,8 @@ def test_both_sides_of_a_gap_are_kept(log: Log) -> None:
     newest = log.fill(7)
     newest = log.fill(130, log.begin(100, newest))
     assert [(stretch.first, stretch.last) for stretch in log.stretches()] == [(2, 7), (101, 0)]
-    assert log.walked(1, 0) == entries(2, 7)
-    assert log.walked(100) == entries(101, 130)
+    assert log.read_from(1, 0) == entries(2, 7)
+    assert log.read_from(100) == entries(101, 130)
     # The next leader's journal begins even later.
     log.fill(205, log.begin(200, newest))
     assert [(stretch.first, stretch.last) for stretch in log.stretches()] == [(2, 7), (101, 130), (201, 0)]
@@ -211,10 +211,10 @@ def test_losing_the_register_loses_no_sealed_range(log: Log) -> None:
     assert not reloaded.stated
     assert 18 <= reloaded.last <= 23
     log.fill(30, reloaded)
-    assert log.walked(1) == entries(2, 30)
+    assert log.read_from(1) == entries(2, 30)
 
 
-# --- order -----------------------------------------------------------------------------------------------
+# --- Section bounds --------------------------------------------------------------------------------------
 
 
 def test_sections_record_the_bounds_of_their_contents(log: Log) -> None:
@@ -242,11 +242,11 @@ def test_prune_deletes_only_ranges_entirely_before_the_oldest_snapshot(log: Log)
     for oldest in range(1, 161):
         log.archived.prune(oldest)
         if oldest >= 20:
-            assert log.walked(oldest) == entries(oldest + 1, 160)
+            assert log.read_from(oldest) == entries(oldest + 1, 160)
     assert [stretch.last for stretch in log.stretches()] == [0]
     assert len(log.sealed()) < before / 3
     log.fill(170, log.archived.newest())
-    assert log.walked(160) == entries(161, 170)
+    assert log.read_from(160) == entries(161, 170)
 
 
 def test_interrupted_prune_resumes(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -254,20 +254,20 @@ def test_interrupted_prune_resumes(log: Log, monkeypatch: pytest.MonkeyPatch) ->
     log.archived.enter_sections()
     remove = log.bucket.remove
     for allowed in (1, 1, 2, 3):
-        left = allowed
+        remaining = allowed
 
-        def some(names: list[str]) -> None:
-            nonlocal left
-            left -= 1
-            if left < 0:
+        def remove_some(names: list[str]) -> None:
+            nonlocal remaining
+            remaining -= 1
+            if remaining < 0:
                 raise SnapshotMissing("cut")
             remove(names)
 
         with monkeypatch.context() as patch:
-            patch.setattr(log.bucket, "remove", some)
+            patch.setattr(log.bucket, "remove", remove_some)
             with pytest.raises(SnapshotMissing, match="cut"):
                 log.archived.prune(80)
-        assert log.walked(80) == entries(81, 100)
+        assert log.read_from(80) == entries(81, 100)
     log.archived.prune(80)
     (stretch,) = log.stretches()
     assert min(log.sealed()) == stretch.first
@@ -282,7 +282,7 @@ def test_catalogue_is_rebuilt_from_the_objects(log: Log, tmp_path: Path) -> None
     assert [(stretch.first, stretch.last) for stretch in log.stretches()] == [
         (stretch.first, stretch.last) for stretch in before
     ]
-    assert log.walked(100) == entries(101, 130)
+    assert log.read_from(100) == entries(101, 130)
     log.fill(140, log.archived.newest())
     log.archived.enter_sections()
     assert log.stretches()[-1].sections[: len(before[-1].sections)] == before[-1].sections

@@ -1,4 +1,4 @@
-"""When snapshots are published and by which node, on a virtual clock."""
+"""When snapshots are published, and by which node. The clock is virtual."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Node:
             self.local,
             node=name,
             policy=policy,
-            run=lambda job, done: self.jobs.append((job, done)),
+            run=lambda job, callback: self.jobs.append((job, callback)),
             clock=lambda: self.now_s,
         )
         self.term: int | None = 1
@@ -94,12 +94,12 @@ class Node:
     def work(self) -> int:
         """Runs the submitted jobs and returns their number."""
         jobs, self.jobs = self.jobs, []
-        for job, done in jobs:
+        for job, callback in jobs:
             try:
                 result = job()
             except Exception as error:  # noqa: BLE001 as a node's door does
                 result = error
-            done(result)
+            callback(result)
         return len(jobs)
 
     def step(self, passed_s: float = 0.0) -> int:
@@ -112,7 +112,7 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
-def away(node: Node, monkeypatch: pytest.MonkeyPatch, reason: str = "timed_out") -> None:
+def break_store(node: Node, monkeypatch: pytest.MonkeyPatch, reason: str = "timed_out") -> None:
     def fail(*_: object) -> None:
         raise StoreUnavailable("no answer", reason=reason)
 
@@ -214,7 +214,7 @@ def test_large_snapshot_is_deferred_while_the_log_covers_the_changes(
     node.snapshot(7)
     node.archive_log(1)
     assert node.step(100) == 1
-    assert node.step(59) == 0, "it is not looked at all the time"
+    assert node.step(59) == 0, "the decision must not be re-evaluated on every tick"
     assert node.published == first
     node.archive_log(1000)
     node.snapshot(8)
@@ -228,7 +228,7 @@ def test_large_snapshot_is_deferred_while_the_log_covers_the_changes(
     node.now_s += 86_400
     node.snapshot(9)
     node.step()
-    assert node.published == node.newest.id, "one a day"  # type: ignore[union-attr]
+    assert node.published == node.newest.id, "one snapshot per day"  # type: ignore[union-attr]
 
 
 def test_large_snapshot_is_published_on_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -254,26 +254,26 @@ def test_failures_are_retried_with_backoff_until_caught_up(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     snapshot = node.snapshot(5)
-    tried: list[float] = []
+    attempts: list[float] = []
     with monkeypatch.context() as patch:
-        away(node, patch)
+        break_store(node, patch)
         for _ in range(3_000):
             if node.step(0.1):
-                tried.append(node.now_s)
-    pauses = [after - before for before, after in pairwise(tried)]
+                attempts.append(node.now_s)
+    pauses = [after - before for before, after in pairwise(attempts)]
     assert pauses[:6] == pytest.approx([1, 2, 4, 8, 16, 32], abs=0.2)
     assert max(pauses) == pytest.approx(60, abs=0.2)
-    assert node.archiver.failures.total == node.archiver.failures.in_row == len(tried)
+    assert node.archiver.failures.total == node.archiver.failures.in_row == len(attempts)
     assert str(node.archiver.failures.error) == "no answer"
     assert node.step(61) == 1
     assert node.listed == [snapshot]
     assert (node.archiver.failures.in_row, node.archiver.failures.error) == (0, None)
-    assert node.archiver.failures.total == len(tried)
+    assert node.archiver.failures.total == len(attempts)
 
 
 def test_no_snapshot_is_requested_while_the_store_fails(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.snapshot(5)
-    away(node, monkeypatch)
+    break_store(node, monkeypatch)
     node.revision += 1
     for _ in range(100):
         assert not node.advance(60)
@@ -289,7 +289,7 @@ def test_requested_snapshot_is_published_immediately(node: Node, monkeypatch: py
     assert node.step() == 1
     assert outcomes == [snapshot]
     with monkeypatch.context() as patch:
-        away(node, patch)
+        break_store(node, patch)
         node.archiver.request(node.snapshot(7), outcomes.append)
         node.step()
         assert isinstance(outcomes[-1], StoreUnavailable)
@@ -340,13 +340,13 @@ def test_local_retention_waits_for_an_upload_in_progress(node: Node, monkeypatch
     snapshot = node.snapshot(5)
     write = node.bucket.write
 
-    def overtaken(objects: Any) -> None:
+    def prune_during_write(objects: Any) -> None:
         node.snapshot(6)
         node.snapshot(7)
         node.local.retain(1)
         write(objects)
 
-    monkeypatch.setattr(node.bucket, "write", overtaken)
+    monkeypatch.setattr(node.bucket, "write", prune_during_write)
     node.step()
     verify(node.remote, snapshot.id)
     node.local.retain(1)

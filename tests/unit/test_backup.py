@@ -1,4 +1,4 @@
-"""How a node manages its backup store: which store it trusts, and what it retains for it."""
+"""How a node manages its backup store: which store it trusts, and what it retains for that store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TERM = 1
 
 
 class Member:
-    """Leads a cluster that registers the store shortly after that is proposed."""
+    """The leader of a cluster that commits the store's registration shortly after it is proposed."""
 
     def __init__(self, mount: Path, local: Path) -> None:
         self.now = 100.0
@@ -49,12 +49,12 @@ class Member:
             wall_clock=lambda: self.now,
         )
 
-    def run(self, lane: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+    def run(self, lane: str, job: Callable[[], Any], callback: Callable[[Any], None]) -> None:
         try:
             result = job()
         except Exception as error:  # noqa: BLE001 as the real door hands it over
             result = error
-        done(result)
+        callback(result)
 
     def write(self, *keys: bytes) -> None:
         for key in keys:
@@ -99,7 +99,7 @@ def test_nothing_is_uploaded_before_the_store_is_registered(member: Member) -> N
     assert (status.state, status.failures) == ("idle", 0)
     log = member.backup.log_status()
     assert log is not None
-    assert (log.state, log.lag_entries, log.lag_s) == ("lagging", 3, 10.0), "and this is said"
+    assert (log.state, log.lag_entries, log.lag_s) == ("lagging", 3, 10.0), "the status must report it"
 
 
 def test_unmounted_store_is_not_written_and_loses_nothing(member: Member, mount: Path) -> None:

@@ -97,14 +97,14 @@ def test_values_have_their_size_and_differ_by_key_and_tag() -> None:
 
 
 @pytest.mark.parametrize("operation", ["put", "mix"])
-@pytest.mark.parametrize("done", [0, 1, 11, 5000])
-def test_only_keys_known_to_be_written_are_verified(operation: Operation, done: int) -> None:
+@pytest.mark.parametrize("completed", [0, 1, 11, 5000])
+def test_only_keys_known_to_be_written_are_verified(operation: Operation, completed: int) -> None:
     case = Case(operation, 128, 1)
-    sent = requests("raftkv", case, "tag")[:done]
-    puts = {found for request in sent if (found := stored("raftkv", request)) is not None}
-    assert {(key(number), value(number, "tag", 128)) for number in written(case, done)} <= puts
+    sent = requests("raftkv", case, "tag")[:completed]
+    puts = {pair for request in sent if (pair := stored("raftkv", request)) is not None}
+    assert {(key(number), value(number, "tag", 128)) for number in written(case, completed)} <= puts
     assert len(written(case, 5000)) == 5
-    assert writes_expected(case, done) <= done * len(puts) / max(1, len(sent)) + 1
+    assert writes_expected(case, completed) <= completed * len(puts) / max(1, len(sent)) + 1
 
 
 def test_packed_requests_can_be_separated() -> None:
@@ -130,9 +130,9 @@ def test_medians_and_ratios_exclude_failed_runs() -> None:
         sample("raftkv", 3, 9e9, problem="7 requests failed"),
         *(sample("etcd-json", number, rate) for number, rate in enumerate((300.0, 200.0, 310.0))),
     ]
-    middle = summaries(samples)["raftkv", PUT]
-    assert (middle.operations_per_second, middle.rounds, middle.failed_rounds) == (1100.0, 3, 1)
-    assert middle.server_cpu_per_1000 == 0.5
+    summary = summaries(samples)["raftkv", PUT]
+    assert (summary.operations_per_second, summary.rounds, summary.failed_rounds) == (1100.0, 3, 1)
+    assert summary.server_cpu_per_1000 == 0.5
     (verdict,) = verdicts(samples, [Bar("", ("raftkv", PUT), ("etcd-json", PUT), 3.6)])
     assert verdict.ratio == pytest.approx(1100 / 300)
     assert verdict.lowest == pytest.approx(3.0)
@@ -221,11 +221,13 @@ def test_knee_is_where_doubling_the_load_gains_little() -> None:
 
 def test_bound_compares_medians_and_reports_violations() -> None:
     samples = [*seen("base", 10.0, 100.0, 1000.0), *seen("other", 85.0, 85.0, 1.0)]
-    good = Bound("other", "other", "base", "rate", at_least=0.8)
-    assert holds(samples, good) == (0.85, True)
-    assert holds(samples, dataclasses.replace(good, at_least=0.9))[1] is False
+    satisfied = Bound("other", "other", "base", "rate", at_least=0.8)
+    assert holds(samples, satisfied) == (0.85, True)
+    assert holds(samples, dataclasses.replace(satisfied, at_least=0.9))[1] is False
     assert holds(samples, Bound("cpu", "other", "base", "cpu_us", at_most=0.99)) == (1.0, False)
-    assert [row.split("|")[4].strip() for row in bounds_table(samples, [good]).splitlines()[2:]] == ["yes"]
+    assert [row.split("|")[4].strip() for row in bounds_table(samples, [satisfied]).splitlines()[2:]] == [
+        "yes"
+    ]
     assert "| other" in probes_table(samples).splitlines()[3]
 
 
@@ -250,36 +252,36 @@ def test_watch_table_favors_higher_rates_and_lower_costs() -> None:
 class FakeSystem(Raftkv):
     """Returns canned responses, which `check` must detect as wrong."""
 
-    def __init__(self, made: int, found: str) -> None:
+    def __init__(self, writes: int, stored: str) -> None:
         super().__init__(Path("/nonexistent"))
-        self.made, self.found = made, found
+        self.writes, self.stored = writes, stored
 
     def writes_made(self) -> int:
-        return self.made
+        return self.writes
 
     def fetch(self, number: int) -> str:
-        return self.found
+        return self.stored
 
 
-def a_load(**changes: Any) -> Load:
+def make_load(**changes: Any) -> Load:
     return dataclasses.replace(Load(1, 0, 1.0, 1.0, 1.0, 1.0, 0.0, 500.0), **changes)
 
 
-def wrong() -> Iterator[tuple[str, Case, Load, FakeSystem]]:
-    right = value(0, "tag", 128)
-    yield "3 requests failed", PUT, a_load(errors=3), FakeSystem(11, right)
-    yield "no request", PUT, a_load(requests=0), FakeSystem(11, right)
-    yield "1 writes were acknowledged, 0 were made", PUT, a_load(), FakeSystem(10, right)
-    yield "holds 'other", PUT, a_load(), FakeSystem(11, "other")
-    yield "an answer has 90 bytes", GET, a_load(bytes_an_answer=90.0), FakeSystem(10, right)
+def wrong_results() -> Iterator[tuple[str, Case, Load, FakeSystem]]:
+    correct = value(0, "tag", 128)
+    yield "3 requests failed", PUT, make_load(errors=3), FakeSystem(11, correct)
+    yield "no request", PUT, make_load(requests=0), FakeSystem(11, correct)
+    yield "1 writes were acknowledged, 0 were made", PUT, make_load(), FakeSystem(10, correct)
+    yield "holds 'other", PUT, make_load(), FakeSystem(11, "other")
+    yield "an answer has 90 bytes", GET, make_load(bytes_an_answer=90.0), FakeSystem(10, correct)
 
 
-@pytest.mark.parametrize(("words", "case", "load", "system"), list(wrong()))
+@pytest.mark.parametrize(("words", "case", "load", "system"), list(wrong_results()))
 def test_wrong_response_is_detected(words: str, case: Case, load: Load, system: FakeSystem) -> None:
     assert words in campaign.check(system, case, "tag", load, writes_before=10)
 
 
 def test_correct_responses_pass() -> None:
     system = FakeSystem(11, value(0, "tag", 128))
-    assert campaign.check(system, PUT, "tag", a_load(), writes_before=10) == ""
-    assert campaign.check(system, GET, "tag", a_load(), writes_before=10) == ""
+    assert campaign.check(system, PUT, "tag", make_load(), writes_before=10) == ""
+    assert campaign.check(system, GET, "tag", make_load(), writes_before=10) == ""

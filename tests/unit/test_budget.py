@@ -11,7 +11,7 @@ from raftkv.budget import EVICTION_CANDIDATES_MAX, Budget, Part
 
 
 @dataclass(eq=False)
-class Holding:
+class FakeHolder:
     is_idle: bool = False
     evictable: bool = True
     ended: bool = False
@@ -21,10 +21,10 @@ class Holding:
         return self.evictable
 
 
-BUSY = Holding(evictable=False)
+BUSY = FakeHolder(evictable=False)
 
 
-def taken(budget: Budget, caller: str, *holders: Holding) -> list[Part]:
+def take_parts(budget: Budget, caller: str, *holders: FakeHolder) -> list[Part]:
     parts = [budget.take(caller, holder) for holder in holders]
     assert None not in parts
     return [part for part in parts if part is not None]
@@ -32,66 +32,66 @@ def taken(budget: Budget, caller: str, *holders: Holding) -> list[Part]:
 
 def test_one_caller_may_use_all_spare_capacity() -> None:
     budget = Budget(3)
-    first, *_ = taken(budget, "a", *(Holding() for _ in range(3)))
-    assert budget.take("a", Holding()) is None
+    first, *_ = take_parts(budget, "a", *(FakeHolder() for _ in range(3)))
+    assert budget.take("a", FakeHolder()) is None
     first.release()
     first.release()
     assert budget.taken == 2
-    assert budget.take("a", Holding()) is not None
+    assert budget.take("a", FakeHolder()) is not None
 
 
 def test_largest_holder_is_evicted_idle_parts_first() -> None:
     budget = Budget(4)
-    busy, idle, oldest = Holding(), Holding(is_idle=True), Holding()
-    taken(budget, "a", oldest, busy, idle)
-    other = Holding(is_idle=True)
-    taken(budget, "b", other)
-    taken(budget, "c", Holding())
+    busy, idle, oldest = FakeHolder(), FakeHolder(is_idle=True), FakeHolder()
+    take_parts(budget, "a", oldest, busy, idle)
+    other = FakeHolder(is_idle=True)
+    take_parts(budget, "b", other)
+    take_parts(budget, "c", FakeHolder())
     assert (idle.ended, oldest.ended, busy.ended, other.ended) == (True, False, False, False)
-    taken(budget, "d", Holding())
+    take_parts(budget, "d", FakeHolder())
     assert (oldest.ended, busy.ended, other.ended) == (True, False, False)
-    assert budget.take("d", Holding()) is None, "all others have as little"
-    assert budget.take("e", Holding()) is None or other.ended
+    assert budget.take("d", FakeHolder()) is None, "no other caller holds more"
+    assert budget.take("e", FakeHolder()) is None or other.ended
 
 
 def test_full_budget_is_attributed_to_the_largest_holder() -> None:
     budget = Budget(8)
-    taken(budget, "a", *(Holding() for _ in range(6)))
+    take_parts(budget, "a", *(FakeHolder() for _ in range(6)))
     assert not budget.is_filled_by("a"), "a quarter is free"
-    taken(budget, "b", Holding())
+    take_parts(budget, "b", FakeHolder())
     assert budget.is_filled_by("a")
     assert not budget.is_filled_by("b")
 
 
 def test_callers_idle_parts_are_evicted_for_its_new_ones() -> None:
     budget = Budget(2)
-    idle = Holding(is_idle=True)
-    taken(budget, "a", Holding(), idle, Holding())
+    idle = FakeHolder(is_idle=True)
+    take_parts(budget, "a", FakeHolder(), idle, FakeHolder())
     assert idle.ended
 
 
 def test_unevictable_parts_stay_and_oversized_requests_evict_nothing() -> None:
     budget = Budget(10)
-    fixed, other = Holding(evictable=False), Holding(is_idle=True)
-    assert budget.take("a", fixed, 8) is not None
-    assert budget.take("b", Holding(), 3) is None
+    pinned, other = FakeHolder(evictable=False), FakeHolder(is_idle=True)
+    assert budget.take("a", pinned, 8) is not None
+    assert budget.take("b", FakeHolder(), 3) is None
     assert budget.take("b", other, 2) is not None
-    assert budget.take("c", Holding(), 11) is None
+    assert budget.take("c", FakeHolder(), 11) is None
     assert not other.ended
 
 
 def test_an_idle_part_is_found_behind_many_busy_ones() -> None:
     budget = Budget(EVICTION_CANDIDATES_MAX + 1)
-    idle = Holding(is_idle=True)
-    taken(budget, "a", *(Holding() for _ in range(EVICTION_CANDIDATES_MAX)), idle)
-    assert budget.take("a", Holding()) is None
-    assert budget.take("a", Holding()) is not None
+    idle = FakeHolder(is_idle=True)
+    take_parts(budget, "a", *(FakeHolder() for _ in range(EVICTION_CANDIDATES_MAX)), idle)
+    assert budget.take("a", FakeHolder()) is None
+    assert budget.take("a", FakeHolder()) is not None
     assert idle.ended
 
 
 def test_part_keeps_its_amount_when_it_grows_and_moves() -> None:
     budget = Budget(10)
-    part = budget.take("address", Holding(), 4)
+    part = budget.take("address", FakeHolder(), 4)
     assert part is not None
     part.move("token")
     assert (budget.held_by("address"), budget.held_by("token"), budget.taken) == (0, 4, 4)
@@ -107,10 +107,10 @@ Steps = st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 6), st.boolean
 @given(Steps)
 def test_total_is_accurate_and_never_exceeds_the_limit(steps: list[tuple[str, int, bool, bool]]) -> None:
     budget, parts = Budget(10), list[Part]()
-    for caller, size, is_idle, ends in steps:
-        part = budget.take(caller, Holding(is_idle), size)
+    for caller, size, is_idle, releases in steps:
+        part = budget.take(caller, FakeHolder(is_idle), size)
         parts += [part] if part is not None else []
-        if ends and parts:
+        if releases and parts:
             parts.pop(0).release()
         assert budget.taken == sum(part.size for part in parts) <= budget.most
         for name in "abc":

@@ -25,7 +25,7 @@ MHcCAQEEIIrYSSNQFaA2Hwf1duRSxKtLYX5CB04fSeQ6tF1aY/PuoAoGCCqGSM49
 
 
 @pytest.mark.parametrize(
-    ("line", "gone"),
+    ("line", "secret"),
     [
         ("curl -H 'Authorization: Bearer rkv_abc123' x", "rkv_abc123"),
         ("header authorization=Basic dXNlcjpwYXNz", "dXNlcjpwYXNz"),
@@ -50,9 +50,9 @@ MHcCAQEEIIrYSSNQFaA2Hwf1duRSxKtLYX5CB04fSeQ6tF1aY/PuoAoGCCqGSM49
         ("AQBSdFhcGgMkDhAAbQyA0yYyQmX1nGmXTnp3bw9Y0Z1Q==", "AQBSdFhcGgMkDhAAbQyA0yYyQmX1nGmXTnp3bw9Y0Z1Q"),
     ],
 )
-def test_secrets_and_keys_are_redacted(line: str, gone: str) -> None:
+def test_secrets_and_keys_are_redacted(line: str, secret: str) -> None:
     redacted = redact(line)
-    assert gone not in redacted
+    assert secret not in redacted
     assert REDACTED in redacted
 
 
@@ -117,6 +117,6 @@ def test_long_log_is_cut_to_its_last_complete_lines(tmp_path: Path) -> None:
 def test_bundle_extracts_with_owner_only_permissions() -> None:
     files = {"a/b.json": b"{}", "c": b"\x00\xff"}
     with tarfile.open(fileobj=io.BytesIO(packed(files, "root", 0.0))) as archive:
-        out = {member.name: archive.extractfile(member).read() for member in archive}  # type: ignore[union-attr]
+        extracted = {member.name: archive.extractfile(member).read() for member in archive}  # type: ignore[union-attr]
         assert {member.mode for member in archive} == {0o600}
-    assert out == {f"root/{name}": content for name, content in files.items()}
+    assert extracted == {f"root/{name}": content for name, content in files.items()}

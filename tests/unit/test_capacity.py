@@ -32,7 +32,7 @@ from tests.unit.test_machine_model import Commands
 MIB = 1 << 20
 
 
-def holding(**values: int) -> Machine:
+def machine_with(**values: int) -> Machine:
     machine = Machine()
     for index, (key, size) in enumerate(values.items(), 1):
         machine.apply(index, 0, Put(key.encode(), b"v" * size))
@@ -43,7 +43,7 @@ def growth(command: Command, machine: Machine) -> int:
     return command.growth(Sizes(machine))
 
 
-def numbers_of(command: Command) -> int:
+def count_increments(command: Command) -> int:
     operations = (*command.success, *command.failure) if isinstance(command, Transaction) else (command,)
     return sum(isinstance(operation, Increment) for operation in operations)
 
@@ -55,13 +55,13 @@ def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Comm
     machine = Machine()
     for index, earlier in enumerate(before, 1):
         machine.apply(index, index, earlier)
-    estimate, had = growth(command, machine), machine.bytes
+    estimate, bytes_before = growth(command, machine), machine.bytes
     machine.apply(len(before) + 1, len(before) + 1, command)
-    assert machine.bytes - had <= max(estimate, 0) + DIGITS_MAX * numbers_of(command)
+    assert machine.bytes - bytes_before <= max(estimate, 0) + DIGITS_MAX * count_increments(command)
 
 
 @pytest.mark.parametrize(
-    ("command", "by"),
+    ("command", "expected"),
     [
         (Put(b"new", b"12345"), 8),
         (Put(b"new", b"12345", "text/plain"), 18),
@@ -83,14 +83,14 @@ def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Comm
         (Transaction((), (Append(b"c", b"12", 9), Append(b"c", b"34", 9)), ()), 5),
     ],
 )
-def test_growth(command: Command, by: int) -> None:
-    assert growth(command, holding(a=10, b=10)) == by
+def test_growth_is_estimated_per_command(command: Command, expected: int) -> None:
+    assert growth(command, machine_with(a=10, b=10)) == expected
 
 
 def test_nested_transaction_growth_starts_from_the_outer_state() -> None:
     """Otherwise a key deleted earlier would free its space twice."""
-    again = RangeTransaction((), (Put(b"a", b"v" * 10),), ())
-    assert growth(Transaction((), (Delete(b"a"), again, Put(b"c", b"v" * 10)), ()), holding(a=10)) == 11
+    nested = RangeTransaction((), (Put(b"a", b"v" * 10),), ())
+    assert growth(Transaction((), (Delete(b"a"), nested, Put(b"c", b"v" * 10)), ()), machine_with(a=10)) == 11
 
 
 def fits(capacity: Capacity, machine: Machine, *commands: Command, in_flight: int = 0) -> int:
@@ -99,7 +99,7 @@ def fits(capacity: Capacity, machine: Machine, *commands: Command, in_flight: in
 
 
 def test_quota_is_enforced_to_the_byte() -> None:
-    machine = holding(a=10)
+    machine = machine_with(a=10)
     capacity = Capacity(quota_bytes=20)
     assert fits(capacity, machine, Put(b"b", b"v" * 8)) == 1
     assert fits(capacity, machine, Put(b"b", b"v" * 9)) == 0
@@ -115,19 +115,19 @@ def test_quota_is_enforced_to_the_byte() -> None:
 def test_admitted_writes_stay_within_the_quota(commands: list[Command], quota: int) -> None:
     """Writes run one at a time, so none is in flight. Numbers that get longer are the only exception."""
     machine, capacity = Machine(), Capacity(quota_bytes=quota)
-    longer = 0
+    extra_digits = 0
     for index, command in enumerate(commands, 1):
         before = machine.bytes
         if fits(capacity, machine, command):
             machine.apply(index, index, command)
-            longer += DIGITS_MAX * numbers_of(command)
-            assert machine.bytes <= max(quota, before) + longer
+            extra_digits += DIGITS_MAX * count_increments(command)
+            assert machine.bytes <= max(quota, before) + extra_digits
         else:
             assert growth(command, machine) > 0
 
 
 def test_usage_can_be_reduced_when_over_quota() -> None:
-    machine = holding(a=30, b=30)
+    machine = machine_with(a=30, b=30)
     capacity = Capacity(quota_bytes=40)
     assert capacity.refusing(machine.bytes).keys() == {"quota"}
     assert fits(capacity, machine, Put(b"c", b"")) == 0
@@ -145,10 +145,10 @@ def test_usage_can_be_reduced_when_over_quota() -> None:
         (Reading(disk_free=MIB, memory_available=49), MemoryLow, "--memory-available-bytes-min"),
     ],
 )
-def test_floor_rejects_growth_and_its_alarm_clears_itself(
+def test_a_resource_floor_rejects_growth_and_its_alarm_clears_automatically(
     low: Reading, kind: type[Exception], flag: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    machine = holding(a=10)
+    machine = machine_with(a=10)
     capacity = Capacity(disk_free_bytes_min=100, memory_available_bytes_min=50)
     assert not capacity.bounded
     capacity.read(low)
@@ -161,7 +161,7 @@ def test_floor_rejects_growth_and_its_alarm_clears_itself(
     assert flag in str(error)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     capacity.read(Reading(disk_free=101, memory_available=51))
-    assert capacity.bounded, "a floor that is just passed is not clear yet"
+    assert capacity.bounded, "the alarm must not clear just above the floor"
     capacity.read(Reading(disk_free=113, memory_available=57))
     assert not capacity.bounded
     assert len(caplog.records) == 1  # the other is logged at INFO
@@ -184,7 +184,7 @@ def test_the_memory_of_deleted_keys_counts_as_available_while_it_is_resident(
     capacity.read(Reading(memory_available=95, memory_resident=905), 600)
     capacity.read(Reading(memory_available=available, memory_resident=resident), data_bytes)
 
-    assert fits(capacity, holding(), Put(b"k", b"v")) == accepted
+    assert fits(capacity, machine_with(), Put(b"k", b"v")) == accepted
 
 
 def test_memory_is_tight_well_before_writes_are_rejected() -> None:
@@ -202,7 +202,7 @@ def test_unreadable_measurements_reject_nothing() -> None:
     assert not capacity.bounded
 
 
-# --- readings --------------------------------------------------------------------------------------------
+# --- Resource readings -----------------------------------------------------------------------------------
 
 
 def write(root: Path, path: str, text: str) -> None:
@@ -262,8 +262,8 @@ def test_available_memory_under_the_process_limit(tmp_path: Path) -> None:
     write(tmp_path, "proc/meminfo", "MemAvailable: 1000000 kB\n")
     write(tmp_path, "proc/self/statm", "9999 100 0 0 0 0 0\n")
     used = 100 * os.sysconf("SC_PAGE_SIZE")
-    for most, left in ((0, 1_024_000_000), (used + 5000, 5000), (used - 1, 0)):
-        assert resources.read(tmp_path, tmp_path, memory_bytes_max=most).memory_available == left
+    for limit, available in ((0, 1_024_000_000), (used + 5000, 5000), (used - 1, 0)):
+        assert resources.read(tmp_path, tmp_path, memory_bytes_max=limit).memory_available == available
 
 
 def test_measurements_work_on_this_machine(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Decisions about a catalogue, without a store."""
+"""Retention and upload decisions on a catalogue, without a store."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.snapshot_samples import CLUSTER
 MINUTE_MS = 60_000
 
 
-def a_snapshot(minute: int, **more: object) -> Upload:
+def make_snapshot(minute: int, **more: object) -> Upload:
     """Returns a snapshot at log entry 10 * minute + 1."""
     name = snapshot_id(index=10 * minute + 1, term=1, revision=minute, time_ms=0, cluster=CLUSTER)
     return Upload(
@@ -40,20 +40,20 @@ def a_snapshot(minute: int, **more: object) -> Upload:
     )
 
 
-def a_catalogue(*minutes: int, log: tuple[Stretch, ...] = (Stretch(2),)) -> Catalogue:
-    return Catalogue(cluster=CLUSTER, log=log).with_uploads(*map(a_snapshot, minutes))
+def make_catalogue(*minutes: int, log: tuple[Stretch, ...] = (Stretch(2),)) -> Catalogue:
+    return Catalogue(cluster=CLUSTER, log=log).with_uploads(*map(make_snapshot, minutes))
 
 
-def gone(catalogue: Catalogue, window_minutes: int, now: int) -> list[int]:
+def pruned_minutes(catalogue: Catalogue, window_minutes: int, now: int) -> list[int]:
     expired, _ = prunable(catalogue, Window(window_minutes * 60), now * MINUTE_MS)
     return sorted(snapshot.upload.revision for snapshot in expired)
 
 
 def test_few_snapshots_cover_every_moment_of_a_week() -> None:
     week = 7 * 24 * 60
-    catalogue = a_catalogue()
+    catalogue = make_catalogue()
     for now in range(0, 3 * week, 10):
-        catalogue = catalogue.with_uploads(a_snapshot(now))
+        catalogue = catalogue.with_uploads(make_snapshot(now))
         old = {
             snapshot.upload.name for snapshot in prunable(catalogue, Window(week * 60), now * MINUTE_MS)[0]
         }
@@ -69,24 +69,24 @@ def test_few_snapshots_cover_every_moment_of_a_week() -> None:
 
 
 def test_state_at_the_start_of_the_window_is_retained() -> None:
-    assert gone(a_catalogue(0, 10, 20, 30), 15, 30) == [0]
-    assert gone(a_catalogue(0, 10, 20, 30), 15, 1000) == [0, 10, 20]
-    assert gone(a_catalogue(0, 10, 20, 30), 500, 30) == []
+    assert pruned_minutes(make_catalogue(0, 10, 20, 30), 15, 30) == [0]
+    assert pruned_minutes(make_catalogue(0, 10, 20, 30), 15, 1000) == [0, 10, 20]
+    assert pruned_minutes(make_catalogue(0, 10, 20, 30), 500, 30) == []
 
 
 def test_snapshots_next_to_a_log_gap_are_retained() -> None:
     """From 900 on, everything up to 1000 is close enough together."""
     minutes = (0, 400, 500, 600, 1000)
-    assert gone(a_catalogue(*minutes), 100_000, 20_000) == [400, 500, 600]
+    assert pruned_minutes(make_catalogue(*minutes), 100_000, 20_000) == [400, 500, 600]
     # Without the entries of minutes 410 to 450, later states are reachable only from 500.
     log = (Stretch(2, last=4101), Stretch(4502))
-    assert gone(a_catalogue(*minutes, log=log), 100_000, 20_000) == [400, 600]
+    assert pruned_minutes(make_catalogue(*minutes, log=log), 100_000, 20_000) == [400, 600]
 
 
 def test_corrupt_snapshots_do_not_count() -> None:
-    catalogue = a_catalogue(0, 10, 20, 30)
-    broken = replace(catalogue.snapshots[3], damage="rot")
-    expired, log_index = prunable(catalogue.with_uploads(broken), Newest(1), 0)
+    catalogue = make_catalogue(0, 10, 20, 30)
+    damaged = replace(catalogue.snapshots[3], damage="rot")
+    expired, log_index = prunable(catalogue.with_uploads(damaged), Newest(1), 0)
     assert [(snapshot.upload.revision, snapshot.successor.revision) for snapshot in expired] == [
         (0, 20),
         (10, 20),
@@ -95,18 +95,20 @@ def test_corrupt_snapshots_do_not_count() -> None:
 
 
 def test_large_snapshot_is_uploaded_unless_the_log_is_cheaper() -> None:
-    """The last one was made at minute 10, at log entry 101."""
+    """The previous snapshot was taken at minute 10, at log entry 101."""
     large = 100 << 20
     log = Stretch(2, (Section(2, 101, 0, 0, 0, large), Section(102, 150, 0, 0, 0, large // 2 - 1)))
     more = replace(log, sections=(*log.sections, Section(151, 160, 0, 0, 0, 1)))
-    new, known = a_snapshot(20, bytes=large), a_catalogue(10, log=(log,))
-    assert not is_worth_sending(known, new, log_index=201)
-    assert is_worth_sending(replace(known, log=(more,)), new, log_index=201), "much has changed"
-    assert is_worth_sending(known, new, log_index=200), "the log is behind"
-    assert is_worth_sending(replace(known, log=()), new, log_index=201), "there is no log"
-    assert is_worth_sending(replace(known, log=(log, Stretch(103))), new, log_index=201), "a gap"
-    assert is_worth_sending(known, replace(new, shared_bytes=large - 1000), log_index=201), "it is cheap"
-    assert is_worth_sending(known, a_snapshot(10 + 24 * 60, bytes=large), log_index=1 << 20), "a day"
-    damaged = known.with_uploads(a_snapshot(10, damage="it is gone"))
-    assert is_worth_sending(damaged, new, log_index=201), "the last one can't be read"
-    assert is_worth_sending(a_catalogue(), new, log_index=201), "the first one"
+    new, catalogue = make_snapshot(20, bytes=large), make_catalogue(10, log=(log,))
+    assert not is_worth_sending(catalogue, new, log_index=201)
+    assert is_worth_sending(replace(catalogue, log=(more,)), new, log_index=201), "much has changed"
+    assert is_worth_sending(catalogue, new, log_index=200), "the log is behind"
+    assert is_worth_sending(replace(catalogue, log=()), new, log_index=201), "there is no log"
+    assert is_worth_sending(replace(catalogue, log=(log, Stretch(103))), new, log_index=201), "a gap"
+    assert is_worth_sending(catalogue, replace(new, shared_bytes=large - 1000), log_index=201), (
+        "the snapshot is small"
+    )
+    assert is_worth_sending(catalogue, make_snapshot(10 + 24 * 60, bytes=large), log_index=1 << 20), "a day"
+    damaged = catalogue.with_uploads(make_snapshot(10, damage="it is gone"))
+    assert is_worth_sending(damaged, new, log_index=201), "the previous snapshot is unreadable"
+    assert is_worth_sending(make_catalogue(), new, log_index=201), "there is no previous snapshot"

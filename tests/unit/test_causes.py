@@ -17,14 +17,14 @@ def test_estimate_is_close_to_the_actual_load() -> None:
     random = Random(1)
     causes, actual = Causes(Random(2)), {"shop": 0, "mail": 0}
     for _ in range(200_000):
-        who = "shop" if random.random() < 0.8 else "mail"
-        actual[who] += 1
+        caller = "shop" if random.random() < 0.8 else "mail"
+        actual[caller] += 1
         if causes.due(1):
-            causes.note(who, f"{who}/{random.random()}".encode())
+            causes.note(caller, f"{caller}/{random.random()}".encode())
     estimated = {sample.labels["caller"]: sample.value for sample in causes.samples()}
     assert {sample.labels["prefix"] for sample in causes.samples()} == {"shop/", "mail/"}
-    for who, count in actual.items():
-        assert abs(estimated[who] - count) < 0.1 * count
+    for caller, count in actual.items():
+        assert abs(estimated[caller] - count) < 0.1 * count
 
 
 def test_large_cause_survives_churn_of_small_ones() -> None:

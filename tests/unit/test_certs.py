@@ -15,25 +15,30 @@ from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles
 
 
-def dev(directory: Path, *arguments: str) -> Result:
+def run_certs_dev(directory: Path, *arguments: str) -> Result:
     return CliRunner().invoke(cli, ["certs", "dev", "--out", str(directory), *arguments])
 
 
 def test_each_member_and_a_client_get_a_private_key_pair(tmp_path: Path) -> None:
     out = tmp_path / "certs"
-    result = dev(out, "--member", "n1", "--member", "n2,10.0.0.2,n2.example.org")
+    result = run_certs_dev(out, "--member", "n1", "--member", "n2,10.0.0.2,n2.example.org")
     names = {"ca.pem", "ca.key", "n1.pem", "n1.key", "n2.pem", "n2.key", "client.pem", "client.key"}
     assert (result.exit_code, {Path(line).name for line in result.output.split()}) == (0, names)
     assert {path.name for path in out.iterdir()} == names
     assert {path.stat().st_mode & 0o777 for path in out.iterdir()} == {0o600}
     assert out.stat().st_mode & 0o777 == 0o700
     certificate = x509.load_pem_x509_certificate((out / "n2.pem").read_bytes())
-    shown = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert [str(name.value) for name in shown] == ["n2.raftkv", "n2", "10.0.0.2", "n2.example.org"]
+    alternative_names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert [str(name.value) for name in alternative_names] == [
+        "n2.raftkv",
+        "n2",
+        "10.0.0.2",
+        "n2.example.org",
+    ]
 
 
 def test_generated_certificates_work_for_both_ports_and_clients(tmp_path: Path) -> None:
-    assert dev(tmp_path, "--member", "n1").exit_code == 0
+    assert run_certs_dev(tmp_path, "--member", "n1").exit_code == 0
     ca, cert, key = (tmp_path / name for name in ("ca.pem", "n1.pem", "n1.key"))
     Credentials("api", ApiFiles(cert, key, client_ca=ca, ca=ca))
     Credentials("peer", PeerFiles("n1", cert, key, ca))
@@ -41,13 +46,13 @@ def test_generated_certificates_work_for_both_ports_and_clients(tmp_path: Path) 
 
 
 def test_no_file_is_overwritten_and_the_ca_is_reused(tmp_path: Path) -> None:
-    assert dev(tmp_path, "--member", "n1").exit_code == 0
+    assert run_certs_dev(tmp_path, "--member", "n1").exit_code == 0
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    refused = dev(tmp_path, "--member", "n2", "--member", "n1")
+    refused = run_certs_dev(tmp_path, "--member", "n2", "--member", "n1")
     assert refused.exit_code == 2
     assert "n1.pem already exists" in refused.output
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
-    added = dev(tmp_path, "--member", "n2")
+    added = run_certs_dev(tmp_path, "--member", "n2")
     assert (added.exit_code, len(added.output.split())) == (0, 2)
     assert all(path.read_bytes() == content for path, content in before.items())
     Credentials(
@@ -70,6 +75,6 @@ def test_certificates_are_renewed_before_they_expire(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("member", ["", "ca", "client", "n1,", "../n1", "n1,höst"])
 def test_invalid_member_is_rejected(member: str, tmp_path: Path) -> None:
-    refused = dev(tmp_path / "certs", "--member", member)
+    refused = run_certs_dev(tmp_path / "certs", "--member", member)
     assert (refused.exit_code, bool(re.search("Invalid value", refused.output))) == (2, True)
     assert not (tmp_path / "certs").exists()

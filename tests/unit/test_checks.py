@@ -88,18 +88,18 @@ def test_healthy_node_passes_all_checks() -> None:
     ],
 )
 def test_each_bad_reading_fails_its_own_check(changed: dict[str, float], name: str, state: str) -> None:
-    wrong = [check for check in readings_checks(readings(**changed), LIMITS) if check.state != "ok"]
-    assert [(check.name, check.state) for check in wrong] == [(name, state)]
-    assert len(wrong[0].detail) > 20
+    failed = [check for check in readings_checks(readings(**changed), LIMITS) if check.state != "ok"]
+    assert [(check.name, check.state) for check in failed] == [(name, state)]
+    assert len(failed[0].detail) > 20
 
 
 def test_recently_slow_disk_is_reported() -> None:
     """It is reported no matter how many fast syncs came before."""
     earlier, now = readings(count=1_000_000), readings(count=1_000_000, slow=10)
     assert [check for check in readings_checks(now, LIMITS) if check.state != "ok"] == []
-    wrong = [check for check in readings_checks(now, LIMITS, earlier) if check.state != "ok"]
-    assert [check.name for check in wrong] == ["fsync"]
-    assert wrong[0].detail.startswith("median 175.0 ms now, p99 2.5 ms since its start: ")
+    failed = [check for check in readings_checks(now, LIMITS, earlier) if check.state != "ok"]
+    assert [check.name for check in failed] == ["fsync"]
+    assert failed[0].detail.startswith("median 175.0 ms now, p99 2.5 ms since its start: ")
 
 
 @pytest.mark.parametrize(
@@ -110,32 +110,33 @@ def test_space_check_follows_the_nodes_alarms(alarm: str, state: str) -> None:
     assert capacity_check(node(1, room=room)) == Check(
         "room", "ok", "5.0 GiB of disk free, 10 of 2000 bytes used"
     )
-    short = node(1, room=room, alarms=[{"name": alarm, "detail": "delete keys"}])
-    assert capacity_check(short) == Check("room", state, "delete keys")
+    low_on_space = node(1, room=room, alarms=[{"name": alarm, "detail": "delete keys"}])
+    assert capacity_check(low_on_space) == Check("room", state, "delete keys")
 
 
-def timed(number: int, offset_s: float, latency_s: float = 0.01) -> Node:
+def node_with_clock(number: int, offset_s: float, latency_s: float = 0.01) -> Node:
     status = node(number, time=0.0)
     status.offset_s, status.latency_s = offset_s, latency_s
     return status
 
 
 def test_secret_rotation_steps_are_reported() -> None:
-    def found(secrets: tuple[int, int], old: str = "", away: str = "") -> str:
+    def report(secrets: tuple[int, int], old: str = "", unreachable: str = "") -> str:
         nodes = [node(number, cluster_secrets=count) for number, count in enumerate(secrets, 1)]
         for member in nodes:
             member.status["peers"] = [
-                {"name": name, "reachable": name != away, "old_secret": name == old} for name in ("n1", "n2")
+                {"name": name, "reachable": name != unreachable, "old_secret": name == old}
+                for name in ("n1", "n2")
             ]
         check = secret_check(nodes)
         return f"{check.state} {check.detail}"
 
-    assert found((1, 1)).startswith("ok")
-    assert found((1, 1), away="n3").startswith("ok")
-    assert "firewall, or the secret files differ" in found((1, 1), away="n2")
-    assert found((2, 1), old="n2").startswith("warn n2 still use")
-    assert found((2, 2), away="n2").endswith("keep it")
-    assert "remove the old one from the secret file of n1, n2" in found((2, 2))
+    assert report((1, 1)).startswith("ok")
+    assert report((1, 1), unreachable="n3").startswith("ok")
+    assert "firewall, or the secret files differ" in report((1, 1), unreachable="n2")
+    assert report((2, 1), old="n2").startswith("warn n2 still use")
+    assert report((2, 2), unreachable="n2").endswith("keep it")
+    assert "remove the old one from the secret file of n1, n2" in report((2, 2))
 
 
 def test_differing_data_directory_keys_are_reported() -> None:
@@ -156,11 +157,11 @@ def test_backup_configured_on_only_some_members_is_reported() -> None:
 
 
 def test_clock_skew_beyond_network_latency_is_reported() -> None:
-    assert clocks_check([timed(1, 0.0), timed(2, 0.2)]).state == "ok"
-    check = clocks_check([timed(1, 0.0), timed(2, -7.0), timed(3, 0.1)])
+    assert clocks_check([node_with_clock(1, 0.0), node_with_clock(2, 0.2)]).state == "ok"
+    check = clocks_check([node_with_clock(1, 0.0), node_with_clock(2, -7.0), node_with_clock(3, 0.1)])
     assert check.state == "warn"
     assert "n2 and n3" in check.detail
-    assert clocks_check([timed(1, 0.0), timed(2, 1.5, latency_s=2.0)]).state == "ok"
+    assert clocks_check([node_with_clock(1, 0.0), node_with_clock(2, 1.5, latency_s=2.0)]).state == "ok"
 
 
 def test_even_and_single_member_clusters_are_reported() -> None:
@@ -185,7 +186,7 @@ def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
     assert [check.state for check in node_checks([gone(1)], {})] == ["fail"]
 
 
-# --- the machine -------------------------------------------------------------------------------------------
+# --- The host ----------------------------------------------------------------------------------------------
 
 
 def test_disk_is_timed_and_left_unchanged(tmp_path: Path) -> None:

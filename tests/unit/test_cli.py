@@ -76,7 +76,7 @@ def test_every_command_has_help_with_an_example() -> None:
             assert "Example" in result.output, path
 
 
-def test_get_prints_the_bytes_and_nothing_else() -> None:
+def test_get_prints_only_the_value() -> None:
     with node(Reply(200, b"\x00\xffbytes", {"ETag": '"3"'})) as fake:
         result = on(fake, "kv", "get", "k")
     assert (result.exit_code, result.stdout_bytes) == (0, b"\x00\xffbytes")
@@ -165,11 +165,11 @@ def test_only_prolonged_retries_are_reported(
     log = logging.getLogger("raftkv.client")
     reported = []
     with connection.report_retries():
-        for at in (100.0, 100.3, 200.0, 200.4, 201.0, 204.0, 205.5):
-            now[0] = at
+        for now_s in (100.0, 100.3, 200.0, 200.4, 201.0, 204.0, 205.5):
+            now[0] = now_s
             log.debug("retry code=%s reason=%s", "no_leader", "none")
             if capsys.readouterr().err:
-                reported.append(at)
+                reported.append(now_s)
     assert reported == [200.4, 205.5]
 
 
@@ -204,9 +204,9 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> None:
-    done = {"revision": 3, "deleted": 5, "more": False, "dry_run": False}
+    response = {"revision": 3, "deleted": 5, "more": False, "dry_run": False}
     current = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
-    with node(Reply(200, json.dumps({**done, "before": current, "after": current}).encode())) as fake:
+    with node(Reply(200, json.dumps({**response, "before": current, "after": current}).encode())) as fake:
         refused = on(fake, *command, stdin=b"n\n")
         assert (refused.exit_code, fake.requests) == (1, [])
         assert on(fake, *command, stdin=b"y\n").exit_code == 0
@@ -229,7 +229,7 @@ MEMBERS = [
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (("--by", "n3"), "n3 is a member of this cluster already"),
         (("--by", "n4", "--peer", "10.0.0.1:8401"), "10.0.0.1:8401 is the raft address of n1"),
@@ -240,10 +240,12 @@ MEMBERS = [
     ],
     ids=lambda words: " ".join(words) if isinstance(words, tuple) else "",
 )
-def test_no_member_is_removed_if_its_replacement_cannot_be_added(words: tuple[str, ...], said: str) -> None:
+def test_no_member_is_removed_if_its_replacement_cannot_be_added(
+    words: tuple[str, ...], message: str
+) -> None:
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
         result = on(fake, "member", "replace", "n2", *words)
-    assert (result.exit_code, said in result.stderr) == (2, True), result.stderr
+    assert (result.exit_code, message in result.stderr) == (2, True), result.stderr
     assert {request.method for request in fake.requests} <= {"GET"}
 
 
@@ -256,8 +258,10 @@ def test_unfinished_replacement_explains_how_to_resume() -> None:
     ) as fake:
         result = on(fake, "member", "replace", "n2", "--by", "n4")
     assert result.exit_code == 5
-    to_do = "raftkv member add n4 --peer 10.0.0.2:8401 --client-url http://10.0.0.2:8400 --auto-promote"
-    assert to_do in result.stderr
+    next_command = (
+        "raftkv member add n4 --peer 10.0.0.2:8401 --client-url http://10.0.0.2:8400 --auto-promote"
+    )
+    assert next_command in result.stderr
 
 
 def test_scripts_are_not_prompted() -> None:
@@ -398,26 +402,26 @@ def test_arguments_after_two_dashes_are_the_command(words: str, parameters: dict
 
 def test_full_disk_is_reported_in_one_line() -> None:
     with open("/dev/full", "wb") as full:
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "raftkv", "token", "generate"],
             stdout=full,
             stderr=subprocess.PIPE,
             text=True,
         )
-    assert done.returncode == 1
-    (line,) = done.stderr.splitlines()
+    assert result.returncode == 1
+    (line,) = result.stderr.splitlines()
     assert "No space left on device" in line
 
 
-def test_a_closed_stdout_is_like_dev_null() -> None:
+def test_a_closed_stdout_behaves_like_dev_null() -> None:
     with node(Reply(200, b"v", {"ETag": '"3"'})) as fake:
-        done = subprocess.run(
+        result = subprocess.run(
             ["/bin/sh", "-c", 'exec "$0" -m raftkv kv get k >&- <&-', sys.executable],
             env={**os.environ, "RAFTKV_ENDPOINTS": fake.url},
             stderr=subprocess.PIPE,
             text=True,
         )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 def test_endpoints_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -427,9 +431,9 @@ def test_endpoints_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_cas_compares_the_value_and_exits_4_on_mismatch() -> None:
-    no = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
-    yes = Reply(200, b'{"succeeded": true, "revision": 8, "responses": [{}]}')
-    with node(no, yes, written(9, 200)) as fake:
+    mismatch = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
+    match = Reply(200, b'{"succeeded": true, "revision": 8, "responses": [{}]}')
+    with node(mismatch, match, written(9, 200)) as fake:
         assert on(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 4
         assert on(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 0
         assert on(fake, "kv", "cas", "k", "new", "--absent").exit_code == 0
@@ -499,14 +503,14 @@ def test_preview_is_one_short_line() -> None:
 
 
 def test_txn_takes_a_document_and_exits_4_if_nothing_ran() -> None:
-    no = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
-    with node(no) as fake:
+    mismatch = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
+    with node(mismatch) as fake:
         document = b'{"compare": [{"key": "k", "target": "version", "op": "<", "value": 3}]}'
         assert on(fake, "kv", "txn", "-", stdin=document).exit_code == 4
         other = b'{"compare": [], "failure": [{"get": {"key": "k"}}]}'
         assert on(fake, "kv", "txn", "-", stdin=other).exit_code == 0
-        for wrong in (b"{", b"[]", b'{"sucess": []}'):
-            result = on(fake, "kv", "txn", "-", stdin=wrong)
+        for malformed in (b"{", b"[]", b'{"sucess": []}'):
+            result = on(fake, "kv", "txn", "-", stdin=malformed)
             assert result.exit_code == 2
         assert "sucess" in result.stderr
 
@@ -592,10 +596,17 @@ def test_truncated_export_leaves_the_file_unchanged(tmp_path: Path) -> None:
 
 
 def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
-    itself = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
-    led = {"name": "n1", "role": "leader", "leader": "n1", "term": 3, "commit_index": 9, "applied_index": 9}
-    led |= {"revision": 5, "keys": 2, "bytes": 10, "ready": True, "peers": [itself]}
-    with node(Reply(200, json.dumps(led).encode())) as fake:
+    own_entry = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
+    leader_status = {
+        "name": "n1",
+        "role": "leader",
+        "leader": "n1",
+        "term": 3,
+        "commit_index": 9,
+        "applied_index": 9,
+    }
+    leader_status |= {"revision": 5, "keys": 2, "bytes": 10, "ready": True, "peers": [own_entry]}
+    with node(Reply(200, json.dumps(leader_status).encode())) as fake:
         url = fake.url
         result = on(fake, "status")
         assert result.exit_code == 0

@@ -58,8 +58,8 @@ NO_LEADER = problem(503, "no_leader", retryable=True, Retry_After=1)
 
 async def test_a_put_carries_key_value_type_and_an_idempotency_key() -> None:
     async with FakeNode(written(57)) as node, Client(node.url) as client:
-        done = await client.put("a/b", b"\x00\xff", content_type="image/png")
-        assert (done.revision, done.created, done.replayed) == (57, True, False)
+        result = await client.put("a/b", b"\x00\xff", content_type="image/png")
+        assert (result.revision, result.created, result.replayed) == (57, True, False)
         (request,) = node.requests
         assert (request.method, request.target) == ("PUT", "/v1/kv/a/b")
         assert request.body == b"\x00\xff"
@@ -162,14 +162,14 @@ async def test_no_leader_is_retried_without_an_idempotency_key() -> None:
 async def test_lost_response_is_retried_with_the_same_idempotency_key() -> None:
     replay = written(5, 201, **{"Raftkv-Replayed": "true"})
     async with FakeNode(Drop(), replay) as node, Client(node.url) as client:
-        done = await client.put("k", b"v")
-        assert done.replayed
+        result = await client.put("k", b"v")
+        assert result.replayed
         assert len({request.idempotency_key for request in node.requests}) == 1
         assert len(node.requests) == 2
 
 
-Writing = Callable[[Client], Awaitable[object]]
-WRITES: dict[str, Writing] = {
+WriteCall = Callable[[Client], Awaitable[object]]
+WRITES: dict[str, WriteCall] = {
     "put": lambda client: client.put("k", b"v"),
     "delete": lambda client: client.delete("k"),
     "append": lambda client: client.append("k", b"v"),
@@ -180,16 +180,18 @@ WRITES: dict[str, Writing] = {
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
-async def test_write_without_an_idempotency_key_is_never_sent_twice(write: Writing) -> None:
+async def test_write_without_an_idempotency_key_is_never_sent_twice(write: WriteCall) -> None:
     """Not even when a keep-alive connection drops, where aiohttp would retry PUT and DELETE."""
-    fine = Reply(200, b'{"revision": 1, "deleted": 1, "length": 1, "value": 1, "responses": []}')
-    async with FakeNode(fine, Drop(), fine) as node, Client(node.url, idempotent=False) as client:
+    ok = Reply(200, b'{"revision": 1, "deleted": 1, "length": 1, "value": 1, "responses": []}')
+    async with FakeNode(ok, Drop(), ok) as node, Client(node.url, idempotent=False) as client:
         await write(client)
-        with pytest.raises(OutcomeUnknown) as lost:
+        with pytest.raises(OutcomeUnknown) as caught:
             await write(client)
-        assert lost.value.outcome == "unknown"
+        assert caught.value.outcome == "unknown"
         assert len(node.requests) == 2
-        assert node.requests[1].connection == 2, "a write without a key has a connection of its own"
+        assert node.requests[1].connection == 2, (
+            "a write without an idempotency key must use a new connection"
+        )
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
@@ -205,7 +207,7 @@ async def test_session_level_retry_is_disabled(method: str) -> None:
             except aiohttp.ClientError:
                 assert attempt == 1
         assert len(node.requests) == 2
-        assert node.requests[1].connection == 1, "the second went out on the connection of the first"
+        assert node.requests[1].connection == 1, "the second request must reuse the connection"
 
 
 async def test_unresponsive_node_causes_failover(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -238,10 +240,10 @@ async def test_unreachable_cluster_is_unavailable_and_not_applied() -> None:
 
 async def test_connect_timeout_means_not_applied() -> None:
     """A listener with a full backlog neither accepts nor refuses, so the request is never sent."""
-    with socket.socket() as listener, socket.socket() as filler, socket.socket() as more:
+    with socket.socket() as listener, socket.socket() as filler, socket.socket() as second_filler:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
-        for sock in (filler, more):
+        for sock in (filler, second_filler):
             sock.setblocking(False)
             sock.connect_ex(listener.getsockname())
         async with Client(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout_s=0.3) as client:
@@ -261,9 +263,9 @@ async def test_errors_carry_the_problem_details() -> None:
     ):
         with pytest.raises(NotFound):
             await client.get("k")
-        with pytest.raises(PreconditionFailed) as failed:
+        with pytest.raises(PreconditionFailed) as caught:
             await client.put("k", b"v", if_revision=3)
-        assert failed.value.current == 7
+        assert caught.value.current == 7
         assert node.requests[1].target == "/v1/kv/k?if_revision=3"
         with pytest.raises(BadRequest) as refused:
             await client.put("k", b"v")
@@ -333,16 +335,16 @@ async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
     gate = asyncio.Event()
     connected = 0
     waiting = 0
-    most = 0
+    peak = 0
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal connected, waiting, most
+        nonlocal connected, waiting, peak
         connected += 1
         while await reader.readline():
             while await reader.readline() != b"\r\n":
                 pass
             waiting += 1
-            most = max(most, waiting)
+            peak = max(peak, waiting)
             if waiting == 256:
                 gate.set()
             await gate.wait()
@@ -357,37 +359,38 @@ async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
         await asyncio.gather(*(client.put("k", b"") for _ in range(300)))
     server.close()
     await until(lambda: not connected)
-    assert most == 256
+    assert peak == 256
 
 
 async def test_at_most_one_connection_opens_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a slow machine, 256 concurrent writes got no connection: each waited for the others' work until its
-    connect timeout. All failed, and retried together.
+    """On a slow machine, 256 concurrent writes used to get no connection.
+
+    Each waited for the others' work until its connect timeout, so all failed and retried together.
     """
-    create, begun, turns = aiohttp.TCPConnector._create_connection, [], itertools.count(1)
+    create, started, iterations = aiohttp.TCPConnector._create_connection, [], itertools.count(1)
 
     async def begin(*arguments: Any) -> Any:
-        begun.append(turn)
+        started.append(iteration)
         return await create(*arguments)
 
     def count() -> None:
-        nonlocal turn
-        turn = next(turns)
+        nonlocal iteration
+        iteration = next(iterations)
         counting.append(loop.call_soon(count))
 
-    loop, turn, counting = asyncio.get_running_loop(), 0, list[asyncio.Handle]()
+    loop, iteration, counting = asyncio.get_running_loop(), 0, list[asyncio.Handle]()
     monkeypatch.setattr(aiohttp.TCPConnector, "_create_connection", begin)
     async with FakeNode(written()) as node, Client(node.url) as client:
         count()
         await asyncio.gather(*(client.put("k", b"") for _ in range(20)))
         counting[-1].cancel()
-    assert len(begun) > 1
-    assert len(set(begun)) == len(begun)
+    assert len(started) > 1
+    assert len(set(started)) == len(started)
 
 
 async def test_snapshot_is_awaited_on_the_node_that_takes_it() -> None:
-    def operation(**more: object) -> bytes:
-        return json.dumps({"id": "snapshot-1", "kind": "snapshot", **more}).encode()
+    def operation(**second_filler: object) -> bytes:
+        return json.dumps({"id": "snapshot-1", "kind": "snapshot", **second_filler}).encode()
 
     started = Reply(202, operation(state="running"), {"Location": "/v1/operations/snapshot-1"})
     async with (
@@ -414,7 +417,7 @@ async def test_explicit_idempotency_key_is_used_unchanged() -> None:
 
 def test_closing_does_not_wait_for_a_node_to_end_tls_and_leaves_no_socket_open(tmp_path: Path) -> None:
     """The node responds and then ignores the TLS shutdown handshake."""
-    context, trusting = _both_ends(tmp_path)
+    context, trusting = _tls_contexts(tmp_path)
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         ThreadPoolExecutor(1) as thread,
@@ -428,7 +431,7 @@ def test_closing_does_not_wait_for_a_node_to_end_tls_and_leaves_no_socket_open(t
             assert client.put("k", "v").revision == 5
         gc.collect()
         with connected.result() as connection:
-            assert _ends(connection)
+            assert _is_closed(connection)
     assert [str(warning.message) for warning in warned] == []
 
 
@@ -436,7 +439,7 @@ async def test_closing_a_lost_connection_does_not_block_client_close(
     tmp_path: Path,
 ) -> None:
     """aiohttp may do this if the node closes a connection whose response is still being read."""
-    context, trusting = _both_ends(tmp_path)
+    context, trusting = _tls_contexts(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
         listener.settimeout(20)
         connected = thread.submit(_respond_over_tls, listener, context)
@@ -445,16 +448,16 @@ async def test_closing_a_lost_connection_does_not_block_client_close(
             connector = client._requests.connections.session().connector
             assert isinstance(connector, _Connector)
             ((protocol, transport),) = connector._transports.items()
-            lost = protocol.closed
-            assert lost is not None
+            closed = protocol.closed
+            assert closed is not None
             connected.result().close()
-            await asyncio.wait_for(lost, 20)
+            await asyncio.wait_for(closed, 20)
             transport.close()
             with suppress(AttributeError):  # Python 3.13 no longer needs the guard
                 transport.abort()
 
 
-def _both_ends(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+def _tls_contexts(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Returns TLS contexts for a server and for a client that trusts it."""
     certificates = Certificates(directory)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -465,19 +468,19 @@ def _both_ends(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 def _respond_over_tls(listener: socket.socket, context: ssl.SSLContext) -> socket.socket:
     """Serves one request and returns the underlying connection."""
     connection, _ = listener.accept()
-    secured = context.wrap_socket(connection, server_side=True)
-    secured.settimeout(20)
+    tls_socket = context.wrap_socket(connection, server_side=True)
+    tls_socket.settimeout(20)
     request = b""
     while not request.endswith(b"\r\n\r\nv"):
-        request += secured.recv(65536)
+        request += tls_socket.recv(65536)
     body = b'{"revision": 5}'
-    secured.sendall(b"HTTP/1.1 201 Created\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
-    below = socket.socket(fileno=secured.detach())
-    below.settimeout(20)
-    return below
+    tls_socket.sendall(b"HTTP/1.1 201 Created\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+    raw_socket = socket.socket(fileno=tls_socket.detach())
+    raw_socket.settimeout(20)
+    return raw_socket
 
 
-def _ends(connection: socket.socket) -> bool:
+def _is_closed(connection: socket.socket) -> bool:
     try:
         while connection.recv(65536):
             pass
@@ -488,15 +491,15 @@ def _ends(connection: socket.socket) -> bool:
 
 def test_endpoints_are_urls_or_host_and_port() -> None:
     assert parse_endpoints("http://h:1/, h:2") == ("http://h:1", "http://h:2")
-    for wrong in ("", "ftp://h", "http://h/path", "http://", "h:1,,h:2"):
+    for invalid in ("", "ftp://h", "http://h/path", "http://", "h:1,,h:2"):
         with pytest.raises(ValueError, match="endpoint"):
-            parse_endpoints(wrong)
+            parse_endpoints(invalid)
 
 
 def test_deadline_beyond_the_idempotency_window_is_rejected() -> None:
-    for wrong in (0, -1, 101):
+    for invalid in (0, -1, 101):
         with pytest.raises(ValueError, match="timeout_s"):
-            Client(timeout_s=wrong)
+            Client(timeout_s=invalid)
 
 
 def test_synchronous_client_behaves_the_same() -> None:
@@ -641,11 +644,11 @@ async def test_two_tasks_cannot_share_a_lock_object() -> None:
 
 async def test_cancelled_holder_exits_even_if_its_lock_is_lost() -> None:
     """A task that catches LockLost to reacquire the lock would otherwise never end."""
-    inside = asyncio.Event()
+    acquired = asyncio.Event()
 
     async def work(client: Client) -> None:
         async with client.lock("jobs", ttl_s=0.2):
-            inside.set()
+            acquired.set()
             try:
                 await asyncio.sleep(10)
             finally:
@@ -654,7 +657,7 @@ async def test_cancelled_holder_exits_even_if_its_lock_is_lost() -> None:
     node = FakeNode(Reply(200, b'{"token": 5}'), problem(404, "lease_not_found"))
     async with node, Client(node.url) as client:
         task = asyncio.create_task(work(client))
-        await inside.wait()
+        await acquired.wait()
         task.cancel()
         await asyncio.wait((task,))
         assert task.cancelled()
@@ -703,7 +706,7 @@ def test_call_that_would_deadlock_is_rejected() -> None:
             client.batch(operations, print)
 
 
-FORKING = """
+FORK_KEYS_PROGRAM = """
 import os
 from raftkv.client import Client, SyncClient, Unavailable
 
@@ -724,16 +727,18 @@ used.close()
 """
 
 
-def test_a_forked_process_shares_neither_keys_nor_the_thread_of_a_client() -> None:
+def test_a_forked_process_shares_neither_idempotency_keys_nor_the_client_thread() -> None:
     """With the same idempotency keys, the cluster would apply only one of two increments."""
-    done = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, timeout=HANG_S)
-    parent, child, refusal = done.stdout.splitlines()
+    result = subprocess.run(
+        [sys.executable, "-c", FORK_KEYS_PROGRAM], capture_output=True, text=True, timeout=HANG_S
+    )
+    parent, child, refusal = result.stdout.splitlines()
     assert parent != child
     assert "forked" in refusal
 
 
 # A client with a node in its own process.
-CONNECTED = """
+CONNECTED_PROGRAM = """
 import asyncio, gc, http.server, os, signal, sys, threading
 from raftkv.client import SyncClient
 
@@ -759,7 +764,7 @@ client = SyncClient(f"http://127.0.0.1:{node.server_port}")
 client.status()
 """
 
-FORKED = """
+FORK_EXIT_PROGRAM = """
 if not os.fork():
     del client
     gc.collect()
@@ -770,7 +775,7 @@ client.close()
 print(len(set(Node.asked_on)))
 """
 
-INTERRUPTED = """
+SIGNAL_PROGRAM = """
 def interrupt(*_):
     client.run(asyncio.sleep(0))
     signal.setitimer(signal.ITIMER_REAL, 0.0005)
@@ -791,42 +796,42 @@ except RuntimeError as error:
 def run_connected(script: str) -> str:
     """Runs the program and returns its output."""
     # From 3.12 on, Python warns of a fork while there are threads.
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", CONNECTED + script]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=True)
-    assert done.stderr == ""
-    return done.stdout
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", CONNECTED_PROGRAM + script]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=True)
+    assert result.stderr == ""
+    return result.stdout
 
 
 def test_exit_of_a_forked_child_leaves_parent_connections_open() -> None:
     """The parent got no more responses on them, and retried on new ones after several seconds."""
-    assert run_connected(FORKED) == "1\n"
+    assert run_connected(FORK_EXIT_PROGRAM) == "1\n"
 
 
 def test_signal_handler_can_use_and_close_the_interrupted_client() -> None:
     """The handler and the interrupted call used to deadlock."""
-    assert "closed" in run_connected(INTERRUPTED)
+    assert "closed" in run_connected(SIGNAL_PROGRAM)
 
 
-def public(kind: type) -> dict[str, object]:
+def public_methods(kind: type) -> dict[str, object]:
     return {name: getattr(kind, name) for name in dir(kind) if not name.startswith("_")}
 
 
 def test_the_synchronous_client_has_every_call_with_the_same_arguments() -> None:
-    synchronous = public(SyncClient)
-    for name, call in public(Client).items():
+    synchronous = public_methods(SyncClient)
+    for name, call in public_methods(Client).items():
         if hasattr(DeprecatedCalls, name):  # no release had them in SyncClient
             continue
         assert name in synchronous, f"SyncClient lacks {name}"
         if isinstance(call, property):
             continue
-        theirs = inspect.signature(synchronous[name]).parameters  # type: ignore[arg-type]
-        assert theirs == inspect.signature(call).parameters  # type: ignore[arg-type]
+        sync_parameters = inspect.signature(synchronous[name]).parameters  # type: ignore[arg-type]
+        assert sync_parameters == inspect.signature(call).parameters  # type: ignore[arg-type]
     assert inspect.signature(SyncClient) == inspect.signature(Client)
 
 
-@pytest.mark.parametrize(("together_s", "fetches"), [(60.0, 1), (0.0, 4)])
+@pytest.mark.parametrize(("batch_window_s", "fetches"), [(60.0, 1), (0.0, 4)])
 def test_a_synchronous_client_fetches_many_items_at_a_time(
-    together_s: float, fetches: int, monkeypatch: pytest.MonkeyPatch
+    batch_window_s: float, fetches: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a busy machine, each fetch costs more than an item. Items before an error are not lost."""
 
@@ -848,6 +853,6 @@ def test_a_synchronous_client_fetches_many_items_at_a_time(
 
         monkeypatch.setattr(client, "run", counted)
         with pytest.raises(ValueError, match="cut"):
-            received.extend(client._iterate(items(), together_s))
+            received.extend(client._iterate(items(), batch_window_s))
         monkeypatch.undo()
     assert (received, runs) == ([0, 1, 2], fetches)

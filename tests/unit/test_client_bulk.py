@@ -22,15 +22,15 @@ from tests.waiting import HANG_S
 class Store:
     """The state shared by two nodes: the applied lines, in order, once per idempotency key."""
 
-    done: list[str] = field(default_factory=list)
+    applied: list[str] = field(default_factory=list)
     outcomes: dict[str, int] = field(default_factory=dict)
 
-    def do(self, line: dict[str, str]) -> dict[str, object]:
+    def apply(self, line: dict[str, str]) -> dict[str, object]:
         key = line["idempotency_key"]
         if key not in self.outcomes:
-            self.done.append(line["value"])
-            self.outcomes[key] = len(self.done)
-            return {"status": 201, "revision": len(self.done)}
+            self.applied.append(line["value"])
+            self.outcomes[key] = len(self.applied)
+            return {"status": 201, "revision": len(self.applied)}
         return {"status": 201, "revision": self.outcomes[key], "replayed": True}
 
 
@@ -47,15 +47,17 @@ TOO_LARGE = {
 
 @dataclass(frozen=True)
 class Stream:
-    """The script of one stream. It is cut after `answers` results and `extra` more applied lines; or line
-    number `at` gets the response `answer`, and is applied if `done` is set.
+    """The script of one stream.
+
+    The stream is cut after `cut_after` results and `extra` more applied lines. Alternatively, line
+    `line_number` gets `response`, and is applied if `applied` is set.
     """
 
     cut_after: int | None = None
     extra: int = 0
-    at: int | None = None
-    answer: dict[str, object] = field(default_factory=dict)
-    done: bool = False
+    line_number: int | None = None
+    response: dict[str, object] = field(default_factory=dict)
+    applied: bool = False
     ends: bool = True  # if False, all results are sent but the end of the stream is lost
 
 
@@ -87,13 +89,13 @@ class BatchNode:
             head = await reader.readuntil(b"\r\n\r\n")
             assert head.startswith(b"POST /v1/batch HTTP/1.1\r\n")
             writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
-            await self._answer(stream, _lines(reader), writer)
+            await self._respond(stream, _lines(reader), writer)
         except (ConnectionError, asyncio.IncompleteReadError):
             pass
         finally:
             writer.transport.abort()
 
-    async def _answer(
+    async def _respond(
         self, stream: Stream, lines: AsyncIterator[bytes], writer: asyncio.StreamWriter
     ) -> None:
         number = 0
@@ -103,15 +105,15 @@ class BatchNode:
             if stream.cut_after is not None and number > stream.cut_after:
                 if number > stream.cut_after + stream.extra:
                     return
-                self.store.do(line)
+                self.store.apply(line)
                 continue
-            if number == stream.at:
-                if stream.done:
-                    self.store.do(line)
-                answer: dict[str, object] = stream.answer
+            if number == stream.line_number:
+                if stream.applied:
+                    self.store.apply(line)
+                response: dict[str, object] = stream.response
             else:
-                answer = self.store.do(line)
-            body = json.dumps(answer).encode() + b"\n"
+                response = self.store.apply(line)
+            body = json.dumps(response).encode() + b"\n"
             writer.write(b"%x\r\n%b\r\n" % (len(body), body))
             await writer.drain()
         if not stream.ends:
@@ -150,7 +152,7 @@ async def test_every_line_gets_its_result_in_order() -> None:
         results = await run(node.url, operations(2000))
     assert [result.number for result in results] == list(range(1, 2001))
     assert all(result.error is None for result in results)
-    assert store.done == [str(n) for n in range(2000)]
+    assert store.applied == [str(n) for n in range(2000)]
     assert node.streams == 1
 
 
@@ -163,17 +165,17 @@ async def test_broken_stream_resumes_without_duplicates(extra: int) -> None:
         results = await run(node.url, operations(1000))
     assert sorted(result.number for result in results) == list(range(1, 1001))
     assert all(result.error is None for result in results)
-    assert store.done == [str(n) for n in range(1000)]
+    assert store.applied == [str(n) for n in range(1000)]
     assert node.streams == 3
 
 
-@pytest.mark.parametrize(("answer", "done"), [(NO_LEADER, False), (TIMED_OUT, False), (TIMED_OUT, True)])
-async def test_retryable_line_is_retried(answer: dict[str, object], done: bool) -> None:
+@pytest.mark.parametrize(("response", "applied"), [(NO_LEADER, False), (TIMED_OUT, False), (TIMED_OUT, True)])
+async def test_retryable_line_is_retried(response: dict[str, object], applied: bool) -> None:
     store = Store()
-    async with BatchNode(store, Stream(at=10, answer=answer, done=done), Stream()) as node:
+    async with BatchNode(store, Stream(line_number=10, response=response, applied=applied), Stream()) as node:
         results = await run(node.url, operations(1000))
     assert all(result.error is None for result in results)
-    assert sorted(store.done, key=int) == [str(n) for n in range(1000)]
+    assert sorted(store.applied, key=int) == [str(n) for n in range(1000)]
     assert len(results) == 1000
 
 
@@ -200,46 +202,46 @@ async def test_batch_continues_if_a_stream_fails_while_closing(monkeypatch: pyte
 async def test_writes_to_one_key_keep_their_order_across_retries() -> None:
     """Line 10 is rejected while later lines are applied. None of those may have its key."""
     store = Store()
-    async with BatchNode(store, Stream(at=10, answer=NO_LEADER), Stream()) as node:
+    async with BatchNode(store, Stream(line_number=10, response=NO_LEADER), Stream()) as node:
         await run(node.url, operations(400, keys=8))
     for key in range(8):
-        values = [int(value) for value in store.done if int(value) % 8 == key]
+        values = [int(value) for value in store.applied if int(value) % 8 == key]
         assert values == sorted(values)
-    assert len(store.done) == 400
+    assert len(store.applied) == 400
 
 
 async def test_rejected_line_is_reported_and_the_rest_continue() -> None:
     store = Store()
-    async with BatchNode(store, Stream(at=10, answer=TOO_LARGE)) as node:
+    async with BatchNode(store, Stream(line_number=10, response=TOO_LARGE)) as node:
         results = await run(node.url, operations(100))
     refused = [result for result in results if result.error is not None]
     assert [result.number for result in refused] == [10]
     assert isinstance(refused[0].error, BadRequest)
-    assert len(store.done) == 99
+    assert len(store.applied) == 99
 
 
 async def test_rejected_line_with_a_lost_response_blocks_no_other() -> None:
     """Its outcome is unknown, and would still be after 100 seconds."""
     store = Store()
-    async with BatchNode(store, Stream(cut_after=9), Stream(at=1, answer=TOO_LARGE)) as node:
+    async with BatchNode(store, Stream(cut_after=9), Stream(line_number=1, response=TOO_LARGE)) as node:
         results = await run(node.url, operations(100))
     assert [(result.number, type(result.error)) for result in results if result.error] == [
         (10, OutcomeUnknown)
     ]
-    assert len(store.done) == 99
+    assert len(store.applied) == 99
 
 
 async def test_the_stream_goes_to_the_leader() -> None:
     store = Store()
     async with BatchNode(store, Stream()) as leader:
-        answer = written(1, **{"Raftkv-Leader": leader.url})
-        async with FakeNode(answer) as follower, Client([follower.url, leader.url]) as client:
+        response = written(1, **{"Raftkv-Leader": leader.url})
+        async with FakeNode(response) as follower, Client([follower.url, leader.url]) as client:
             await client.put("k", b"v")
             results: list[LineResult] = []
             await client.batch(operations(10), results.append)
             assert len(follower.requests) == 1
     assert len(results) == 10
-    assert len(store.done) == 10
+    assert len(store.applied) == 10
 
 
 async def test_unreachable_cluster_yields_one_result_per_line(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -248,8 +250,8 @@ async def test_unreachable_cluster_yields_one_result_per_line(monkeypatch: pytes
     async with FakeNode(unavailable) as node:
         results = await run(node.url, operations(3))
     assert [type(result.error) for result in results] == [Unavailable] * 3
-    async with BatchNode(Store(), Stream(cut_after=0)) as node_that_drops:
-        results = await run(node_that_drops.url, operations(3))
+    async with BatchNode(Store(), Stream(cut_after=0)) as dropping_node:
+        results = await run(dropping_node.url, operations(3))
     assert [type(result.error) for result in results] == [OutcomeUnknown] * 3
 
 
@@ -261,15 +263,15 @@ async def test_batch_to_a_wrong_address_ends_at_the_client_timeout() -> None:
 
 
 async def test_exception_in_on_result_aborts_the_batch() -> None:
-    class Enough(Exception):
+    class Abort(Exception):
         pass
 
-    def refuse(result: LineResult) -> None:
-        raise Enough
+    def abort(result: LineResult) -> None:
+        raise Abort
 
     async with BatchNode(Store(), Stream()) as node, Client(node.url) as client:
-        with pytest.raises(Enough):
-            await client.batch(operations(10), refuse)
+        with pytest.raises(Abort):
+            await client.batch(operations(10), abort)
 
 
 async def test_source_exception_is_raised_after_the_preceding_lines() -> None:
@@ -283,18 +285,24 @@ async def test_source_exception_is_raised_after_the_preceding_lines() -> None:
     async with BatchNode(store, Stream()) as node, Client(node.url) as client:
         with pytest.raises(RuntimeError, match="the file is broken"):
             await client.batch(source(), results.append)
-    assert len(store.done) == len(results) == 5
+    assert len(store.applied) == len(results) == 5
 
 
 # --- export --------------------------------------------------------------------------------------------
 
 
-def exported(count: int, /, **wrong: object) -> bytes:
+def exported(count: int, /, **overrides: object) -> bytes:
     lines = b"".join(
         b'{"key":"k%d","value":"v","content_type":"t","create_revision":1,"mod_revision":1,"version":1}\n' % n
         for n in range(count)
     )
-    end = {"_end": True, "count": count, "revision": 9, "sha256": hashlib.sha256(lines).hexdigest(), **wrong}
+    end = {
+        "_end": True,
+        "count": count,
+        "revision": 9,
+        "sha256": hashlib.sha256(lines).hexdigest(),
+        **overrides,
+    }
     return lines + json.dumps(end, separators=(",", ":")).encode() + b"\n"
 
 
@@ -328,14 +336,14 @@ async def test_incomplete_export_is_reported_as_truncated(body: bytes) -> None:
 
 async def test_export_does_not_wait_for_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.bulk.SILENCE_S", 0.05)
-    begun = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n" + exported(10)[:500]
-    async with FakeNode(Raw(begun, silent=True)) as node, Client(node.url) as client:
+    partial = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n" + exported(10)[:500]
+    async with FakeNode(Raw(partial, silent=True)) as node, Client(node.url) as client:
         with pytest.raises(StreamCut, match=r"after . items: the node stopped sending"):
             async for _ in client.export_lines():
                 pass
 
 
-async def test_an_export_waits_for_its_turn() -> None:
+async def test_an_export_is_retried_when_the_node_is_overloaded() -> None:
     busy = problem(429, "overloaded", retryable=True, Retry_After=0)
     async with FakeNode(busy, busy, Reply(200, exported(1))) as node, Client(node.url) as client:
         assert len([line async for line in client.export_lines()]) == 2

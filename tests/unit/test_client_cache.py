@@ -56,7 +56,7 @@ def client_of(node: Node, **options: int) -> Client:
     return Client(f"http://127.0.0.1:{node.api.port}", cache_bytes_max=MEGABYTE, **options)
 
 
-def answered(node: Node) -> int:
+def responses_sent(node: Node) -> int:
     return sum(count for times in node.api.metrics.requests.values() for count in times.statuses.values())
 
 
@@ -98,11 +98,11 @@ async def test_fresh_value_is_served_from_the_cache_with_its_age(node: Node, clo
         first = await client.get("k", max_staleness_ms=500)
         assert (first.value, first.age_ms) == (b"1", 0)
         await other.put("k", b"2")
-        before = answered(node)
+        before = responses_sent(node)
         clock.now += 0.4
         old = await client.get("k", max_staleness_ms=500)
         assert (old.value, round(old.age_ms)) == (b"1", 400)
-        assert answered(node) == before
+        assert responses_sent(node) == before
         clock.now += 0.2
         fresh = await client.get("k", max_staleness_ms=500)
         assert (fresh.value, fresh.age_ms) == (b"2", 0)
@@ -114,11 +114,14 @@ async def test_fresh_value_is_served_from_the_cache_with_its_age(node: Node, clo
 
 
 async def test_age_counts_from_the_request_not_the_response(clock: Clock) -> None:
-    def late(_: Request) -> Reply:
+    def respond_slowly(_: Request) -> Reply:
         clock.now += 3.0
         return value()
 
-    async with FakeNode(late, value(9, b"w")) as node, Client(node.url, cache_bytes_max=MEGABYTE) as client:
+    async with (
+        FakeNode(respond_slowly, value(9, b"w")) as node,
+        Client(node.url, cache_bytes_max=MEGABYTE) as client,
+    ):
         await client.get("k")
         assert (await client.get("k", max_staleness_ms=2_000)).value == b"w"
         assert len(node.requests) == 2
@@ -128,11 +131,11 @@ async def test_stale_reads_neither_fill_nor_use_the_cache(node: Node) -> None:
     async with client_of(node) as client, client_of(node) as other:
         await other.put("k", b"1")
         await client.get("k", stale=True)
-        before = answered(node)
+        before = responses_sent(node)
         await client.get("k", max_staleness_ms=60_000)
-        assert answered(node) == before + 1
+        assert responses_sent(node) == before + 1
         await client.get("k", stale=True, max_staleness_ms=60_000)
-        assert answered(node) == before + 2
+        assert responses_sent(node) == before + 2
 
 
 async def test_requested_revision_is_not_served_from_an_older_one(node: Node) -> None:
@@ -155,23 +158,23 @@ async def test_unsolicited_304_is_not_a_value() -> None:
 async def test_without_a_cache_nothing_is_kept(node: Node) -> None:
     async with Client(f"http://127.0.0.1:{node.api.port}") as client:
         await client.put("k", b"1")
-        before = answered(node)
+        before = responses_sent(node)
         for _ in range(2):
             read = await client.get("k", max_staleness_ms=60_000)
             assert (read.value, read.age_ms) == (b"1", 0)
-        assert answered(node) == before + 2
+        assert responses_sent(node) == before + 2
 
 
 # --- own writes --------------------------------------------------------------------------------------------
 
-Writing = Callable[[Client], Awaitable[object]]
+WriteCall = Callable[[Client], Awaitable[object]]
 
 
 async def batch(client: Client) -> None:
     await client.batch([{"op": "put", "key": "k", "value": "2"}], lambda result: None)
 
 
-WRITES: dict[str, Writing] = {
+WRITES: dict[str, WriteCall] = {
     "put": lambda client: client.put("k", b"2"),
     "append": lambda client: client.append("k", b""),
     "incr": lambda client: client.incr("k"),
@@ -181,7 +184,7 @@ WRITES: dict[str, Writing] = {
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
-async def test_own_writes_are_seen_at_once(node: Node, write: Writing) -> None:
+async def test_own_writes_are_visible_immediately(node: Node, write: WriteCall) -> None:
     async with client_of(node) as client:
         await client.put("k", b"1")
         first = await client.get("k")
@@ -191,7 +194,7 @@ async def test_own_writes_are_seen_at_once(node: Node, write: Writing) -> None:
 
 
 @pytest.mark.parametrize("delete", [lambda c: c.delete("k"), lambda c: c.delete_prefix("k")])
-async def test_own_deletes_are_seen_at_once(node: Node, delete: Writing) -> None:
+async def test_own_deletes_are_visible_immediately(node: Node, delete: WriteCall) -> None:
     async with client_of(node) as client:
         await client.put("k", b"1")
         await client.get("k")
@@ -229,9 +232,9 @@ async def test_write_invalidates_only_its_own_key(node: Node) -> None:
             await client.put(key, b"1")
             await client.get(key)
         await client.put("a", b"2")
-        before = answered(node)
+        before = responses_sent(node)
         await client.get("b", max_staleness_ms=60_000)
-        assert answered(node) == before
+        assert responses_sent(node) == before
 
 
 # --- transactions of other clients -------------------------------------------------------------------------
@@ -259,13 +262,13 @@ async def test_writes_to_other_keys_do_not_empty_the_cache(node: Node) -> None:
         await other.put("unrelated", "1")
         for key in ("missing", "also missing"):
             assert await client.get(key, None) is None
-        before = answered(node)
+        before = responses_sent(node)
         for key in "abc":
             await client.get(key, max_staleness_ms=60_000)
-        assert answered(node) == before
+        assert responses_sent(node) == before
 
 
-# --- the cache by itself -----------------------------------------------------------------------------------
+# --- The cache in isolation --------------------------------------------------------------------------------
 
 
 def read_through(cache: Cache, key: str, cached: Value) -> None:
@@ -273,7 +276,7 @@ def read_through(cache: Cache, key: str, cached: Value) -> None:
         cache.keep(read, cached, store_revision=10)
 
 
-def young(cache: Cache, key: str) -> bytes | None:
+def fresh_value(cache: Cache, key: str) -> bytes | None:
     cached = cache.fresh_value(key, age_ms_max=1e9, min_revision=None)
     return None if cached is None else cached.value
 
@@ -282,11 +285,11 @@ def test_memory_is_bounded_by_lru_eviction() -> None:
     cache = Cache(3 * (ENTRY_BYTES + 4 + 1000), Clock())
     for number, key in enumerate("abc"):
         read_through(cache, key, Value(b"x" * 1000, "", number))
-    assert young(cache, "a") is not None
+    assert fresh_value(cache, "a") is not None
     read_through(cache, "d", Value(b"x" * 1000, "", 9))
-    assert [key for key in "abcd" if young(cache, key)] == ["a", "c", "d"]
+    assert [key for key in "abcd" if fresh_value(cache, key)] == ["a", "c", "d"]
     read_through(cache, "e", Value(b"x" * 100_000, "", 10))
-    kept = [key for key in "abcde" if young(cache, key)]
+    kept = [key for key in "abcde" if fresh_value(cache, key)]
     assert kept == ["a", "c", "d"], "a value that is larger than the cache is not kept, and evicts nothing"
 
 
@@ -295,10 +298,10 @@ def test_late_response_does_not_replace_a_newer_one() -> None:
     cache = Cache(MEGABYTE, clock)
     with cache.reading("k") as early:
         clock.now += 1
-        with cache.reading("k") as late:
-            cache.keep(late, Value(b"2", "", 2))
+        with cache.reading("k") as respond_slowly:
+            cache.keep(respond_slowly, Value(b"2", "", 2))
         cache.keep(early, Value(b"1", "", 1))
-    assert young(cache, "k") == b"2"
+    assert fresh_value(cache, "k") == b"2"
 
 
 STEPS = st.lists(
@@ -316,55 +319,57 @@ STEPS = st.lists(
 def test_cache_hits_respect_max_age_and_read_your_writes(
     steps: list[tuple[str, int]],
 ) -> None:
-    """Checks against the history of one key. A read takes its value at any time between request and response,
-    an own write takes effect at any time during its call or never, and other clients write too.
+    """Checks the cache against the history of one key.
+
+    A read takes its value at any time between request and response. An own write takes effect at any time
+    during its call, or never. Other clients write too.
     """
     clock = Clock()
     cache = Cache(MEGABYTE, clock)
     history: list[tuple[float, int]] = [(clock.now, 0)]  # (since, revision)
     reads: list[list[object]] = []  # [context, read, value taken]
     writes: list[list[object]] = []  # [context, done]
-    own_at = 0  # the lowest revision that a read may return: the last completed own write
+    own_revision = 0  # the lowest revision that a read may return: the last completed own write
 
-    def happen() -> None:
+    def commit_write() -> None:
         history.append((clock.now, history[-1][1] + 1))
 
-    for what, which in steps:
+    for action, index in steps:
         clock.now += 0.001
-        if what == "send":
+        if action == "send":
             context = cache.reading("k")
             reads.append([context, context.__enter__(), None])
-        elif what == "take" and which < len(reads) and reads[which][2] is None:
-            reads[which][2] = history[-1][1]
-        elif what in ("answer", "lose") and which < len(reads):
-            context, read, taken = reads.pop(which)
-            if what == "answer" and taken is not None:
-                cache.keep(read, Value(b"", "", taken))  # type: ignore[arg-type]
+        elif action == "take" and index < len(reads) and reads[index][2] is None:
+            reads[index][2] = history[-1][1]
+        elif action in ("answer", "lose") and index < len(reads):
+            context, read, observed = reads.pop(index)
+            if action == "answer" and observed is not None:
+                cache.keep(read, Value(b"", "", observed))  # type: ignore[arg-type]
             context.__exit__(None, None, None)  # type: ignore[attr-defined]
-        elif what == "write":
-            context = cache.writing("k" if which else None)
+        elif action == "write":
+            context = cache.writing("k" if index else None)
             context.__enter__()
             writes.append([context, 0])
-        elif what == "commit" and which < len(writes) and not writes[which][1]:
-            happen()
-            writes[which][1] = history[-1][1]
-        elif what == "end" and which < len(writes):
-            context, revision = writes.pop(which)
+        elif action == "commit" and index < len(writes) and not writes[index][1]:
+            commit_write()
+            writes[index][1] = history[-1][1]
+        elif action == "end" and index < len(writes):
+            context, revision = writes.pop(index)
             context.__exit__(None, None, None)  # type: ignore[attr-defined]
-            own_at = max(own_at, revision)  # type: ignore[call-overload]
-        elif what == "other":
-            happen()
-        elif what == "wait":
-            clock.now += which
-        elif what == "read":
+            own_revision = max(own_revision, revision)  # type: ignore[call-overload]
+        elif action == "other":
+            commit_write()
+        elif action == "wait":
+            clock.now += index
+        elif action == "read":
             cached = cache.fresh_value("k", age_ms_max=1500, min_revision=None)
             if cached is not None:
-                assert cached.revision >= own_at
+                assert cached.revision >= own_revision
                 assert not writes
-                gone_at = [since for since, revision in history if revision == cached.revision + 1]
+                replaced_at = [since for since, revision in history if revision == cached.revision + 1]
                 assert cached.age_ms <= 1500
-                if gone_at:
-                    assert clock.now - gone_at[0] <= cached.age_ms / 1000 + 1e-9
+                if replaced_at:
+                    assert clock.now - replaced_at[0] <= cached.age_ms / 1000 + 1e-9
 
 
 def test_synchronous_client_caches_too() -> None:

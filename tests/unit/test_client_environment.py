@@ -100,7 +100,7 @@ def test_malformed_token_is_rejected_without_echoing_it(
         Client()
 
 
-def test_a_key_without_its_certificate_is_refused(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_key_without_its_certificate_is_rejected(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
     environment.setenv("RAFTKV_KEY_FILE", str(tmp_path / "key.pem"))
     with pytest.raises(ConfigError, match=r"key\.pem: it has no certificate file"):
         Client()
@@ -108,7 +108,7 @@ def test_a_key_without_its_certificate_is_refused(environment: pytest.MonkeyPatc
 
 # --- imports -----------------------------------------------------------------------------------------------
 
-OWN = {
+ALLOWED_MODULES = {
     *("raftkv", "raftkv.errors", "raftkv.model", "raftkv.net.resolver"),
     *("raftkv.system", "raftkv.system.clock", "raftkv.system.text_files"),
     *("raftkv.net", "raftkv.net.tls", "raftkv.net.tls.contexts"),
@@ -130,7 +130,7 @@ LIBRARIES = {
     "msgspec",
 }
 
-LOADED = """
+LIST_MODULES_PROGRAM = """
 import sys
 before = set(sys.modules)  # what each start of this Python loads
 from raftkv.client import Client, SyncClient
@@ -143,9 +143,11 @@ for name, module in list(sys.modules.items()):
 
 
 def test_importing_the_client_loads_no_server_and_few_libraries() -> None:
-    result = subprocess.run([sys.executable, "-I", "-c", LOADED], capture_output=True, text=True, check=True)
+    result = subprocess.run(
+        [sys.executable, "-I", "-c", LIST_MODULES_PROGRAM], capture_output=True, text=True, check=True
+    )
     loaded = set(result.stdout.split())
     own = {name for name in loaded if name.startswith("raftkv") and not name.startswith("raftkv.client")}
-    assert own == OWN
+    assert own == ALLOWED_MODULES
     libraries = {name.split(".")[0] for name in loaded if not name.startswith("__editable__")} - {"raftkv"}
     assert libraries <= LIBRARIES

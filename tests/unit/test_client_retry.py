@@ -31,7 +31,7 @@ def attempts(*, write: bool = True, keyed: bool = True) -> Attempts:
     return Attempts(write=write, keyed=keyed, random=Random(1))
 
 
-def refusal(
+def rejection(
     status: int,
     code: str,
     *,
@@ -46,8 +46,8 @@ def refusal(
     )
 
 
-NO_LEADER = refusal(503, "no_leader", retryable=True)
-TIMED_OUT = refusal(504, "commit_timeout", outcome="unknown", retryable=True)
+NO_LEADER = rejection(503, "no_leader", retryable=True)
+TIMED_OUT = rejection(504, "commit_timeout", outcome="unknown", retryable=True)
 
 
 def test_success_and_not_modified_are_results() -> None:
@@ -63,8 +63,8 @@ def test_unapplied_write_is_retried_without_a_key() -> None:
 def test_possibly_applied_write_is_retried_only_with_a_key() -> None:
     for attempt in ("timed out", "lost"):
 
-        def step_of(the: Attempts, attempt: str = attempt) -> Step:
-            return the.lost("reset") if attempt == "lost" else the.responded(TIMED_OUT)
+        def step_of(state: Attempts, attempt: str = attempt) -> Step:
+            return state.lost("reset") if attempt == "lost" else state.responded(TIMED_OUT)
 
         assert isinstance(step_of(attempts(keyed=True)), Again)
         step = step_of(attempts(keyed=False))
@@ -75,34 +75,35 @@ def test_possibly_applied_write_is_retried_only_with_a_key() -> None:
 
 def test_unknown_outcome_survives_a_later_rejection() -> None:
     """One attempt was lost. That the next was not applied says nothing about the first."""
-    doubtful = attempts()
-    doubtful.lost("reset")
-    doubtful.responded(NO_LEADER)
-    assert isinstance(doubtful.out_of_time(), OutcomeUnknown)
+    in_doubt = attempts()
+    in_doubt.lost("reset")
+    in_doubt.responded(NO_LEADER)
+    assert isinstance(in_doubt.out_of_time(), OutcomeUnknown)
 
 
 def test_forgotten_idempotency_key_leaves_the_outcome_unknown() -> None:
-    step = attempts().responded(refusal(422, "idempotency_expired", outcome="unknown"))
+    step = attempts().responded(rejection(422, "idempotency_expired", outcome="unknown"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, OutcomeUnknown)
 
 
 @pytest.mark.parametrize("code", ["value_too_large", "idempotency_mismatch", "unauthenticated"])
 def test_rejection_after_a_lost_attempt_leaves_the_outcome_unknown(code: str) -> None:
-    """The rejecting node may have other limits or not know the token yet. It speaks only for its attempt."""
-    fresh = attempts().responded(refusal(413, code))
+    """The rejecting node may have other limits or not know the token yet, so it settles only its own
+    attempt."""
+    fresh = attempts().responded(rejection(413, code))
     assert isinstance(fresh, Fail)
     assert isinstance(fresh.error, BadRequest)
-    doubtful = attempts()
-    doubtful.lost("reset")
-    assert isinstance(doubtful.responded(refusal(413, code)), Again)
-    assert isinstance(doubtful.out_of_time(), OutcomeUnknown)
+    in_doubt = attempts()
+    in_doubt.lost("reset")
+    assert isinstance(in_doubt.responded(rejection(413, code)), Again)
+    assert isinstance(in_doubt.out_of_time(), OutcomeUnknown)
 
 
 def test_state_machine_result_resolves_a_lost_attempt() -> None:
-    doubtful = attempts()
-    doubtful.lost("reset")
-    step = doubtful.responded(refusal(412, "precondition_failed", settled=True, etag='"7"'))
+    in_doubt = attempts()
+    in_doubt.lost("reset")
+    step = in_doubt.responded(rejection(412, "precondition_failed", settled=True, etag='"7"'))
     assert isinstance(step, Fail)
     assert isinstance(step.error, PreconditionFailed)
     assert step.error.current == 7
@@ -110,9 +111,9 @@ def test_state_machine_result_resolves_a_lost_attempt() -> None:
 
 
 def test_deadline_means_not_applied_if_no_attempt_is_in_doubt() -> None:
-    patient = attempts()
-    patient.responded(NO_LEADER)
-    error = patient.out_of_time()
+    retrying = attempts()
+    retrying.responded(NO_LEADER)
+    error = retrying.out_of_time()
     assert isinstance(error, Unavailable)
     assert error.outcome == "not_applied"
     assert error.problem.code == "no_leader"
@@ -120,14 +121,14 @@ def test_deadline_means_not_applied_if_no_attempt_is_in_doubt() -> None:
 
 
 def test_missing_key_is_not_retried() -> None:
-    step = attempts(write=False, keyed=False).responded(refusal(404, "key_not_found"))
+    step = attempts(write=False, keyed=False).responded(rejection(404, "key_not_found"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, NotFound)
 
 
 def test_in_flight_is_retried_and_leaves_the_outcome_in_doubt() -> None:
     waiting = attempts()
-    step = waiting.responded(refusal(409, "in_flight", outcome="unknown", retryable=True))
+    step = waiting.responded(rejection(409, "in_flight", outcome="unknown", retryable=True))
     assert isinstance(step, Again)
     assert isinstance(waiting.out_of_time(), OutcomeUnknown)
 
@@ -144,19 +145,19 @@ def test_proxy_5xx_is_ambiguous_but_4xx_is_not() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "told"), [(b"\n<!DOCTYPE html>", ""), (b"", ""), (b"no route\n", ": no route")]
+    ("body", "expected"), [(b"\n<!DOCTYPE html>", ""), (b"", ""), (b"no route\n", ": no route")]
 )
-def test_response_from_a_foreign_server_is_reported(body: bytes, told: str) -> None:
+def test_response_from_a_foreign_server_is_reported(body: bytes, expected: str) -> None:
     """The port may be wrong, and an HTML page would hide that."""
     step = attempts().responded(Response(404, {}, body))
     assert isinstance(step, Fail)
     assert step.error.problem.detail == (
-        f"status 404 from a proxy or another server, not from a raftkv node{told}"
+        f"status 404 from a proxy or another server, not from a raftkv node{expected}"
     )
 
 
 def test_an_internal_error_of_a_write_is_unknown_and_final() -> None:
-    step = attempts().responded(refusal(500, "internal", outcome="unknown"))
+    step = attempts().responded(rejection(500, "internal", outcome="unknown"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, OutcomeUnknown)
 
@@ -174,10 +175,10 @@ def test_backoff_grows_with_jitter_and_is_bounded() -> None:
 
 
 def test_retry_after_of_a_full_queue_is_obeyed_within_a_bound() -> None:
-    for text, least, most in (("1", 1, 1), ("3600", 5, 5), ("soon", 0, 1)):
-        step = attempts().responded(refusal(429, "overloaded", retryable=True, **{"retry-after": text}))
+    for text, minimum, maximum in (("1", 1, 1), ("3600", 5, 5), ("soon", 0, 1)):
+        step = attempts().responded(rejection(429, "overloaded", retryable=True, **{"retry-after": text}))
         assert isinstance(step, Again)
-        assert least <= step.delay_s <= most
+        assert minimum <= step.delay_s <= maximum
 
 
 def test_sequence_numbers_start_at_one_and_bound_writes_in_flight() -> None:

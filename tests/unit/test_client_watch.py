@@ -22,10 +22,10 @@ class Stream:
     def __init__(self, revision: int, *messages: dict[str, Any]) -> None:
         self.headers = {"Raftkv-Revision": str(revision)}
         self.content = self
-        self._left = [msgspec.json.encode(message) + b"\n" for message in messages]
+        self._remaining = [msgspec.json.encode(message) + b"\n" for message in messages]
 
     async def readany(self) -> bytes:
-        return self._left.pop(0) if self._left else b""
+        return self._remaining.pop(0) if self._remaining else b""
 
     async def __aenter__(self) -> Self:
         return self
@@ -34,18 +34,18 @@ class Stream:
         pass
 
 
-class Streams(Watching):
+class ScriptedClient(Watching):
     """A fake client that serves these streams to a watch."""
 
     def __init__(self, *streams: Stream) -> None:
-        self._left = list(streams)
+        self._remaining = list(streams)
         self._requests = cast(Requests, self)
         self.nodes = Nodes(("http://n1",))
-        self.asked: list[dict[str, Any]] = []
+        self.queries: list[dict[str, Any]] = []
 
     async def open(self, path: str, query: dict[str, Any], **_: object) -> tuple[Stream, str]:
-        self.asked.append(query)
-        return self._left.pop(0), self.nodes.current
+        self.queries.append(query)
+        return self._remaining.pop(0), self.nodes.current
 
     async def first(self, count: int, *, initial: bool = False) -> list[tuple[int, str, str]]:
         received: list[Change] = []
@@ -66,25 +66,25 @@ def deleted(revision: int, key: str) -> dict[str, Any]:
 
 
 async def test_watch_lost_before_its_first_message_resumes_from_its_start() -> None:
-    streams = Streams(Stream(7), Stream(9, deleted(8, "a")))
+    streams = ScriptedClient(Stream(7), Stream(9, deleted(8, "a")))
     assert await streams.first(1) == [(8, "delete", "a")]
-    assert streams.asked == [{}, {"after": 7}]
+    assert streams.queries == [{}, {"after": 7}]
 
 
 async def test_watch_continues_after_a_reader_timeout() -> None:
     """The timeout used to look like the end of the watch, so later changes were missed."""
     quiet = Stream(7)
     quiet.readany = asyncio.Event().wait  # type: ignore[method-assign, assignment]
-    streams = Streams(quiet, Stream(9, deleted(8, "a")))
+    streams = ScriptedClient(quiet, Stream(9, deleted(8, "a")))
     changes = streams.watch()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(anext(changes), 0.01)
     assert (await anext(changes)).revision == 8
-    assert streams.asked == [{}, {"after": 7}]
+    assert streams.queries == [{}, {"after": 7}]
 
 
 async def test_keys_removed_during_an_interrupted_list_are_reported_as_deleted() -> None:
-    streams = Streams(
+    streams = ScriptedClient(
         Stream(5, items(5, "a", "b"), items(5, "c")),
         Stream(6, items(6, "b"), {"revision": 6, "ready": True}),
         Stream(7, deleted(7, "b")),
@@ -96,10 +96,10 @@ async def test_keys_removed_during_an_interrupted_list_are_reported_as_deleted()
         (6, "delete", "c"),
         (7, "delete", "b"),
     ]
-    assert streams.asked == [{"initial": "true"}, {"initial": "true"}, {"after": 6}]
+    assert streams.queries == [{"initial": "true"}, {"initial": "true"}, {"after": 6}]
 
 
-async def test_a_long_wait_for_a_change_is_made_of_short_requests() -> None:
+async def test_a_long_wait_is_split_into_short_requests() -> None:
     """A client considers a node paused if it takes longer to respond, and tries another."""
     requests: list[dict[str, Any]] = []
     statuses = [304, 304, 200]

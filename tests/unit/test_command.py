@@ -21,7 +21,7 @@ def test_entries_round_trip(log_time_ms: int, commands: list[Command]) -> None:
 
 
 @given(LogTimes, st.lists(AnyCommand, max_size=3))
-def test_a_torn_entry_is_refused_or_ends_between_commands(log_time_ms: int, commands: list[Command]) -> None:
+def test_a_torn_entry_is_rejected_or_ends_between_commands(log_time_ms: int, commands: list[Command]) -> None:
     encoded = [encode(command) for command in commands]
     payload = encode_entry(log_time_ms, encoded)
     boundaries = {len(encode_entry(0, encoded[:count])): count for count in range(len(encoded) + 1)}

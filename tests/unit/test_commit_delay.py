@@ -25,7 +25,7 @@ class Link:
         )
 
     def send(self, *messages: Message) -> list[Message]:
-        """Returns what is transmitted meanwhile."""
+        """Sends the messages and returns those that are transmitted immediately."""
         self.sent.clear()
         for message in messages:
             self.delay.send("n2", message)
@@ -41,37 +41,37 @@ class Link:
 
 
 @pytest.fixture
-def busy() -> Link:
-    """A link on which an append has just followed a commit."""
+def busy_link() -> Link:
+    """Returns a link on which an append has just followed a commit."""
     link = Link()
     assert link.send(APPEND, COMMIT, APPEND) == [APPEND, COMMIT, APPEND]
     return link
 
 
-def test_the_commit_of_an_isolated_write_is_sent_at_once() -> None:
+def test_the_commit_of_an_isolated_write_is_sent_immediately() -> None:
     link = Link()
     for _ in range(3):
         assert link.send(APPEND, COMMIT) == [APPEND, COMMIT]
         link.wait(2 * HOLD_S)
 
 
-def test_the_next_append_replaces_a_held_commit(busy: Link) -> None:
-    assert busy.send(COMMIT, APPEND, COMMIT, APPEND) == [APPEND, APPEND]
-    assert busy.wait(HOLD_S) == []
+def test_the_next_append_replaces_a_held_commit(busy_link: Link) -> None:
+    assert busy_link.send(COMMIT, APPEND, COMMIT, APPEND) == [APPEND, APPEND]
+    assert busy_link.wait(HOLD_S) == []
 
 
-def test_the_last_commit_of_a_burst_is_sent_after_the_delay(busy: Link) -> None:
-    assert busy.send(COMMIT) == []
-    assert busy.wait(HOLD_S / 4) == []
-    assert busy.wait(HOLD_S) == [COMMIT]
-    assert busy.timers == []
+def test_the_last_commit_of_a_burst_is_sent_after_the_delay(busy_link: Link) -> None:
+    assert busy_link.send(COMMIT) == []
+    assert busy_link.wait(HOLD_S / 4) == []
+    assert busy_link.wait(HOLD_S) == [COMMIT]
+    assert busy_link.timers == []
 
 
-def test_a_read_index_is_preceded_by_the_commit_that_it_needs(busy: Link) -> None:
+def test_a_read_index_is_preceded_by_the_commit_that_it_needs(busy_link: Link) -> None:
     reply = ReadIndexReply(1, 7, 2)
-    assert busy.send(COMMIT, reply) == [COMMIT, reply]
+    assert busy_link.send(COMMIT, reply) == [COMMIT, reply]
 
 
-def test_a_follower_that_forwards_writes_gets_each_commit_at_once(busy: Link) -> None:
-    busy.delay.forwarded("n2")
-    assert busy.send(COMMIT, APPEND, COMMIT) == [COMMIT, APPEND, COMMIT]
+def test_a_follower_that_forwards_writes_gets_each_commit_immediately(busy_link: Link) -> None:
+    busy_link.delay.forwarded("n2")
+    assert busy_link.send(COMMIT, APPEND, COMMIT) == [COMMIT, APPEND, COMMIT]

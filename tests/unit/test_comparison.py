@@ -46,7 +46,7 @@ def planned(now: Iterable[Item], past_state: Iterable[Item], *, only_missing: bo
     return plan
 
 
-# --- the difference --------------------------------------------------------------------------------------
+# --- Diffs -----------------------------------------------------------------------------------------------
 
 
 def test_diff_compares_value_and_type_but_not_revision() -> None:
@@ -81,7 +81,7 @@ commands = st.one_of(
 prefixes = st.sampled_from([b"", b"a", b"a/", b"b"])
 
 
-class Past:
+class RecordedHistory:
     """A store with one command per log entry, and the model's state after each."""
 
     def __init__(self, directory: Path, log: list[Command], snapshots: set[int]) -> None:
@@ -92,7 +92,7 @@ class Past:
         self.revisions = [0, 0]
         for index, command in enumerate(log, 2):
             self.source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), [encode(command)]))
-            model, touched = applied(self.models[-1], command)
+            model, touched = apply_to_model(self.models[-1], command)
             self.models.append(model)
             self.touched.append(touched)
             begins = isinstance(command, KeepHistory)
@@ -105,29 +105,29 @@ class Past:
 
     def last_change(self, prefix: bytes, index: int) -> int:
         """Returns the revision of the last entry up to `index` that touched such a key, or 0."""
-        for at in range(index, 1, -1):
-            if any(key.startswith(prefix) for key in self.touched[at]):
-                return self.revisions[at]
+        for entry in range(index, 1, -1):
+            if any(key.startswith(prefix) for key in self.touched[entry]):
+                return self.revisions[entry]
         return 0
 
 
-def applied(model: Model, command: Command) -> tuple[Model, set[bytes]]:
+def apply_to_model(model: Model, command: Command) -> tuple[Model, set[bytes]]:
     match command:
         case Put(key=key, value=value):
             return model | {key: value}, {key}
         case Delete(key=name) | DeletePrefix(prefix=name):
             exact = isinstance(command, Delete)
-            gone = {key for key in model if key == name or (key.startswith(name) and not exact)}
-            return {key: value for key, value in model.items() if key not in gone}, gone
+            deleted = {key for key in model if key == name or (key.startswith(name) and not exact)}
+            return {key: value for key, value in model.items() if key not in deleted}, deleted
         case _:
             return model, set()
 
 
-def within(model: Model, prefix: bytes) -> Model:
+def under_prefix(model: Model, prefix: bytes) -> Model:
     return {key: value for key, value in model.items() if key.startswith(prefix)}
 
 
-@pytest.mark.parametrize("begins", [[], [KeepHistory(3, 1 << 20, 1 << 40, 0)]])
+@pytest.mark.parametrize("prelude", [[], [KeepHistory(3, 1 << 20, 1 << 40, 0)]])
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     log=st.lists(commands, min_size=1, max_size=12),
@@ -136,10 +136,10 @@ def within(model: Model, prefix: bytes) -> Model:
     prefix=prefixes,
 )
 def test_diff_and_rollback_agree_with_the_model(
-    begins: list[Command], log: list[Command], snapshots: set[int], moments: tuple[int, int], prefix: bytes
+    prelude: list[Command], log: list[Command], snapshots: set[int], moments: tuple[int, int], prefix: bytes
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        past = Past(Path(directory), [*begins, *log], snapshots)
+        past = RecordedHistory(Path(directory), [*prelude, *log], snapshots)
         first, last = (moment % past.last + 1 for moment in moments)
 
         def read(history: History) -> tuple[TableView, TableView]:
@@ -153,7 +153,7 @@ def test_diff_and_rollback_agree_with_the_model(
             difference.key: tuple(side and side.value for side in difference)
             for difference in differences(items_of(old), items_of(new))
         }
-        past_state, now = within(past.models[first], prefix), within(past.models[last], prefix)
+        past_state, now = under_prefix(past.models[first], prefix), under_prefix(past.models[last], prefix)
         assert diffs == {
             key: (past_state.get(key), now.get(key))
             for key in past_state | now
@@ -164,7 +164,7 @@ def test_diff_and_rollback_agree_with_the_model(
         recovered = past.source.recover(to_index=first).machine
         write(running, build_plan(running, recovered, prefix), recovered)
         assert values(running) == (
-            past.models[past.last].items() - within(past.models[past.last], prefix).items()
+            past.models[past.last].items() - under_prefix(past.models[past.last], prefix).items()
             | past_state.items()
         )
 
@@ -180,7 +180,7 @@ def test_last_change_matches_the_model(
     log: list[Command], snapshots: set[int], begins: bool, prefix: bytes
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        past = Past(
+        past = RecordedHistory(
             Path(directory), [KeepHistory(3, 1 << 20, 1 << 40, 0), *log] if begins else log, snapshots
         )
         changes = Changes(prefix, prefix_end(prefix), 1)
@@ -222,8 +222,8 @@ def test_keys_written_after_planning_are_left_alone(tmp_path: Path) -> None:
         DeletePrefix(b"", 9),
         Put(b"d", b"1"),
     ]
-    past = Past(tmp_path, log, set())
-    running, past_state = past.source.machine(past.last), past.source.machine(4)
+    history = RecordedHistory(tmp_path, log, set())
+    running, past_state = history.source.machine(history.last), history.source.machine(4)
     plan = build_plan(running, past_state)
     for command in (Put(b"a", b"mine"), Put(b"d", b"mine")):
         running.apply(running.applied_index + 1, 0, command)

@@ -50,24 +50,29 @@ def test_defaults_match_the_contract() -> None:
 
 
 def test_memory_limits_derive_from_one_setting_unless_overridden() -> None:
-    free, small = configured(), configured({"memory_bytes_max": "512MiB", "idempotency_bytes_max": "200MiB"})
+    unlimited, small = (
+        configured(),
+        configured({"memory_bytes_max": "512MiB", "idempotency_bytes_max": "200MiB"}),
+    )
     assert small.limits.idempotency_bytes_max == 200 << 20
     assert 0 < small.limits.quota_bytes < 200 << 20
     for name in MEMORY_SHARES.keys() - {"quota_bytes", "idempotency_bytes_max", "memory_available_bytes_min"}:
         chosen, default = (
-            getattr(config, name, None) or getattr(config.limits, name, None) for config in (small, free)
+            getattr(config, name, None) or getattr(config.limits, name, None) for config in (small, unlimited)
         )
         assert chosen is not None
         assert chosen < default, name
     large = configured({"memory_bytes_max": "64GiB"})
-    assert large.limits.buffered_body_bytes_max == free.limits.buffered_body_bytes_max
+    assert large.limits.buffered_body_bytes_max == unlimited.limits.buffered_body_bytes_max
     with pytest.raises(ConfigError, match="--memory-bytes-max must be 0 or at least 256MiB, not 1MiB"):
         configured({"memory_bytes_max": "1MiB"})
 
 
 def test_workers_get_a_share_of_the_memory() -> None:
-    alone, helped = (configured({"memory_bytes_max": "1GiB", "workers": count}) for count in ("0", "8"))
-    assert helped.limits.quota_bytes < alone.limits.quota_bytes
+    without_workers, with_workers = (
+        configured({"memory_bytes_max": "1GiB", "workers": count}) for count in ("0", "8")
+    )
+    assert with_workers.limits.quota_bytes < without_workers.limits.quota_bytes
     with pytest.raises(ConfigError, match=r"--workers must be at most 16 with .* 1GiB, not 17"):
         configured({"memory_bytes_max": "1GiB", "workers": "17"})
 
@@ -78,15 +83,15 @@ def test_worker_count_derives_from_cores_and_memory() -> None:
 
 
 def test_container_core_count_follows_its_cpu_quota(tmp_path: Path) -> None:
-    there = cores(tmp_path)
-    assert there >= 1
+    host_cores = cores(tmp_path)
+    assert host_cores >= 1
     limit = tmp_path / "sys/fs/cgroup/cpu.max"
     limit.parent.mkdir(parents=True)
     for text, expected in (
-        ("max 100000", there),
+        ("max 100000", host_cores),
         ("100000 100000", 1),
         ("50000 100000", 1),
-        ("9900000 100000", there),
+        ("9900000 100000", host_cores),
     ):
         limit.write_text(text + "\n")
         assert cores(tmp_path) == expected, text
@@ -219,7 +224,7 @@ def test_examples_and_documented_defaults_are_valid() -> None:
             assert setting.parse(setting.default_text) == setting.default, setting.name
 
 
-def test_a_bad_value_names_the_setting_the_value_and_what_is_expected() -> None:
+def test_an_invalid_value_error_names_the_setting_value_and_expectation() -> None:
     for setting in SETTINGS:
         bad = "" if setting.kind.parse is Path else "/;"
         with pytest.raises(ConfigError) as refused:
@@ -250,7 +255,7 @@ def test_help_describes_the_common_settings_and_names_the_others() -> None:
         assert f"{setting.environment}]" in full
 
 
-def test_a_bad_value_names_where_it_was_set(tmp_path: Path) -> None:
+def test_an_invalid_value_error_names_its_source(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"RAFTKV_HEARTBEAT_MS must be .* not 'soon'"):
         configured(RAFTKV_HEARTBEAT_MS="soon")
     file = tmp_path / "raftkv.toml"
@@ -260,7 +265,7 @@ def test_a_bad_value_names_where_it_was_set(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("missing", ["name", "data_dir", "member"])
-def test_a_missing_setting_is_named_with_every_way_to_give_it(missing: str) -> None:
+def test_a_missing_setting_error_lists_all_ways_to_set_it(missing: str) -> None:
     with pytest.raises(ConfigError) as refused:
         load({**FLAGS, missing: None}, {"RAFTKV_SECRET": SECRET})
     message = str(refused.value)
@@ -268,7 +273,7 @@ def test_a_missing_setting_is_named_with_every_way_to_give_it(missing: str) -> N
     assert f"RAFTKV_{missing.upper()}" in message
 
 
-def test_a_typo_in_toml_is_refused_with_the_nearest_name(tmp_path: Path) -> None:
+def test_a_typo_in_toml_is_rejected_with_the_nearest_name(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text("hartbeat_ms = 100\n")
     with pytest.raises(ConfigError, match="did you mean heartbeat_ms"):
@@ -359,36 +364,36 @@ def test_the_name_must_be_a_member() -> None:
 
 
 @pytest.mark.parametrize(
-    ("minimum", "maximum", "heartbeat", "fine"),
+    ("minimum", "maximum", "heartbeat", "valid"),
     [(201, 202, 100, True), (200, 400, 100, False), (500, 500, 100, False), (500, 499, 100, False)],
 )
-def test_timings_must_be_consistent(minimum: int, maximum: int, heartbeat: int, fine: bool) -> None:
+def test_timings_must_be_consistent(minimum: int, maximum: int, heartbeat: int, valid: bool) -> None:
     flags: dict[str, object] = {
         "election_timeout_ms_min": str(minimum),
         "election_timeout_ms_max": str(maximum),
         "heartbeat_ms": str(heartbeat),
     }
-    if fine:
+    if valid:
         assert configured(flags).election_timeout_ms_min == minimum
     else:
         with pytest.raises(ConfigError, match="--election-timeout-ms"):
             configured(flags)
 
 
-def test_two_listeners_on_one_port_are_refused() -> None:
+def test_two_listeners_on_one_port_are_rejected() -> None:
     with pytest.raises(ConfigError, match=r"--api and --ops-listen are both 127\.0\.0\.1:8400"):
         configured({"ops_listen": "127.0.0.1:8400"})
 
 
 def test_members_are_sorted_and_unique() -> None:
     assert [member.name for member in parse_members(tuple(reversed(MEMBERS)))] == ["n1", "n2", "n3"]
-    for twice in (
+    for duplicated in (
         "n1=127.0.0.1:9,http://127.0.0.1:10",
         "n9=127.0.0.1:8401,http://127.0.0.1:10",
         "n9=127.0.0.1:9,http://127.0.0.1:8400",
     ):
         with pytest.raises(ConfigError, match="twice"):
-            parse_members((*MEMBERS, twice))
+            parse_members((*MEMBERS, duplicated))
 
 
 @pytest.mark.parametrize(
@@ -413,7 +418,7 @@ def test_members_are_sorted_and_unique() -> None:
         "n1=h..h:1,http://h",
     ],
 )
-def test_a_malformed_member_is_refused(text: str) -> None:
+def test_a_malformed_member_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="--member must be"):
         parse_members([text])
 
@@ -427,14 +432,14 @@ def test_a_malformed_member_is_refused(text: str) -> None:
         ("1.2.3.4:65535", ("1.2.3.4", 65535)),
     ],
 )
-def test_addresses(text: str, address: tuple[str, int]) -> None:
+def test_addresses_are_parsed(text: str, address: tuple[str, int]) -> None:
     assert parse_address(text) == address
 
 
 @pytest.mark.parametrize(
     "text", ["h", "h:", "h:0", "h:65536", "::1:80", "h:-1", "h:١", "http://h:1", "a b:1"]
 )
-def test_malformed_addresses(text: str) -> None:
+def test_malformed_addresses_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_address(text)
 
@@ -466,7 +471,7 @@ def test_sizes_take_binary_units() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "message"),
     [
         ({"tls_cert": "n1.pem"}, "--tls-cert and --tls-key must be set together"),
         ({"tls_key": "n1.key"}, "--tls-cert and --tls-key must be set together"),
@@ -475,8 +480,8 @@ def test_sizes_take_binary_units() -> None:
         ({"peer_tls_ca": "ca.pem"}, "and --peer-tls-ca must be set together"),
     ],
 )
-def test_incomplete_tls_settings_are_rejected(given: dict[str, str], said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_incomplete_tls_settings_are_rejected(given: dict[str, str], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         configured(dict(given))
 
 
@@ -517,7 +522,7 @@ def test_invalid_bootstrap_token_is_rejected_without_echoing_it(tmp_path: Path) 
         configured({"bootstrap_token_file": str(tmp_path / "nothing")})
 
 
-def test_a_bootstrap_token_in_a_configuration_file_is_refused(tmp_path: Path) -> None:
+def test_a_bootstrap_token_in_a_configuration_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text(f'bootstrap_token = "{TOKEN}"\n')
     with pytest.raises(ConfigError, match="does not belong in a configuration file") as refused:

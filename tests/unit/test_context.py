@@ -19,16 +19,18 @@ def home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 def test_a_stored_cluster_is_used_until_another_one_is_named(home: Path, tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("secret")
-    with node(written()) as one, node(written()) as two:
-        assert run("context", "add", "one", "--endpoints", one.url, "--token-file", str(token)).exit_code == 0
-        assert run("context", "add", "two", "--endpoints", two.url).exit_code == 0
+    with node(written()) as first, node(written()) as second:
+        assert (
+            run("context", "add", "one", "--endpoints", first.url, "--token-file", str(token)).exit_code == 0
+        )
+        assert run("context", "add", "two", "--endpoints", second.url).exit_code == 0
         assert run("kv", "put", "k", "v").exit_code == 0
         assert run("kv", "put", "k", "v", "--context", "two").exit_code == 0
         assert run("context", "use", "two").exit_code == 0
         assert run("kv", "put", "k", "v").exit_code == 0
-        assert [len(fake.requests) for fake in (one, two)] == [1, 2]
-        assert one.requests[0].headers["authorization"] == "Bearer secret"
-        assert "authorization" not in two.requests[0].headers
+        assert [len(fake.requests) for fake in (first, second)] == [1, 2]
+        assert first.requests[0].headers["authorization"] == "Bearer secret"
+        assert "authorization" not in second.requests[0].headers
     file = home / "raftkv" / "contexts.json"
     assert (file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (0o600, 0o700)
 

@@ -176,7 +176,7 @@ def test_stock_installs_a_snapshot_that_is_older_than_its_state(
     assert (stock.node.raftLastApplied, stock.log[-1][1]) == (3, 3), "stock loses six applied entries"
 
 
-# --- 6: whose responses count ----------------------------------------------------------------------
+# --- 6: which responses count ----------------------------------------------------------------------
 
 
 def test_acknowledgement_of_another_term_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,15 +205,15 @@ def test_acknowledgement_beyond_the_leaders_log_is_dropped() -> None:
 
 def test_a_voter_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Row 6: in a cluster of five, one peer's vote that arrives twice is not a majority."""
-    five = ("n2", "n3", "n4", "n5")
-    stock = StockNode(monkeypatch, peers=five)
+    peers = ("n2", "n3", "n4", "n5")
+    stock = StockNode(monkeypatch, peers=peers)
     stock.clock.now += 2
     stock.tick()
     for _ in range(2):
         stock.receive("n2", {"type": "response_vote", "term": 1})
     assert stock.node._isLeader(), "stock counts messages, not voters"
 
-    ours = Bench(voters=("n1", *five))
+    ours = Bench(voters=("n1", *peers))
     ours.core.campaign()
     for _ in range(3):
         ours.receive("n2", VoteReply(1, True))
@@ -226,8 +226,10 @@ def test_a_voter_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_responses_from_non_members_and_learners_do_not_count(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Row 6: stock counts the votes of any node that connected as read-only. The transport decides who may
-    connect (`check_admission`), because a leader may be newer than this node's log.
+    """Row 6: stock counts the votes of any node that connected as read-only.
+
+    The transport decides who may connect (`check_admission`), because a leader may be newer than this node's
+    log.
     """
     stock = StockNode(monkeypatch)
     stock.clock.now += 2.0
@@ -321,8 +323,9 @@ def test_leader_counts_itself_only_after_its_own_sync(monkeypatch: pytest.Monkey
 
 
 def test_the_leaders_own_disk_is_among_the_majority() -> None:
-    """Two followers would be a majority. The guarantee is stronger, so that the responding node can always
-    serve what it acknowledged.
+    """Two followers would be a majority, but the guarantee is stronger.
+
+    The responding node can then always serve what it acknowledged.
     """
     ours = Bench(log=MemoryLog(automatic=False))
     ours.lead()
@@ -370,7 +373,7 @@ def test_commit_index_beyond_the_log_is_not_trusted(monkeypatch: pytest.MonkeyPa
     del journal
     stock = StockNode(monkeypatch, journalFile=path)
     stock.lead()
-    assert stock.node.raftCommitIndex == 50, "whatever it appends next counts as committed at once"
+    assert stock.node.raftCommitIndex == 50, "its next entry immediately counts as committed"
     stock.node.destroy()
 
     log = MemoryLog()
@@ -382,7 +385,7 @@ def test_commit_index_beyond_the_log_is_not_trusted(monkeypatch: pytest.MonkeyPa
 # --- 9: membership -----------------------------------------------------------------------------------
 
 
-def test_membership_is_not_changed_behind_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_membership_change_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Row 9: stock means to allow one change in flight, and takes three at once."""
     stock = StockNode(monkeypatch, dynamicMembershipChange=True)
     stock.lead()
@@ -403,7 +406,7 @@ def test_membership_is_not_changed_behind_the_cluster(monkeypatch: pytest.Monkey
 # --- 10, 11: applying, unpickling ------------------------------------------------------------------
 
 
-def test_raising_apply_stops_instead_of_repeating(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_in_apply_stops_the_node_instead_of_repeating(monkeypatch: pytest.MonkeyPatch) -> None:
     """Row 10: stock silently retries the same entry on every tick."""
     stock = StockNode(monkeypatch)
     stock.receive("n2", stock_append(1, (1, 0), (b"\x00not a pickle", 2, 1), commit=2))
@@ -489,7 +492,7 @@ def test_entries_near_a_multiple_of_64_kib_arrive(monkeypatch: pytest.MonkeyPatc
 # --- 13: latency -----------------------------------------------------------------------------------
 
 
-def test_entries_and_commits_are_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_and_commits_are_sent_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     """Row 13: stock waits up to a heartbeat to send, and as long again to announce the commit."""
     stock = StockNode(monkeypatch)
     stock.lead()
@@ -544,7 +547,7 @@ def test_commit_applies_only_if_the_log_has_that_entry() -> None:
     assert ours.core.commit_index == 2
 
 
-def test_a_deposed_leaders_commit_is_refused() -> None:
+def test_a_deposed_leaders_commit_is_rejected() -> None:
     ours = Bench()
     ours.receive("n2", AppendEntries(1, 1, 1, 0, 1, (Entry(1, X),)))
     ours.receive("n3", Heartbeat(2, 1))
@@ -583,7 +586,7 @@ def test_leader_without_majority_steps_down_within_an_election_timeout(
     assert not ours.core.is_leader
 
 
-def test_leader_with_one_live_follower_of_two_stays() -> None:
+def test_a_leader_with_one_live_follower_of_two_keeps_leading() -> None:
     ours = Bench()
     ours.lead()
     for _ in range(100):
@@ -614,7 +617,7 @@ def test_only_a_sole_voter_campaigns_at_its_first_tick() -> None:
     assert one_of_two.core.role == "follower"
 
 
-def test_no_pre_vote_while_the_leader_is_heard() -> None:
+def test_no_pre_vote_is_granted_while_the_leader_is_alive() -> None:
     ours = Bench()
     ours.receive("n2", append(1, (1, 0)))
     assert ours.receive("n3", PreVote(2, 9, 9)) == [PreVoteReply(2, False, 1)]
@@ -623,7 +626,7 @@ def test_no_pre_vote_while_the_leader_is_heard() -> None:
     assert ours.core.term == 1, "a pre-vote changes nothing"
 
 
-def test_transfer_campaigns_at_once_and_only_for_the_leader() -> None:
+def test_only_the_leader_can_trigger_an_immediate_campaign() -> None:
     ours = Bench()
     ours.receive("n2", append(1, (1, 0)))
     ours.receive("n3", TimeoutNow(1))

@@ -39,12 +39,12 @@ def poll_twice(credentials: Credentials) -> Loaded | ConfigError | None:
     return credentials.poll()
 
 
-# --- at start ---------------------------------------------------------------------------------------------
+# --- At startup -------------------------------------------------------------------------------------------
 
 
-def broken(what: str, files: PeerFiles, certificates: Certificates) -> None:
+def break_files(defect: str, files: PeerFiles, certificates: Certificates) -> None:
     """Makes the files invalid in one way."""
-    match what:
+    match defect:
         case "no certificate":
             files.cert.unlink()
         case "no key":
@@ -63,13 +63,13 @@ def broken(what: str, files: PeerFiles, certificates: Certificates) -> None:
         case "another's key":
             files.key.write_bytes(certificates.authority.node(NAME).key)
         case "another's certificate":
-            put(files, certificates.authority.node("n3"))
+            install_pair(files, certificates.authority.node("n3"))
         case "a client's certificate":
-            put(files, certificates.authority.client())
+            install_pair(files, certificates.authority.client())
         case "a certificate of another CA":
-            put(files, certificates.other_authority.node(NAME))
+            install_pair(files, certificates.other_authority.node(NAME))
         case "a certificate for servers alone":
-            put(files, certificates.server_only(NAME))
+            install_pair(files, certificates.server_only(NAME))
         case "an encrypted key":
             openssl = shutil.which("openssl")
             if openssl is None:
@@ -79,7 +79,7 @@ def broken(what: str, files: PeerFiles, certificates: Certificates) -> None:
             os.replace(f"{files.key}.new", files.key)
 
 
-def put(files: PeerFiles, pair: Pair) -> None:
+def install_pair(files: PeerFiles, pair: Pair) -> None:
     files.cert.write_bytes(pair.certificate)
     files.key.write_bytes(pair.key)
 
@@ -101,27 +101,27 @@ BROKEN = {
 }
 
 
-@pytest.mark.parametrize("what", BROKEN)
+@pytest.mark.parametrize("defect", BROKEN)
 def test_node_does_not_start_with_invalid_files(
-    what: str, files: PeerFiles, certificates: Certificates
+    defect: str, files: PeerFiles, certificates: Certificates
 ) -> None:
-    broken(what, files, certificates)
-    with pytest.raises(ConfigError, match=BROKEN[what]):
+    break_files(defect, files, certificates)
+    with pytest.raises(ConfigError, match=BROKEN[defect]):
         Credentials("peer", files)
 
 
-@pytest.mark.parametrize("what", BROKEN)
+@pytest.mark.parametrize("defect", BROKEN)
 def test_old_files_stay_in_use_while_the_new_ones_are_invalid(
-    what: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
+    defect: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     credentials = Credentials("peer", files)
     server, client = credentials.server, credentials.client
-    broken(what, files, certificates)
+    break_files(defect, files, certificates)
     outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     credentials.take(outcome)
     assert (credentials.server, credentials.client) == (server, client)
-    assert BROKEN[what] in credentials.problem
+    assert BROKEN[defect] in credentials.problem
     assert any(
         record.levelname == "ERROR" and "tls_reload_failed" in record.message for record in caplog.records
     )
@@ -143,12 +143,12 @@ def test_expired_certificate_is_reported_but_does_not_prevent_startup(
 def test_slow_clock_does_not_prevent_startup(
     files: PeerFiles, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put(files, early(certificates, monkeypatch))
+    install_pair(files, not_yet_valid_pair(certificates, monkeypatch))
     Credentials("peer", files)
     Credentials("api", ApiFiles(files.cert, files.key, certificates.ca, certificates.ca))
 
 
-def early(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> Pair:
+def not_yet_valid_pair(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> Pair:
     """Returns a node's key pair that becomes valid in two days."""
     with monkeypatch.context() as patched:
         patched.setattr(certificate_authority, "SKEW", -timedelta(days=2))
@@ -156,15 +156,15 @@ def early(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> Pair:
 
 
 @pytest.mark.parametrize(
-    ("lasts", "left", "soon"),
+    ("lifetime_days", "days_left", "warns"),
     [(365, 15, False), (365, 13, True), (6, 3, False), (6, 1, True), (365, -1, True)],
 )
 def test_expiry_warning_starts_at_two_weeks_or_a_quarter_of_the_lifetime(
-    lasts: float, left: float, soon: bool
+    lifetime_days: float, days_left: float, warns: bool
 ) -> None:
     """Short-lived certificates are renewed automatically; their normal state must not raise an alarm."""
-    ends = datetime.now(UTC) + timedelta(days=left)
-    assert Certificate("api", "", (), ends - timedelta(days=lasts), ends).expires_soon() == soon
+    expiry = datetime.now(UTC) + timedelta(days=days_left)
+    assert Certificate("api", "", (), expiry - timedelta(days=lifetime_days), expiry).expires_soon() == warns
 
 
 def test_upcoming_expiry_is_logged_once_a_day(
@@ -178,7 +178,7 @@ def test_upcoming_expiry_is_logged_once_a_day(
     assert [record.levelname for record in caplog.records] == ["WARNING", "WARNING"]
 
 
-# --- when they change -------------------------------------------------------------------------------------
+# --- Reloading --------------------------------------------------------------------------------------------
 
 
 def test_new_key_pair_is_loaded_into_new_contexts(files: PeerFiles, certificates: Certificates) -> None:
@@ -201,7 +201,7 @@ def test_expired_certificate_does_not_replace_a_valid_one(
     files: PeerFiles, certificates: Certificates
 ) -> None:
     credentials = Credentials("peer", files)
-    put(files, certificates.authority.node(NAME, days=-1))
+    install_pair(files, certificates.authority.node(NAME, days=-1))
     outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     assert "expired" in str(outcome)
@@ -212,18 +212,18 @@ def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(
 ) -> None:
     """The CA's clock may be ahead of this node's. The files do not change again."""
     credentials = Credentials("peer", files)
-    put(files, early(certificates, monkeypatch))
+    install_pair(files, not_yet_valid_pair(certificates, monkeypatch))
     outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     assert "not valid before" in str(outcome)
     assert credentials.poll() is None
 
-    class Later(datetime):
+    class FutureDatetime(datetime):
         @classmethod
         def now(cls, tz: tzinfo | None = None) -> datetime:  # type: ignore[override]
             return datetime.now(tz) + timedelta(days=2)
 
-    monkeypatch.setattr("raftkv.net.tls.credentials.datetime", Later)
+    monkeypatch.setattr("raftkv.net.tls.credentials.datetime", FutureDatetime)
     assert isinstance(credentials.poll(), Loaded)
     assert credentials.poll() is None
 
@@ -245,22 +245,23 @@ def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
     outcome = poll_twice(credentials)
     assert isinstance(outcome, Loaded)
     credentials.take(outcome)
-    put(files, certificates.authority.node(NAME, days=-1))
+    install_pair(files, certificates.authority.node(NAME, days=-1))
     assert "expired" in str(poll_twice(credentials))
 
 
-@pytest.mark.parametrize("what", ["server-only", "for another host"])
+@pytest.mark.parametrize("defect", ["server-only", "for another host"])
 def test_certificate_that_peers_reject_does_not_replace_an_accepted_one(
-    what: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
+    defect: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Forwarding would fail. A single node may have such a certificate, because public CAs sign for server
-    use only.
+    """Forwarding would fail with it.
+
+    A single node may have such a certificate, because public CAs sign for server use only.
     """
     api = ApiFiles(files.cert, files.key, certificates.ca, certificates.ca, "127.0.0.1")
     credentials = Credentials("api", api)
     assert not caplog.records
-    alone, other = certificates.server_only(NAME), certificates.authority.node(NAME, ["10.0.0.1"])
-    put(files, alone if what == "server-only" else other)
+    server_only, other = certificates.server_only(NAME), certificates.authority.node(NAME, ["10.0.0.1"])
+    install_pair(files, server_only if defect == "server-only" else other)
     assert "would be refused by a node with" in str(poll_twice(credentials))
     Credentials("api", api)
     assert "certificate_refused use=api" in caplog.text
@@ -268,12 +269,12 @@ def test_certificate_that_peers_reject_does_not_replace_an_accepted_one(
 
 def test_repaired_file_is_loaded_and_clears_the_problem(files: PeerFiles, certificates: Certificates) -> None:
     credentials = Credentials("peer", files)
-    good = files.key.read_bytes()
+    valid = files.key.read_bytes()
     files.key.write_text("")
     outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     credentials.take(outcome)
-    files.key.write_bytes(good)
+    files.key.write_bytes(valid)
     repaired = poll_twice(credentials)
     assert isinstance(repaired, Loaded)
     credentials.take(repaired)
@@ -302,7 +303,7 @@ def test_watcher_reloads_changes_and_checks_immediately_on_request(
         watcher = Watcher([credentials], poll_seconds=3600)  # only the explicit request can trigger it
         watcher.start()
         try:
-            put(files, certificates.authority.node(NAME))
+            install_pair(files, certificates.authority.node(NAME))
             watcher.poll_now()
             async with asyncio.timeout(60):
                 while not credentials.reloads:  # noqa: ASYNC110 a thread's doing
@@ -317,7 +318,7 @@ def test_watcher_reloads_changes_and_checks_immediately_on_request(
 
 
 @pytest.mark.parametrize(
-    ("names", "right"),
+    ("names", "matches"),
     [
         (("n1",), True),
         (("n1.raftkv",), True),
@@ -331,8 +332,8 @@ def test_watcher_reloads_changes_and_checks_immediately_on_request(
         ((), False),
     ],
 )
-def test_member_name_must_match_exactly(names: tuple[str, ...], right: bool) -> None:
-    assert names_member(names, "n1") is right
+def test_member_name_must_match_exactly(names: tuple[str, ...], matches: bool) -> None:
+    assert names_member(names, "n1") is matches
 
 
 def test_members_require_tls_1_3(files: PeerFiles) -> None:

@@ -19,7 +19,7 @@ STORIES = sorted((ROOT / "tests" / "stories").glob("*.md"))
 PACKAGES = [path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py") if path.parent.name != "tls"]
 TROUBLESHOOTING = (ROOT / "docs" / "troubleshooting.md").read_text()
 GUARANTEES = (ROOT / "docs" / "guarantees.md").read_text()
-READING = (ROOT / "docs" / "reading-a-node.md").read_text()
+READING_A_NODE = (ROOT / "docs" / "reading-a-node.md").read_text()
 
 
 def handshake_refusals() -> set[str]:
@@ -91,7 +91,7 @@ def log_events() -> set[str]:
 def test_reading_a_node_explains_every_event_in_the_log() -> None:
     events = log_events()
     assert "role_changed" in events
-    assert {event for event in events if f"`{event}`" not in READING} == set()
+    assert {event for event in events if f"`{event}`" not in READING_A_NODE} == set()
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -103,14 +103,16 @@ def test_each_package_has_a_page_that_names_its_files(package: str) -> None:
     assert "**The problem.**" in page
     assert len(page.splitlines()) <= 40
     named = re.findall(r"[\w/]+\.py\b", page)
-    assert [name for name in named if not any((at / name).exists() for at in (folder, folder.parent))] == []
+    assert [
+        name for name in named if not any((base / name).exists() for base in (folder, folder.parent))
+    ] == []
 
 
 def test_every_test_cited_by_the_guarantees_exists() -> None:
     named = re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", GUARANTEES)
     assert len(named) > 10
     for file, function in named:
-        assert (ROOT / file).is_file(), f"{file} is named in docs/guarantees.md and not there"
+        assert (ROOT / file).is_file(), f"{file} is cited in docs/guarantees.md but does not exist"
         if function:
             defined = re.search(rf"^(async )?def {function}\(", (ROOT / file).read_text(), re.MULTILINE)
             assert defined, f"{file} has no {function}, which docs/guarantees.md names"

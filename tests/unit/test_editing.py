@@ -70,16 +70,16 @@ def test_an_unchanged_value_is_not_written(monkeypatch: pytest.MonkeyPatch, draf
     assert list(drafts.iterdir()) == []
 
 
-@pytest.mark.parametrize(("editor", "left"), [("false", 0), ("sed -i 's/old/new/;$q1'", 1)])
+@pytest.mark.parametrize(("editor", "drafts_left"), [("false", 0), ("sed -i 's/old/new/;$q1'", 1)])
 def test_failed_editor_leaves_only_what_was_typed(
-    editor: str, left: int, monkeypatch: pytest.MonkeyPatch, drafts: Path
+    editor: str, drafts_left: int, monkeypatch: pytest.MonkeyPatch, drafts: Path
 ) -> None:
     edit_with(monkeypatch, editor)
     with node(stored("old")) as fake:
         result = on(fake, "kv", "edit", "k")
         assert (result.exit_code, len(fake.requests)) == (1, 1)
     saved = list(drafts.iterdir())
-    assert len(saved) == left
+    assert len(saved) == drafts_left
     assert all(str(draft) in result.stderr for draft in saved)
 
 

@@ -80,8 +80,8 @@ def test_every_byte_and_the_name_are_authenticated() -> None:
     memory = MemoryBucket()
     encrypted(memory).write([("a", b"content")])
     stored = memory.objects["a"]
-    for at in range(len(stored)):
-        memory.objects["a"] = stored[:at] + bytes([stored[at] ^ 1]) + stored[at + 1 :]
+    for offset in range(len(stored)):
+        memory.objects["a"] = stored[:offset] + bytes([stored[offset] ^ 1]) + stored[offset + 1 :]
         with pytest.raises((SnapshotDamaged, StoreUnavailable)):
             encrypted(memory).read("a")
     memory.objects["b"] = stored
@@ -103,7 +103,7 @@ def test_tampered_register_reads_as_empty_and_can_be_replaced() -> None:
 # --- keys ------------------------------------------------------------------------------------------------
 
 
-def refusal(bucket: UnencryptedBucket) -> StoreUnavailable:
+def rejection_reason(bucket: UnencryptedBucket) -> StoreUnavailable:
     """Returns why a node and a restore reject the store. Nothing is written."""
     before = dict(bucket._bucket.objects)  # type: ignore[attr-defined]
     with pytest.raises(StoreUnavailable) as caught:
@@ -122,16 +122,16 @@ def test_error_names_the_missing_key(tmp_path: Path, lost: tuple[str, ...]) -> N
     source.publish(5)
     for name in lost:
         del memory.objects[name]
-    without = refusal(UnencryptedBucket(memory))
+    without = rejection_reason(UnencryptedBucket(memory))
     assert "is encrypted: give its key with --backup-key-file FILE or RAFTKV_BACKUP_KEY" in str(without)
-    other = refusal(encrypted(memory, NEW_KEY))
-    assert "encrypted with another backup key: add that one to --backup-key-file" in str(other)
+    second = rejection_reason(encrypted(memory, NEW_KEY))
+    assert "encrypted with another backup key: add that one to --backup-key-file" in str(second)
 
 
 def test_unencrypted_store_receives_no_encrypted_objects(tmp_path: Path) -> None:
     source = Source(tmp_path)
     source.archive(9)
-    assert "is not encrypted, but a backup key is set" in str(refusal(encrypted(source.memory)))
+    assert "is not encrypted, but a backup key is set" in str(rejection_reason(encrypted(source.memory)))
 
 
 def test_the_command_for_a_new_store_names_the_key() -> None:
@@ -168,11 +168,11 @@ class _Versions(dict[str, bytes]):
     def __init__(self) -> None:
         super().__init__()
         self.past: list[dict[str, bytes]] = []
-        self.of: dict[str, list[bytes]] = defaultdict(list)
+        self.by_name: dict[str, list[bytes]] = defaultdict(list)
 
     def __setitem__(self, name: str, data: bytes) -> None:
         super().__setitem__(name, data)
-        self.of[name].append(data)
+        self.by_name[name].append(data)
         self.past.append(dict(self))
 
     def __repr__(self) -> str:  # hypothesis shows a test's arguments
@@ -211,24 +211,25 @@ position = st.integers(0, 1 << 20)
 def test_hostile_store_yields_the_correct_state_or_none(
     written: tuple[Source, _Versions], attacks: list[tuple[str, int, int]]
 ) -> None:
-    """The newest state may be stale, because a store can hide later objects. A state requested by index or
-    time is exact.
+    """The newest state may be stale, because a store can hide later objects.
+
+    A state requested by index or time is exact.
     """
     source, versions = written
     memory = MemoryBucket()
     memory.objects = objects = dict(versions)
-    for attack, one, other in attacks:
+    for attack, first, other in attacks:
         names = sorted(objects)
         if not names:
             break
-        name, second = names[one % len(names)], names[other % len(names)]
+        name, second = names[first % len(names)], names[other % len(names)]
         data = objects[name]
-        at = other % max(len(data), 1)
+        offset = other % max(len(data), 1)
         match attack:
             case "flip" if data:
-                objects[name] = data[:at] + bytes([data[at] ^ 1 << one % 8]) + data[at + 1 :]
+                objects[name] = data[:offset] + bytes([data[offset] ^ 1 << first % 8]) + data[offset + 1 :]
             case "cut":
-                objects[name] = data[:at]
+                objects[name] = data[:offset]
             case "delete":
                 del objects[name]
             case "replace":
@@ -236,7 +237,7 @@ def test_hostile_store_yields_the_correct_state_or_none(
             case "exchange":
                 objects[name], objects[second] = objects[second], data
             case "replay":
-                objects[name] = versions.of[name][other % len(versions.of[name])]
+                objects[name] = versions.by_name[name][other % len(versions.by_name[name])]
             case "go back":
                 memory.objects = objects = dict(versions.past[other % len(versions.past)])
     store = BackupStore(encrypted(memory), source.store._clock)
@@ -257,7 +258,7 @@ def test_hostile_store_yields_the_correct_state_or_none(
 
 def test_nothing_can_be_read_without_a_key(written: tuple[Source, _Versions]) -> None:
     _, versions = written
-    stored = b"".join(data for contents in versions.of.values() for data in contents)
+    stored = b"".join(data for contents in versions.by_name.values() for data in contents)
     assert len(stored) > 10_000
     for word in (b"key/", b"last", b"cluster", b"\x28\xb5\x2f\xfd"):  # the last is zstd's magic number
         assert word not in stored

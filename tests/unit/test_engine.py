@@ -59,7 +59,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Node:
-    """One engine with its ports: jobs wait in `jobs` until the bench runs them, messages in `outbox`."""
+    """An engine with fake ports. Jobs wait in `jobs` until the bench runs them, and messages in `outbox`."""
 
     def __init__(self, bench: Trio, name: str, instance: str) -> None:
         self.bench = bench
@@ -95,8 +95,8 @@ class Node:
     def send(self, peer: str, message: Message) -> None:
         self.outbox.append((peer, message))
 
-    def run(self, lane: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        self.jobs.append((lane, job, done))
+    def run(self, lane: str, job: Callable[[], Any], callback: Callable[[Any], None]) -> None:
+        self.jobs.append((lane, job, callback))
 
     def soon(self, callback: Callable[[], None]) -> None:
         self.later.append(callback)
@@ -112,12 +112,12 @@ class Node:
             worked = True
         for job in [job for job in self.jobs if job[0] not in self.held_lanes]:
             self.jobs.remove(job)
-            _, act, done = job
+            _, work, callback = job
             try:
-                result = act()
+                result = work()
             except Exception as error:  # noqa: BLE001 as the real door hands it over
                 result = error
-            done(result)
+            callback(result)
             worked = True
         return worked
 
@@ -192,7 +192,7 @@ class Trio:
                     worked = True
             if not worked:
                 return
-        raise AssertionError("the three never came to rest")
+        raise AssertionError("the cluster did not settle")
 
     def wait(self, seconds: float) -> None:
         end = self.clock.now + seconds
@@ -208,7 +208,7 @@ class Trio:
             leaders = [node for node in self.nodes.values() if node.engine.core.leading]
             if leaders:
                 return leaders[0]
-        raise AssertionError("nobody was elected in 4 s of virtual time")
+        raise AssertionError("no leader was elected in 4 s of virtual time")
 
     def follower_of(self, leader: Node) -> Node:
         return next(node for node in self.nodes.values() if node is not leader)
@@ -238,13 +238,13 @@ def test_write_waits_for_a_majority_of_disks(trio: Trio) -> None:
     """Row 7: it waits for the leader's disk and for a follower's."""
     leader = trio.elect()
     followers = [node for node in trio.nodes.values() if node is not leader]
-    for late in ([leader], followers):
-        for node in late:
+    for delayed in ([leader], followers):
+        for node in delayed:
             node.held_lanes = {"journal"}
         outcome = leader.put(b"a")
         trio.settle()
         assert outcome == []
-        late[0].held_lanes = set()
+        delayed[0].held_lanes = set()
         trio.settle()
         assert isinstance(applied(outcome).result, Written)
 
@@ -280,11 +280,11 @@ def test_commands_that_arrive_during_a_sync_share_one_entry(trio: Trio) -> None:
 def test_atomic_batch_shares_an_entry_with_other_commands(trio: Trio) -> None:
     leader = trio.elect()
     before = leader.put(b"before")
-    several: list[Any] = []
-    leader.engine.propose([encode(Put(b"%d" % number, b"v")) for number in range(3)], several.append)
+    batch_outcomes: list[Any] = []
+    leader.engine.propose([encode(Put(b"%d" % number, b"v")) for number in range(3)], batch_outcomes.append)
     after = leader.put(b"after")
     trio.settle()
-    (results,) = several
+    (results,) = batch_outcomes
     assert [outcome.result for outcome in results] == [
         Written(2 + number, created=True) for number in range(3)
     ]
@@ -308,7 +308,7 @@ def test_batched_commands_count_individually_toward_limits(
         leader.put(b"one too many")
     trio.settle()
     assert [len(results) for results in outcomes] == [3, 3, 5]
-    assert len({results[0].index for results in outcomes}) == 3, "each was an entry of its own"
+    assert len({results[0].index for results in outcomes}) == 3, "each batch must have its own entry"
     assert leader.engine.proposals.outstanding == 0
 
 
@@ -420,14 +420,14 @@ def test_unconfirmed_read_times_out_once(trio: Trio) -> None:
     assert len(outcome) == 1
 
 
-def test_follower_refuses_writes_and_names_the_leader(trio: Trio) -> None:
+def test_follower_rejects_writes_and_names_the_leader(trio: Trio) -> None:
     leader = trio.elect()
     with pytest.raises(NotLeader) as raised:
         trio.follower_of(leader).put(b"a")
     assert raised.value.leader_url == f"http://{leader.name}:2"
 
 
-def test_no_leader_refuses_at_once(trio: Trio) -> None:
+def test_a_write_is_rejected_immediately_without_a_leader(trio: Trio) -> None:
     """Row 14: stock queues writes for a future leader."""
     with pytest.raises(NoLeader):
         trio.nodes["n1"].put(b"a")
@@ -464,13 +464,15 @@ def test_reelected_leader_completes_its_earlier_proposals(trio: Trio) -> None:
         lost.append(leader.put(b"lost %d" % number))
         trio.settle()  # so that each gets its own entry
     trio.wait(3)
-    between = next(node for node in trio.nodes.values() if node.engine.core.leading and node is not leader)
+    intermediate = next(
+        node for node in trio.nodes.values() if node.engine.core.leading and node is not leader
+    )
     trio.cut = set()
     trio.wait(0.2)
-    assert between.engine.transfer_leadership(leader.name)
+    assert intermediate.engine.transfer_leadership(leader.name)
     trio.wait(0.1)
     assert leader.engine.core.leading
-    assert sum(map(len, lost)) < len(lost), "some wait at indexes that the log has not reached again"
+    assert sum(map(len, lost)) < len(lost), "some proposals must wait at indexes beyond the log's end"
     kept = [leader.put(b"kept %d" % number) for number in range(3)]
     trio.settle()
     for number in range(5):
@@ -528,7 +530,7 @@ def test_follower_read_index_request_confirms_leadership(trio: Trio) -> None:
     assert [type(message) for _, _, message in trio.seen] == [ReadIndexRequest, ReadIndexReply]
 
 
-def test_a_follower_on_another_disk_confirms_nothing(trio: Trio) -> None:
+def test_a_follower_with_a_replaced_disk_confirms_no_read(trio: Trio) -> None:
     """It may have voted for a newer leader and lost that vote with its disk."""
     old = trio.elect()
     follower = trio.follower_of(old)
@@ -561,7 +563,7 @@ def test_one_round_serves_all_reads_that_came_before_it(trio: Trio) -> None:
     outcomes = [leader.read() for _ in range(50)]
     trio.settle()
     assert outcomes == [[None]] * 50
-    rounds = {m.sequence for who, _, m in trio.seen if who == leader.name and isinstance(m, Heartbeat)}
+    rounds = {m.sequence for sender, _, m in trio.seen if sender == leader.name and isinstance(m, Heartbeat)}
     assert len(rounds) == 1
     assert not any(isinstance(m, AppendEntries | AppendReply) for _, _, m in trio.seen)
 
@@ -571,9 +573,9 @@ def test_read_waits_for_its_index_to_be_applied(trio: Trio) -> None:
     follower = trio.follower_of(leader)
     outcome = follower.read()
     follower.work()
-    [(_, question)] = [(to, m) for to, m in follower.outbox if to == leader.name]
+    [(_, index_request)] = [(to, m) for to, m in follower.outbox if to == leader.name]
     follower.outbox.clear()
-    term, request = question.term, question.request  # type: ignore[union-attr]
+    term, request = index_request.term, index_request.request  # type: ignore[union-attr]
     beyond = follower.engine.core.last_applied + 1
     follower.engine.receive(leader.name, leader.instance, ReadIndexReply(term, request, beyond))
     assert outcome == []
@@ -617,7 +619,7 @@ def test_entry_that_cannot_be_applied_stops_the_node(trio: Trio) -> None:
     sent = len(follower.outbox)
     follower.engine.tick()
     follower.engine.receive(leader.name, leader.instance, message)
-    assert len(follower.outbox) == sent, "a stopped engine says nothing more"
+    assert len(follower.outbox) == sent, "a stopped engine must send nothing"
 
 
 def test_failed_sync_stops_the_node_before_anything_is_sent(trio: Trio) -> None:
@@ -626,16 +628,17 @@ def test_failed_sync_stops_the_node_before_anything_is_sent(trio: Trio) -> None:
     follower.held_lanes = {"journal"}
     leader.put(b"a")
     trio.settle()
-    [(_, _, done)] = [job for job in follower.jobs if job[0] == "journal"]
+    [(_, _, callback)] = [job for job in follower.jobs if job[0] == "journal"]
     follower.outbox.clear()
-    done(OSError(5, "Input/output error"))
+    callback(OSError(5, "Input/output error"))
     assert len(follower.fatals) == 1
     assert not [m for _, m in follower.outbox if isinstance(m, AppendReply)]
 
 
 def test_follower_that_lost_acknowledged_entries_stops(trio: Trio) -> None:
-    """The cause is an old copy of the data directory or a disk that lied. The follower would otherwise count
-    as caught up, and help elect a leader that lacks acknowledged writes.
+    """The cause is an old copy of the data directory, or a disk that lied about a sync.
+
+    The follower would otherwise count as caught up, and help elect a leader that lacks acknowledged writes.
     """
     leader = trio.elect()
     follower = trio.follower_of(leader)
@@ -644,17 +647,17 @@ def test_follower_that_lost_acknowledged_entries_stops(trio: Trio) -> None:
     assert applied(outcome)
     trio.reconnect()
     trio.settle()
-    assert not follower.fatals, "it has all of it"
-    trio.nodes[follower.name] = older = Node(trio, follower.name, follower.instance)
+    assert not follower.fatals, "the follower must be caught up"
+    trio.nodes[follower.name] = rolled_back = Node(trio, follower.name, follower.instance)
     leader.engine.peer_disconnected(follower.name)
     trio.reconnect()
     trio.settle()
-    [error] = older.fatals
+    [error] = rolled_back.fatals
     assert isinstance(error, JournalDamaged)
     assert "older copy" in str(error)
 
 
-def test_a_leader_whose_disk_hangs_hands_over(trio: Trio) -> None:
+def test_a_leader_with_a_hung_disk_transfers_leadership(trio: Trio) -> None:
     leader = trio.elect()
     leader.held_lanes = {"journal"}
     outcome = leader.put(b"a")
@@ -663,7 +666,7 @@ def test_a_leader_whose_disk_hangs_hands_over(trio: Trio) -> None:
     assert outcome == []
     trio.wait(1)
     assert not leader.engine.core.is_leader
-    assert isinstance(applied(outcome).result, Written), "it is on the disks of the two others"
+    assert isinstance(applied(outcome).result, Written), "the other two members have synced it"
 
 
 def test_follower_reports_a_hung_disk(trio: Trio) -> None:
@@ -679,8 +682,9 @@ def test_follower_reports_a_hung_disk(trio: Trio) -> None:
 
 
 def test_leader_keeps_leading_while_a_large_message_is_in_transit(trio: Trio) -> None:
-    """All its other messages queue behind that one. Otherwise a large value could never be written over a
-    slow link, and each attempt would depose a leader.
+    """All its other messages queue behind that one.
+
+    Otherwise a large value could never be written over a slow link, and each attempt would depose a leader.
     """
     leader = trio.elect()
     term = leader.engine.core.term
@@ -693,7 +697,7 @@ def test_leader_keeps_leading_while_a_large_message_is_in_transit(trio: Trio) ->
     assert {node.engine.core.term for node in trio.nodes.values()} == {term}
     read = leader.read()
     trio.wait(0.05)
-    assert read == [], "who has only a part of a message confirms nothing"
+    assert read == [], "a partly received message must not confirm a read"
     trio.wait(3)
     assert not leader.engine.core.is_leader
 
@@ -709,20 +713,20 @@ def test_leadership_is_not_transferred_to_an_unresponsive_member(trio: Trio) -> 
     assert other.engine.core.is_leader
 
 
-def test_draining_leader_takes_nothing_new_and_hands_over(trio: Trio) -> None:
+def test_draining_leader_rejects_new_writes_and_transfers_leadership(trio: Trio) -> None:
     leader = trio.elect()
-    taken = leader.put(b"a")
+    accepted = leader.put(b"a")
     leader.engine.draining = True
     with pytest.raises(Draining):
         leader.put(b"b")
     trio.settle()
-    assert applied(taken)
+    assert applied(accepted)
     term = leader.engine.core.term
     assert leader.engine.transfer_leadership()
     trio.settle()
     assert not leader.engine.core.is_leader
     [new] = [node for node in trio.nodes.values() if node.engine.core.leading]
-    assert new.engine.core.term == term + 1, "at once: nobody waited for a timeout"
+    assert new.engine.core.term == term + 1, "the transfer must not wait for an election timeout"
 
 
 # --- snapshots ----------------------------------------------------------------------------------------------
@@ -732,14 +736,14 @@ def leader_with_lagging_follower(shared: SharedStore | None = None) -> tuple[Tri
     """Sets up a leader whose log is compacted past a partitioned follower's position."""
     trio = Trio(CompactionLimits(log_entries_max=10), shared)
     leader = trio.elect()
-    behind = trio.follower_of(leader)
-    trio.cut = {behind.name}
+    lagging = trio.follower_of(leader)
+    trio.cut = {lagging.name}
     for number in range(40):
         leader.put(b"%d" % number)
         trio.wait(0.02)
     trio.wait(2)  # the leader keeps its entries while it may still respond
-    assert leader.engine.core.first_index > behind.engine.core.last_index
-    return trio, leader, behind
+    assert leader.engine.core.first_index > lagging.engine.core.last_index
+    return trio, leader, lagging
 
 
 def test_log_stays_bounded_behind_snapshots() -> None:
@@ -752,15 +756,15 @@ def test_members_stagger_their_snapshots() -> None:
     """If all took them at once, every write would wait for a busy machine."""
     trio = Trio(CompactionLimits(log_entries_max=60))
     leader = trio.elect()
-    when: list[set[int]] = [set() for _ in trio.nodes]
+    snapshot_times: list[set[int]] = [set() for _ in trio.nodes]
     for number in range(300):
         leader.put(b"k")
         trio.wait(0.02)
-        for moments, node in zip(when, trio.nodes.values(), strict=True):
-            if node.engine.compaction.snapshots_taken > len(moments):
-                moments.add(number)
-    assert all(len(moments) >= 5 for moments in when)
-    assert len(set.intersection(*when)) <= 1
+        for times, node in zip(snapshot_times, trio.nodes.values(), strict=True):
+            if node.engine.compaction.snapshots_taken > len(times):
+                times.add(number)
+    assert all(len(times) >= 5 for times in snapshot_times)
+    assert len(set.intersection(*snapshot_times)) <= 1
 
 
 def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
@@ -790,21 +794,21 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
 
 
 def test_far_behind_follower_takes_the_snapshot() -> None:
-    trio, leader, behind = leader_with_lagging_follower()
+    trio, leader, lagging = leader_with_lagging_follower()
     trio.reconnect()
     trio.wait(1)
-    assert behind.engine.machine.keys == 40
-    assert any(isinstance(m, SnapshotOffer) for _, to, m in trio.seen if to == behind.name)
+    assert lagging.engine.machine.keys == 40
+    assert any(isinstance(m, SnapshotOffer) for _, to, m in trio.seen if to == lagging.name)
     outcome = leader.put(b"after")
     trio.settle()
     assert applied(outcome)
-    assert behind.engine.machine.keys == 41
+    assert lagging.engine.machine.keys == 41
 
 
 def test_corrupt_part_is_rejected_and_fetched_again() -> None:
     """Row 5: data that does not match its manifest is neither installed nor acknowledged."""
-    trio, _, behind = leader_with_lagging_follower()
-    genuine = behind.engine.receive
+    trio, _, lagging = leader_with_lagging_follower()
+    original = lagging.engine.receive
     damaged = 0
 
     def receive(peer: str, instance: str, message: Message) -> None:
@@ -812,23 +816,24 @@ def test_corrupt_part_is_rejected_and_fetched_again() -> None:
         if isinstance(message, SnapshotPart) and damaged < 2:
             damaged += 1
             message = SnapshotPart(message.snapshot, message.chunk, message.offset, bytes(len(message.data)))
-        genuine(peer, instance, message)
+        original(peer, instance, message)
 
-    behind.engine.receive = receive  # type: ignore[method-assign]
+    lagging.engine.receive = receive  # type: ignore[method-assign]
     trio.reconnect()
     trio.wait(0.5)
     assert damaged == 1
-    assert behind.engine.machine.keys == 0
+    assert lagging.engine.machine.keys == 0
     trio.wait(3)
     assert damaged == 2
-    assert behind.engine.machine.keys == 40
+    assert lagging.engine.machine.keys == 40
 
 
 def test_slow_follower_catches_up_under_continuous_writes() -> None:
-    """The leader takes several snapshots while the follower fetches one. The follower needs all of the first,
-    and then the log after it.
+    """The leader takes several snapshots while the follower fetches one.
+
+    The follower needs all of the first, and then the log after it.
     """
-    trio, leader, behind = leader_with_lagging_follower()
+    trio, leader, lagging = leader_with_lagging_follower()
     leader.held_lanes = {"snapshot-read"}
     trio.reconnect()
     count_before = leader.engine.compaction.snapshots_taken
@@ -838,33 +843,34 @@ def test_slow_follower_catches_up_under_continuous_writes() -> None:
     assert leader.engine.compaction.snapshots_taken > count_before + 3
     leader.held_lanes = set()
     trio.wait(2)
-    assert behind.engine.machine.keys == 100
-    assert behind.engine.catch_up.installed == 1
-    assert len({message.snapshot for message in parts_for(trio, behind)}) == 1
+    assert lagging.engine.machine.keys == 100
+    assert lagging.engine.catch_up.installed == 1
+    assert len({message.snapshot for message in parts_for(trio, lagging)}) == 1
     leader.put(b"after")
     trio.wait(2)
     assert len(leader.engine.wal) < 20
 
 
 def test_corrupt_snapshot_on_the_leaders_disk_is_replaced() -> None:
-    """The leader reads it only at its next start. Until then the corruption would go unnoticed, and the
-    follower would request the same bytes forever.
+    """The leader reads it only at its next start.
+
+    Until then the corruption would go unnoticed, and the follower would request the same bytes forever.
     """
-    trio, leader, behind = leader_with_lagging_follower()
-    rotten = leader.engine.compaction.manifest
-    assert rotten is not None
-    leader.disk.rot(rotten.chunks[0].name)
+    trio, leader, lagging = leader_with_lagging_follower()
+    corrupt = leader.engine.compaction.manifest
+    assert corrupt is not None
+    leader.disk.rot(corrupt.chunks[0].name)
     trio.reconnect()
     trio.wait(3)
-    assert behind.engine.machine.keys == 40
+    assert lagging.engine.machine.keys == 40
     manifest = leader.engine.compaction.manifest
     assert manifest is not None
-    assert manifest.id != rotten.id
+    assert manifest.id != corrupt.id
 
 
 def test_snapshot_at_or_below_commit_is_not_installed() -> None:
     """Row 4: stock installs it, and its state moves backwards."""
-    trio, leader, behind = leader_with_lagging_follower()
+    trio, leader, lagging = leader_with_lagging_follower()
     old = leader.engine.compaction.manifest_bytes
     assert old is not None
     trio.reconnect()
@@ -872,22 +878,22 @@ def test_snapshot_at_or_below_commit_is_not_installed() -> None:
         leader.put(b"more %d" % number)
         trio.wait(0.02)
     trio.wait(1)
-    machine, applied_index = behind.engine.machine, behind.engine.core.last_applied
+    machine, applied_index = lagging.engine.machine, lagging.engine.core.last_applied
     offer = SnapshotOffer(leader.engine.core.term, 10**6, old)
-    behind.engine.receive(leader.name, leader.instance, offer)
+    lagging.engine.receive(leader.name, leader.instance, offer)
     trio.wait(1)
-    assert behind.engine.machine is machine
-    assert behind.engine.core.last_applied >= applied_index
+    assert lagging.engine.machine is machine
+    assert lagging.engine.core.last_applied >= applied_index
 
 
 def test_a_snapshot_that_is_no_longer_needed_is_no_longer_fetched() -> None:
     """Its sender may never return, and a node that is fetching a snapshot is not ready."""
     trio = Trio(CompactionLimits(log_entries_max=10))
     leader = trio.elect()
-    behind = trio.follower_of(leader)
-    (other,) = (node for node in trio.nodes.values() if node not in (leader, behind))
+    lagging = trio.follower_of(leader)
+    (other,) = (node for node in trio.nodes.values() if node not in (leader, lagging))
     other.engine.compaction.archived = lambda: 1  # so its log is not compacted
-    trio.cut = {behind.name}
+    trio.cut = {lagging.name}
     for number in range(40):
         leader.put(b"%d" % number)
         trio.wait(0.02)
@@ -895,12 +901,12 @@ def test_a_snapshot_that_is_no_longer_needed_is_no_longer_fetched() -> None:
     leader.held_lanes = {"snapshot-read"}
     trio.reconnect()
     trio.wait(0.5)
-    assert behind.engine.catch_up.running
+    assert lagging.engine.catch_up.running
     trio.cut = {leader.name}
     trio.wait(5)
     assert other.engine.core.leading
-    assert behind.engine.machine.keys == 40
-    assert not behind.engine.catch_up.running
+    assert lagging.engine.machine.keys == 40
+    assert not lagging.engine.catch_up.running
 
 
 def parts_for(trio: Trio, node: Node) -> list[SnapshotPart]:
@@ -909,61 +915,61 @@ def parts_for(trio: Trio, node: Node) -> list[SnapshotPart]:
 
 def test_snapshot_is_fetched_from_the_shared_store_if_available() -> None:
     shared = SharedStore()
-    trio, leader, behind = leader_with_lagging_follower(shared)
+    trio, leader, lagging = leader_with_lagging_follower(shared)
     shared.publish(leader)
     trio.reconnect()
     trio.wait(1)
-    assert behind.engine.machine.keys == 40
+    assert lagging.engine.machine.keys == 40
     assert shared.asked
-    assert parts_for(trio, behind) == [], "the leader was spared"
+    assert parts_for(trio, lagging) == [], "the leader must send no parts"
 
 
 def test_hung_shared_store_does_not_block_catch_up() -> None:
     """The job never ends, as on a hard mount whose server is gone."""
     shared = SharedStore()
-    trio, leader, behind = leader_with_lagging_follower(shared)
+    trio, leader, lagging = leader_with_lagging_follower(shared)
     shared.publish(leader)
-    behind.held_lanes = {STORE_WORKER}
+    lagging.held_lanes = {STORE_WORKER}
     trio.reconnect()
     trio.wait(STORE_WAIT_S - 1)
-    assert behind.engine.machine.keys == 0
+    assert lagging.engine.machine.keys == 0
     trio.wait(2)
-    assert behind.engine.machine.keys == 40
-    behind.held_lanes = set()  # the response finally arrives
+    assert lagging.engine.machine.keys == 40
+    lagging.held_lanes = set()  # the response finally arrives
     trio.wait(1)
-    assert applied_key(trio, leader, behind)
+    assert has_caught_up(trio, leader, lagging)
 
 
 def test_snapshot_offers_are_less_frequent_than_heartbeats() -> None:
     """Otherwise long manifests alone would saturate a slow link."""
     shared = SharedStore()
-    trio, leader, behind = leader_with_lagging_follower(shared)
+    trio, leader, lagging = leader_with_lagging_follower(shared)
     shared.publish(leader)
-    behind.held_lanes = {STORE_WORKER}
+    lagging.held_lanes = {STORE_WORKER}
     trio.reconnect()
     seen = len(trio.seen)
     trio.wait(10)
     assert 5 <= sum(isinstance(message, SnapshotOffer) for _, _, message in trio.seen[seen:]) <= 10
 
 
-def applied_key(trio: Trio, leader: Node, behind: Node) -> bool:
+def has_caught_up(trio: Trio, leader: Node, lagging: Node) -> bool:
     outcome = leader.put(b"after")
     trio.settle()
-    return bool(applied(outcome)) and behind.engine.machine.get(b"after") is not None
+    return bool(applied(outcome)) and lagging.engine.machine.get(b"after") is not None
 
 
-@pytest.mark.parametrize("spoil", ["away", "damaged"])
-def test_leader_sends_what_the_shared_store_lacks(spoil: str) -> None:
+@pytest.mark.parametrize("defect", ["away", "damaged"])
+def test_leader_sends_what_the_shared_store_lacks(defect: str) -> None:
     shared = SharedStore()
-    trio, leader, behind = leader_with_lagging_follower(shared)
-    if spoil == "damaged":
+    trio, leader, lagging = leader_with_lagging_follower(shared)
+    if defect == "damaged":
         shared.publish(leader)
         shared.chunks = {name: bytes(len(data)) for name, data in shared.chunks.items()}
     trio.reconnect()
     trio.wait(2.5)
     assert len(shared.asked) == 1
-    assert parts_for(trio, behind)
-    assert behind.engine.machine.keys == 40
+    assert parts_for(trio, lagging)
+    assert lagging.engine.machine.keys == 40
 
 
 def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -974,13 +980,13 @@ def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: p
     for number in range(30):
         leader.put(b"%d" % number)
         trio.settle()
-    made: list[Any] = []
-    leader.engine.compaction.request(made.append)
+    results: list[Any] = []
+    leader.engine.compaction.request(results.append)
     for _ in range(6):
         trio.wait(0.02)
-        assert made == []
+        assert results == []
     trio.wait(0.1)
-    assert made[0].keys == 30
+    assert results[0].keys == 30
 
 
 def test_large_values_are_applied_over_several_iterations(
@@ -1003,7 +1009,7 @@ def test_large_values_are_applied_over_several_iterations(
 
 
 def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> None:
-    """Followers don't talk to each other, so they would count a frozen one unless the leader told them."""
+    """Followers do not talk to each other, so only the leader can report that one is frozen."""
     leader = trio.elect()
     frozen, follower = (name for name in sorted(trio.nodes) if name != leader.name)
     trio.wait(5)
@@ -1021,19 +1027,19 @@ def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.
     """It follows a quiet hour, in which the followers exchanged no messages."""
     caplog.set_level(logging.INFO)
     leader = trio.elect()
-    left = trio.follower_of(leader)
+    survivor = trio.follower_of(leader)
     trio.clock.now += 3600
     trio.elect()
     trio.wait(5)
-    assert left.engine.core.silent_s() == {}
-    gone = sorted(name for name in trio.nodes if name != left.name)
-    trio.cut.update(gone)
+    assert survivor.engine.core.silent_s() == {}
+    lost = sorted(name for name in trio.nodes if name != survivor.name)
+    trio.cut.update(lost)
     trio.wait(2)
     with pytest.raises(NoLeader, match="an election takes about a second"):
-        left.read()
+        survivor.read()
     trio.wait(56)
-    expected = f"NO QUORUM: {gone[0]}, {gone[1]} silent for 58 s; 2 of 3 needed"
-    for refused in (left.read, lambda: left.put(b"k")):
+    expected = f"NO QUORUM: {lost[0]}, {lost[1]} silent for 58 s; 2 of 3 needed"
+    for refused in (survivor.read, lambda: survivor.put(b"k")):
         with pytest.raises(NoLeader) as refusal:
             refused()
         assert str(refusal.value) == expected
@@ -1041,5 +1047,5 @@ def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.
     trio.elect()
     trio.wait(1)
     events = [(record.args[0], record.msg.split()[0]) for record in caplog.records if record.args]
-    reported = [event for name, event in events if name == left.name and event.startswith("quorum")]
+    reported = [event for name, event in events if name == survivor.name and event.startswith("quorum")]
     assert reported == ["quorum_lost", "quorum_regained"]

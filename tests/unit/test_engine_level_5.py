@@ -76,7 +76,7 @@ def write(trio: Trio, leader: Node, command: Command) -> Any:
     return applied(outcome).result
 
 
-def hand_over(trio: Trio, leader: Node) -> Node:
+def transfer_leadership(trio: Trio, leader: Node) -> Node:
     successor = trio.follower_of(leader)
     assert leader.engine.transfer_leadership(successor.name)
     trio.settle()
@@ -100,7 +100,7 @@ def test_lease_expires_despite_frequent_leader_changes(trio: Trio, term_s: float
         assert trio.clock.now - started < (10 + GRACE_S) / (1 - max(CHECKPOINT_S_MIN / term_s, 1 / 4))
         trio.wait(0.1)
         if trio.clock.now - changed >= term_s:
-            leader, changed = hand_over(trio, leader), trio.clock.now
+            leader, changed = transfer_leadership(trio, leader), trio.clock.now
     assert trio.clock.now - started >= 10
 
 
@@ -138,7 +138,7 @@ def test_an_idle_cluster_without_leases_logs_nothing(trio: Trio) -> None:
     assert leader.engine.core.last_index == index
 
 
-def test_leases_start_again_when_the_cluster_reaches_level_5(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_ttls_restart_when_the_cluster_reaches_level_5(monkeypatch: pytest.MonkeyPatch) -> None:
     """Earlier renewals are not in the log."""
     trio = cluster(monkeypatch, level=4)
     leader = trio.elect()
@@ -150,7 +150,7 @@ def test_leases_start_again_when_the_cluster_reaches_level_5(monkeypatch: pytest
     assert not leader.engine.machine.level
     leader.engine.maintain_members(lambda name: None, level=5)
     trio.wait(0.1)
-    leader = hand_over(trio, leader)
+    leader = transfer_leadership(trio, leader)
     trio.wait(4.5)
     assert (leader.engine.machine.level, leader.engine.machine.leases.count) == (5, 1)
     trio.wait(1)
@@ -222,7 +222,7 @@ def pages_of(machine: Machine) -> list[Any]:
 
 
 @pytest.mark.parametrize("command", [EVERYTHING, EndLease(7), DeleteRange(b"p/", b"p0", ALL_KEYS)])
-def test_a_long_entry_is_applied_in_a_thread_and_shows_at_once(
+def test_a_long_entry_is_applied_in_a_thread_and_becomes_visible_atomically(
     trio: Trio, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     leader = trio.elect()
@@ -281,10 +281,10 @@ def test_a_snapshot_overtakes_a_long_entry(monkeypatch: pytest.MonkeyPatch) -> N
     for number in range(60):
         write(trio, leader, Put(b"%d" % number, b""))
         trio.wait(0.04)
-    overtaken = follower.engine.machine
+    old_machine = follower.engine.machine
     trio.reconnect()
     trio.wait(1)
-    assert follower.engine.machine is not overtaken
+    assert follower.engine.machine is not old_machine
     follower.jobs.append(job)
     write(trio, leader, Put(b"last", b""))
     trio.wait(0.1)
@@ -310,26 +310,26 @@ def test_key_limits_apply_only_below_level_5(monkeypatch: pytest.MonkeyPatch, be
 # --- the history for etcd's clients ----------------------------------------------------------------------
 
 
-def test_the_history_lasts_from_the_first_etcd_client_on() -> None:
+def test_the_history_is_retained_once_an_etcd_client_connects() -> None:
     machine, begin = Machine(), BeginTerm(5, 1 << 20, 10**9, 0, lasting=Window(50, 1 << 20, 10**9))
 
-    def kept_after(*commands: Command, puts: int = 0) -> int:
+    def history_after(*commands: Command, puts: int = 0) -> int:
         for command in (*commands, *[Put(b"a", b"")] * puts):
             machine.apply(machine.applied_index + 1, 0, decode(encode(command)))
         return machine.history.count
 
-    assert kept_after(begin, puts=20) == 5
-    assert kept_after(MakeHistoryLast(), puts=20) == 25
+    assert history_after(begin, puts=20) == 5
+    assert history_after(MakeHistoryLast(), puts=20) == 25
     machine = Machine.load(machine.state(), pages_of(machine)[1:])
-    assert kept_after(begin) == 25  # a new leader
-    assert kept_after(puts=40) == 50
+    assert history_after(begin) == 25  # a new leader
+    assert history_after(puts=40) == 50
     assert not machine.history.outran_compaction(0)  # nobody compacts
-    kept_after(Compact(3))  # too late
+    history_after(Compact(3))  # too late
     assert machine.history.outran_compaction(0)
     assert not machine.history.outran_compaction(86_400_000)
-    assert kept_after(Compact(machine.revision), Compact(3), puts=50) == 50
+    assert history_after(Compact(machine.revision), Compact(3), puts=50) == 50
     assert not machine.history.outran_compaction(0)
-    kept_after(puts=1)
+    history_after(puts=1)
     assert machine.history.outran_compaction(0)
 
 
@@ -341,7 +341,7 @@ def test_the_history_lasts_from_the_first_etcd_client_on() -> None:
         (Limits(history_changes_max=1_000, history_bytes_max=1 << 20), (1_000, 1 << 20)),
     ],
 )
-def test_the_lasting_history_follows_the_memory_unless_it_is_set(limits: Limits, expected: Any) -> None:
+def test_the_retained_history_scales_with_memory_unless_configured(limits: Limits, expected: Any) -> None:
     lasting = with_lasting_history(limits, 0, 16 << 30)
     assert (lasting.history_changes_max, lasting.history_bytes_max) == expected
 

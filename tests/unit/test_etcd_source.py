@@ -1,4 +1,4 @@
-"""How far the copy trusts its etcd source. `tests/etcd/test_moving.py` copies from a real one."""
+"""The migration's handling of an unreliable etcd. `tests/etcd/test_moving.py` copies from a real one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftkv.client import Client, Item
 async def test_etcd_data_loss_does_not_erase_the_copy(cluster: str, revision: int) -> None:
     """Otherwise every key would be deleted in raftkv too."""
     headers = iter([("1", 7), ("1", 7), (cluster, revision)])
-    async with TestServer(_etcd(headers)) as server:
+    async with TestServer(_fake_etcd(headers)) as server:
         etcd = Etcd([str(server.make_url("")).rstrip("/")], tls=None, user=None, timeout_s=5)
         try:
             assert [await etcd.revision(b"", None) for _ in range(2)] == [7, 7]
@@ -39,7 +39,7 @@ async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
         status, document = next(responses)
         return web.json_response(document, status=status)
 
-    class Raftkv:
+    class FakeClient:
         written: ClassVar[list[dict[str, Any]]] = []
 
         async def list(self, **_: object) -> AsyncIterator[Item]:
@@ -54,15 +54,15 @@ async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
     async with TestServer(app) as server:
         etcd = Etcd([str(server.make_url("")).rstrip("/")], tls=None, user=None, timeout_s=5)
         try:
-            copied = await Copy(etcd, cast(Client, Raftkv()), b"", None, messages.append).align()
+            copied = await Copy(etcd, cast(Client, FakeClient()), b"", None, messages.append).align()
         finally:
             await etcd.close()
     assert copied == Aligned(9, 1, 1)
-    assert Raftkv.written == [{"op": "put", "key": "a", "value": b"1"}]
+    assert FakeClient.written == [{"op": "put", "key": "a", "value": b"1"}]
     assert len(messages) == 1
 
 
-def _etcd(headers: Iterator[tuple[str, int]]) -> web.Application:
+def _fake_etcd(headers: Iterator[tuple[str, int]]) -> web.Application:
     async def respond(_: web.Request) -> web.Response:
         cluster, revision = next(headers)
         return web.json_response({"header": {"cluster_id": cluster, "revision": str(revision)}})

@@ -46,7 +46,7 @@ def test_commands_and_programs_are_extracted_with_their_output() -> None:
 
 
 @pytest.mark.parametrize(
-    ("printed", "shown", "so"),
+    ("expected", "output", "matches"),
     [
         ("world", "world\n", True),
         ("world", "worlds\n", False),
@@ -62,8 +62,8 @@ def test_commands_and_programs_are_extracted_with_their_output() -> None:
         ("", "something", False),
     ],
 )
-def test_output_matching(printed: str, shown: str, so: bool) -> None:
-    assert output_matches(printed, shown) is so
+def test_output_matching(expected: str, output: str, matches: bool) -> None:
+    assert output_matches(expected, output) is matches
 
 
 def test_shell_keeps_its_variables_and_reports_failures(tmp_path: Path) -> None:

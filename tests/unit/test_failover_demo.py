@@ -1,4 +1,4 @@
-"""The failover demo's verdict, from the lines that k6 writes."""
+"""How the failover demo computes its verdict from k6's output."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ def test_the_gap_is_the_longest_between_two_writes() -> None:
 
 def test_write_is_lost_if_its_value_is_missing() -> None:
     writes = acknowledged_of(POINTS.splitlines())
-    there = {key: f"value of {key}" for key in "abc"}
-    assert lost(writes, there) == []
-    assert lost(writes, {**there, "b": "value of another"}) == ["b"]
-    assert lost(writes, {"a": there["a"]}) == ["b", "c"]
+    stored = {key: f"value of {key}" for key in "abc"}
+    assert lost(writes, stored) == []
+    assert lost(writes, {**stored, "b": "value of another"}) == ["b"]
+    assert lost(writes, {"a": stored["a"]}) == ["b", "c"]
 
 
 def test_compose_command_is_configurable() -> None:

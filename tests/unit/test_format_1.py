@@ -59,7 +59,7 @@ def test_point_in_time_restore_distinguishes_entries_within_a_range(member: Memb
     assert recover(member.store, Target(to_time_ms=times_ms[1] + 100)).machine.revision == 2
 
 
-def test_a_new_cluster_whose_level_rises_at_once_never_writes_format_1(member: Member) -> None:
+def test_a_new_cluster_whose_level_rises_immediately_never_writes_format_1(member: Member) -> None:
     member.write(b"a")
     member.pass_time(LEVEL_WAIT_S / 2)
     member.level_1 = False

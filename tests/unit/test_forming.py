@@ -1,8 +1,8 @@
 """Formation yields at most one cluster, despite losses, delays, restarts and wiped disks.
 
-`World` simulates the formation of several nodes from one seed. Connections are FIFO, their two ends see them
-open and close at different times, and their bytes may be read after the sender has died. Disk writes take
-time and may be lost in a crash.
+`Simulation` simulates the formation of several nodes from one seed. Connections are FIFO, their two ends see
+them open and close at different times, and their bytes may be read after the sender has died. Disk writes
+take time and may be lost in a crash.
 """
 
 from __future__ import annotations
@@ -52,19 +52,19 @@ class Connection:
 class Process:
     """One run of a node. Unlike the disk, it does not survive a restart."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, simulation: Simulation, name: str) -> None:
         self.name = name
         self.alive = True
         self.writing: Membership | None = None
         self.formed: Membership | None = None
         self.accepted: dict[str, Connection] = {}
         self.dialed: dict[str, Connection] = {}
-        disk = world.disks[name]
+        disk = simulation.disks[name]
         self.forming = Forming(
             disk.identity,
-            world.members,
+            simulation.members,
             founding=disk.founding,
-            draw=lambda: f"{world.random.getrandbits(128):032x}",
+            draw=lambda: f"{simulation.random.getrandbits(128):032x}",
         )
 
     def admission_state(self, initial: tuple[Member, ...]) -> AdmissionState:
@@ -77,7 +77,7 @@ class Disk:
     founding: Membership | None = None
 
 
-class World:
+class Simulation:
     def __init__(self, seed: int, count: int) -> None:
         self.random = random.Random(seed)
         self.members = members(count)
@@ -87,7 +87,7 @@ class World:
         self.instances = 0
         self.disks = {name: self.empty_disk(name) for name in self.names}
         self.processes: dict[str, Process] = {}
-        self.seen: dict[str, Membership] = {}  # cluster id → what some disk held
+        self.seen: dict[str, Membership] = {}  # maps a cluster id to a membership that some disk held
         for name in self.names:
             self.start(name)
 
@@ -100,7 +100,7 @@ class World:
     def start(self, name: str) -> None:
         process = Process(self, name)
         self.processes[name] = process
-        self.do(process, process.forming.start())
+        self.execute(process, process.forming.start())
 
     def kill(self, name: str) -> None:
         """Messages already sent may still be read. A disk write in progress is lost."""
@@ -118,14 +118,20 @@ class World:
         self.disks[name] = self.empty_disk(name)
         self.start(name)
 
-    def call(self, source: str, target: str) -> None:
+    def dial(self, source: str, target: str) -> None:
         """Completes the acceptor's side of the handshake. The dialer's side follows in `finish`."""
         dialer, acceptor = self.processes[source], self.processes[target]
         if source in dialer.dialed or target in dialer.dialed:
             return
-        mine, theirs = dialer.admission_state(self.members), acceptor.admission_state(self.members)
-        hello, response = mine.hello(target=target, release="0"), theirs.hello(target=source, release="0")
-        refusal = admit(hello, theirs.identity, theirs.membership, self.members)
+        dialer_state, acceptor_state = (
+            dialer.admission_state(self.members),
+            acceptor.admission_state(self.members),
+        )
+        hello, response = (
+            dialer_state.hello(target=target, release="0"),
+            acceptor_state.hello(target=source, release="0"),
+        )
+        refusal = admit(hello, acceptor_state.identity, acceptor_state.membership, self.members)
         if refusal is not None:
             self.refusals.add((source, refusal.code, hello.instance))
             return
@@ -137,14 +143,17 @@ class World:
         dialer = connection.dialer
         if not dialer.alive or connection.up or dialer.dialed.get(connection.acceptor.name) is not connection:
             return
-        mine = dialer.admission_state(self.members)
-        if admit(connection.acceptor_hello, mine.identity, mine.membership, self.members) is not None:
+        dialer_state = dialer.admission_state(self.members)
+        if (
+            admit(connection.acceptor_hello, dialer_state.identity, dialer_state.membership, self.members)
+            is not None
+        ):
             del dialer.dialed[connection.acceptor.name]
             return
         connection.up = True
-        self.do(dialer, dialer.forming.peer_connected(connection.acceptor_hello))
+        self.execute(dialer, dialer.forming.peer_connected(connection.acceptor_hello))
 
-    def hang_up(self, connection: Connection) -> None:
+    def disconnect(self, connection: Connection) -> None:
         """The dialer sees the connection close. What it sent may or may not be read."""
         dialer = connection.dialer
         if dialer.alive and dialer.dialed.get(connection.acceptor.name) is connection:
@@ -153,16 +162,16 @@ class World:
                 connection.up = False
                 dialer.forming.peer_disconnected(connection.acceptor.name)
 
-    def heard(self, connection: Connection) -> bool:
+    def is_accepted(self, connection: Connection) -> bool:
         acceptor = connection.acceptor
         return acceptor.alive and acceptor.accepted.get(connection.dialer.name) is connection
 
     def deliver(self, connection: Connection) -> None:
         acceptor = connection.acceptor
-        if not self.heard(connection) or not connection.queue:
+        if not self.is_accepted(connection) or not connection.queue:
             return
         control = decode_control(connection.queue.popleft())
-        self.do(acceptor, acceptor.forming.receive(connection.dialer_hello, control))
+        self.execute(acceptor, acceptor.forming.receive(connection.dialer_hello, control))
 
     def finish_write(self, process: Process) -> None:
         if not process.alive or process.writing is None:
@@ -171,9 +180,9 @@ class World:
         disk.founding = process.writing
         process.writing = None
         self.seen[disk.founding.cluster] = disk.founding
-        self.do(process, process.forming.persisted())
+        self.execute(process, process.forming.persisted())
 
-    def do(self, process: Process, actions: tuple[Action, ...]) -> None:
+    def execute(self, process: Process, actions: tuple[Action, ...]) -> None:
         for action in actions:
             match action:
                 case SendControl():
@@ -191,9 +200,12 @@ class World:
 
     def recheck_admission(self, process: Process) -> None:
         """A formed node drops peers that it would no longer admit, as `Transport.set_members` does."""
-        mine = process.admission_state(self.members)
+        dialer_state = process.admission_state(self.members)
         for name, connection in list(process.accepted.items()):
-            if admit(connection.dialer_hello, mine.identity, mine.membership, self.members) is not None:
+            if (
+                admit(connection.dialer_hello, dialer_state.identity, dialer_state.membership, self.members)
+                is not None
+            ):
                 del process.accepted[name]
 
     # --- runs ---
@@ -212,12 +224,12 @@ class World:
             self.restart(name)
         elif choice < 0.35:
             other = self.random.choice([n for n in self.names if n != name])
-            self.call(name, other)
+            self.dial(name, other)
         elif choice < 0.45:
             self.finish_write(self.processes[name])
         elif connection is not None:
-            if (faults and choice < 0.48) or not self.heard(connection):
-                self.hang_up(connection)
+            if (faults and choice < 0.48) or not self.is_accepted(connection):
+                self.disconnect(connection)
             elif choice < 0.6:
                 self.finish(connection)
             else:
@@ -228,29 +240,28 @@ class World:
             self.step(faults=faults)
             self.check()
 
-    def settle(self, done: Callable[[World], bool]) -> None:
+    def settle(self, done: Callable[[Simulation], bool]) -> None:
         """Runs without faults for a bounded number of steps."""
         for _ in range(1500):
             if done(self):
                 return
             self.run(10, faults=False)
-        waits = {name: self.processes[name].forming.waiting_for(lambda _: "") for name in self.names}
-        raise AssertionError(f"never settled: {waits}")
+        waiting_for = {name: self.processes[name].forming.waiting_for(lambda _: "") for name in self.names}
+        raise AssertionError(f"never settled: {waiting_for}")
 
     def check(self) -> None:
         """Asserts that the existing disks hold at most one cluster, with one membership."""
-        held = {disk.founding.cluster for disk in self.disks.values() if disk.founding is not None}
-        assert len(held) <= 1, held
+        clusters = {disk.founding.cluster for disk in self.disks.values() if disk.founding is not None}
+        assert len(clusters) <= 1, clusters
         memberships = {disk.founding for disk in self.disks.values() if disk.founding is not None}
         assert len(memberships) <= 1, memberships
 
     def unformed(self) -> set[str]:
         return {name for name in self.names if self.processes[name].formed is None}
 
-    def shut_out(self) -> set[str]:
-        """Returns the nodes that were rejected because the cluster knows another disk under their name, and
-        that still have the rejected disk.
-        """
+    def excluded(self) -> set[str]:
+        """Returns the nodes that still have a disk that was rejected because the cluster knows another
+        one."""
         return {
             name
             for name, code, instance in self.refusals
@@ -261,32 +272,32 @@ class World:
 @pytest.mark.parametrize("count", [2, 3, 5])
 def test_all_members_form_the_same_cluster(count: int) -> None:
     for seed in range(10):
-        world = World(seed, count)
-        world.settle(lambda world: not world.unformed())
-        assert len(world.seen) == 1
+        simulation = Simulation(seed, count)
+        simulation.settle(lambda simulation: not simulation.unformed())
+        assert len(simulation.seen) == 1
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 def test_restarts_and_lost_connections_leave_nobody_behind(count: int) -> None:
     for seed in range(40):
-        world = World(seed, count)
-        world.run(800, faults=True)
-        world.settle(lambda world: not world.unformed())
-        assert len(world.seen) == 1
+        simulation = Simulation(seed, count)
+        simulation.run(800, faults=True)
+        simulation.settle(lambda simulation: not simulation.unformed())
+        assert len(simulation.seen) == 1
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
 def test_a_wiped_disk_never_founds_a_second_cluster(count: int) -> None:
-    """A node that lost a disk known to the cluster is told so. All others form one cluster."""
+    """A node that lost a disk known to the cluster is notified. All others form one cluster."""
     shut_out = 0
     for seed in range(60):
-        world = World(seed, count)
-        world.run(world.random.randrange(500 * count), faults=True)
-        world.wipe(world.random.choice(world.names))
-        world.run(100 * count, faults=True)
-        world.settle(lambda world: world.unformed() == world.shut_out())
-        assert len(world.unformed()) <= 1, seed
-        shut_out += len(world.unformed())
+        simulation = Simulation(seed, count)
+        simulation.run(simulation.random.randrange(500 * count), faults=True)
+        simulation.wipe(simulation.random.choice(simulation.names))
+        simulation.run(100 * count, faults=True)
+        simulation.settle(lambda simulation: simulation.unformed() == simulation.excluded())
+        assert len(simulation.unformed()) <= 1, seed
+        shut_out += len(simulation.unformed())
     assert 0 < shut_out < 60  # the seeds cover both outcomes
 
 
@@ -295,13 +306,13 @@ def test_a_coordinator_wiped_just_after_founding_founds_nothing_new(count: int) 
     """Its cluster is forgotten if it reached no other node, and persists otherwise."""
     shut_out = 0
     for seed in range(100):
-        world = World(seed, count)
-        world.settle(lambda world: bool(world.seen))
-        world.run(world.random.randrange(8 * count), faults=False)
-        world.wipe("n1")
-        world.settle(lambda world: world.unformed() == world.shut_out())
-        assert world.unformed() <= {"n1"}, seed
-        shut_out += len(world.unformed())
+        simulation = Simulation(seed, count)
+        simulation.settle(lambda simulation: bool(simulation.seen))
+        simulation.run(simulation.random.randrange(8 * count), faults=False)
+        simulation.wipe("n1")
+        simulation.settle(lambda simulation: simulation.unformed() == simulation.excluded())
+        assert simulation.unformed() <= {"n1"}, seed
+        shut_out += len(simulation.unformed())
     assert 0 < shut_out < 100  # the seeds cover both outcomes
 
 
@@ -319,7 +330,7 @@ def forming(name: str, count: int = 3, founding: Membership | None = None) -> Fo
     )
 
 
-def asked(actions: tuple[Action, ...]) -> str:
+def round_of(actions: tuple[Action, ...]) -> str:
     (action,) = actions
     assert isinstance(action, SendControl)
     assert isinstance(action.control, Probe)
@@ -328,14 +339,14 @@ def asked(actions: tuple[Action, ...]) -> str:
 
 def formed_by_n1() -> tuple[Forming, Membership]:
     node = forming("n1")
-    rounds = {name: asked(node.peer_connected(hello(name))) for name in ("n2", "n3")}
+    rounds = {name: round_of(node.peer_connected(hello(name))) for name in ("n2", "n3")}
     assert node.receive(hello("n2"), Ready(rounds["n2"])) == ()
     (persist,) = node.receive(hello("n3"), Ready(rounds["n3"]))
     assert isinstance(persist, Persist)
     return node, persist.membership
 
 
-def test_a_single_node_forms_at_once() -> None:
+def test_a_single_node_forms_immediately() -> None:
     node = forming("n1", count=1)
     (persist,) = node.start()
     assert isinstance(persist, Persist)
@@ -363,37 +374,37 @@ def test_cluster_is_not_announced_before_it_is_durable() -> None:
 
 def test_the_coordinator_waits_for_every_member_not_for_a_majority() -> None:
     node = forming("n1", count=5)
-    rounds = {name: asked(node.peer_connected(hello(name))) for name in ("n2", "n3", "n4", "n5")}
+    rounds = {name: round_of(node.peer_connected(hello(name))) for name in ("n2", "n3", "n4", "n5")}
     for name in ("n2", "n3", "n4"):
         assert node.receive(hello(name), Ready(rounds[name])) == ()
     assert node.waiting_for(lambda _: "") == ("n5: has not connected back to this node yet",)
 
 
-def test_a_ready_for_an_earlier_connection_does_not_count() -> None:
+def test_a_ready_message_from_an_earlier_connection_is_ignored() -> None:
     node = forming("n1", count=2)
-    earlier = asked(node.peer_connected(hello("n2")))
+    earlier = round_of(node.peer_connected(hello("n2")))
     node.peer_disconnected("n2")
     assert node.receive(hello("n2"), Ready(earlier)) == ()
-    later = asked(node.peer_connected(hello("n2")))
+    later = round_of(node.peer_connected(hello("n2")))
     assert node.receive(hello("n2"), Ready(earlier)) == ()
     assert node.receive(hello("n2"), Ready(later)) != ()
 
 
-def test_a_ready_of_another_disk_does_not_count() -> None:
+def test_a_ready_message_from_another_disk_is_ignored() -> None:
     node = forming("n1", count=2)
-    current = asked(node.peer_connected(hello("n2")))
+    current = round_of(node.peer_connected(hello("n2")))
     assert node.receive(hello("n2", instance="e" * 32), Ready(current)) == ()
 
 
 def test_formed_member_is_not_founded_again() -> None:
     node = forming("n1")
-    rounds = {"n2": asked(node.peer_connected(hello("n2")))}
+    rounds = {"n2": round_of(node.peer_connected(hello("n2")))}
     assert node.peer_connected(hello("n3", cluster="c" * 32)) == ()
     assert node.receive(hello("n2"), Ready(rounds["n2"])) == ()
     assert "n3: has formed a cluster already" in node.waiting_for(lambda _: "")[0]
 
 
-def test_a_member_gives_no_ready_once_it_holds_a_membership() -> None:
+def test_a_member_sends_no_ready_once_it_has_a_membership() -> None:
     _, membership = formed_by_n1()
     node = forming("n2")
     node.peer_connected(hello("n1"))

@@ -182,7 +182,7 @@ def test_at_the_deadline_a_sent_write_is_unknown_and_an_unsent_one_is_not_applie
     cluster.follower.engine.peer_disconnected(cluster.leader.name)
     unsent = cluster.append(b"b", timeout_s=0.1)
     cluster.wait(0.2)
-    assert [type(future) for future in (*sent, *unsent)] == [CommitTimeout, NoLeader]
+    assert [type(outcome) for outcome in (*sent, *unsent)] == [CommitTimeout, NoLeader]
     cluster.reconnect()
     cluster.wait(0.5)
     assert cluster.log == b""
@@ -200,7 +200,7 @@ def leave_follower_behind(cluster: Cluster) -> None:
     cluster.reconnect()
 
 
-def test_a_write_whose_entry_a_snapshot_has_replaced_is_unknown() -> None:
+def test_a_write_whose_entry_was_replaced_by_a_snapshot_has_an_unknown_outcome() -> None:
     cluster = Cluster(compaction=CompactionLimits(log_entries_max=10))
     outcome = cluster.append(b"a")
     cluster.deliver(cluster.follower, cluster.leader)
@@ -243,10 +243,10 @@ def test_the_leader_applies_its_own_limits_and_tokens(cluster: Cluster) -> None:
     assert (type(full), full.limit, full.flag) == (QuotaExceeded, 100, "--quota-bytes")
 
 
-@pytest.mark.parametrize("known_here", [False, True])
-def test_an_idempotency_key_that_the_leader_knows_is_replayed(cluster: Cluster, known_here: bool) -> None:
+@pytest.mark.parametrize("known_locally", [False, True])
+def test_an_idempotency_key_that_the_leader_knows_is_replayed(cluster: Cluster, known_locally: bool) -> None:
     command = keyed(Append(b"log", b"a", 1000), b"once")
-    cluster.cut = set() if known_here else {cluster.follower.name}
+    cluster.cut = set() if known_locally else {cluster.follower.name}
     first = cluster.write(command, cluster.leader)
     cluster.settle()
     second = cluster.write(command)

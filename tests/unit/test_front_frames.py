@@ -10,22 +10,22 @@ from raftkv.kv.operations.delete import Deleted
 from raftkv.model import IdempotencyExpired, Item, Result
 from raftkv.workers.frames import DATA, PIECE_BYTES, Failure, Frames, data_frames, encode, frame, result_of
 
-SENT = st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=20)))
+MESSAGES = st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=20)))
 
 
-@given(SENT, st.lists(st.integers(1, 9), min_size=1))
+@given(MESSAGES, st.lists(st.integers(1, 9), min_size=1))
 def test_frames_are_reassembled_from_any_split(sent: list[tuple[int, bytes]], cuts: list[int]) -> None:
-    data, frames, received, at = b"".join(frame(*message) for message in sent), Frames(), [], 0
-    while at < len(data):
+    data, frames, received, offset = b"".join(frame(*message) for message in sent), Frames(), [], 0
+    while offset < len(data):
         size = cuts[len(received) % len(cuts)]
-        received += frames.take(data[at : at + size])
-        at += size
+        received += frames.take(data[offset : offset + size])
+        offset += size
     assert received == sent
 
 
 def test_long_responses_are_sent_in_chunks() -> None:
-    pieces = Frames().take(data_frames(bytes(3 * PIECE_BYTES + 1)))
-    assert [(kind, len(piece)) for kind, piece in pieces] == [(DATA, PIECE_BYTES)] * 3 + [(DATA, 1)]
+    chunks = Frames().take(data_frames(bytes(3 * PIECE_BYTES + 1)))
+    assert [(kind, len(chunk)) for kind, chunk in chunks] == [(DATA, PIECE_BYTES)] * 3 + [(DATA, 1)]
 
 
 def test_results_and_errors_keep_their_fields() -> None:

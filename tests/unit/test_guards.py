@@ -25,7 +25,7 @@ def always(*_):
     return True
 
 
-# guard: (what PySyncObj would get without it, the test that must then fail)
+# Maps each guard to a replacement that disables it, and to the test that must then fail.
 GUARDS = {
     "verified_commit_index": (
         lambda message, _: message.commit_index,
@@ -58,16 +58,16 @@ GUARDS = {
 }
 
 # The fixes outside guards.py. Those for rows 3, 4, 5 and 9 are covered by the simulation's mutants.
-OTHER_REMEDIES = {
+OTHER_FIXES = {
     (Engine, "fail"): (nothing, test_engine.test_entry_that_cannot_be_applied_stops_the_node),
     (Core, "_SyncObj__doApplyCommand"): (
         SyncObj._SyncObj__doApplyCommand,
         against_stock.test_no_frame_is_unpickled,
     ),
-    (Core, "broadcast_commit"): (nothing, against_stock.test_entries_and_commits_are_sent_at_once),
+    (Core, "broadcast_commit"): (nothing, against_stock.test_entries_and_commits_are_sent_immediately),
     (Core, "_start_pre_vote"): (Core.campaign, against_stock.test_isolated_member_does_not_raise_its_term),
 }
-REMEDIES = {(guards, name): removal for name, removal in GUARDS.items()} | OTHER_REMEDIES
+FIXES = {(guards, name): removal for name, removal in GUARDS.items()} | OTHER_FIXES
 
 
 def run(test, directory: Path) -> None:
@@ -79,9 +79,9 @@ def run(test, directory: Path) -> None:
 
 # The stock class leaves its .meta file open.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
-@pytest.mark.parametrize(("owner", "name"), REMEDIES, ids=[name for _, name in REMEDIES])
+@pytest.mark.parametrize(("owner", "name"), FIXES, ids=[name for _, name in FIXES])
 def test_removing_a_guard_fails_a_test(owner, name, monkeypatch, tmp_path) -> None:
-    unguarded, test = REMEDIES[owner, name]
+    unguarded, test = FIXES[owner, name]
     run(test, tmp_path / "with")
     monkeypatch.setattr(owner, name, unguarded)
     with pytest.raises((AssertionError, KeyError, ValueError)):

@@ -44,24 +44,24 @@ def admission_state(name: str, *, formed: bool = False, instance: str = "") -> A
 
 
 def dialer(
-    me: AdmissionState, *, target: str = "n2", secret: bytes = SECRET, nonce: bytes = b"d" * 32
+    state: AdmissionState, *, target: str = "n2", secret: bytes = SECRET, nonce: bytes = b"d" * 32
 ) -> Dialer:
     return Dialer(
         secret=secret,
         nonce=nonce,
-        hello=me.hello(target=target, release="0"),
-        check_admission=lambda hello: admit(hello, me.identity, me.membership, me.initial_members),
+        hello=state.hello(target=target, release="0"),
+        check_admission=lambda hello: admit(hello, state.identity, state.membership, state.initial_members),
     )
 
 
 def acceptor(
-    me: AdmissionState, *, secrets: Sequence[bytes] = (SECRET,), nonce: bytes = b"a" * 32
+    state: AdmissionState, *, secrets: Sequence[bytes] = (SECRET,), nonce: bytes = b"a" * 32
 ) -> Acceptor:
     return Acceptor(
         secrets=secrets,
         nonce=nonce,
-        introduce=lambda name: me.hello(target=name, release="0"),
-        check_admission=lambda hello: admit(hello, me.identity, me.membership, me.initial_members),
+        introduce=lambda name: state.hello(target=name, release="0"),
+        check_admission=lambda hello: admit(hello, state.identity, state.membership, state.initial_members),
     )
 
 
@@ -76,41 +76,41 @@ def outcome(events: Iterable[Event]) -> Established | Refused | None:
 
 
 def converse(
-    calling: Dialer, called: Acceptor, *, piece_bytes: int = 1 << 20
+    dialing: Dialer, accepting: Acceptor, *, piece_bytes: int = 1 << 20
 ) -> tuple[Established | Refused | None, Established | Refused | None]:
     """Runs both ends to completion, splitting each message into pieces."""
-    to_acceptor, to_dialer = calling.greeting, b""
+    to_acceptor, to_dialer = dialing.greeting, b""
     dialer_events: list[Event] = []
     acceptor_events: list[Event] = []
     while to_acceptor or to_dialer:
-        events = feed(called, to_acceptor, piece_bytes)
+        events = feed(accepting, to_acceptor, piece_bytes)
         acceptor_events += events
         to_dialer, to_acceptor = sent(events), b""
-        events = feed(calling, to_dialer, piece_bytes)
+        events = feed(dialing, to_dialer, piece_bytes)
         dialer_events += events
         to_acceptor, to_dialer = sent(events), b""
     return outcome(dialer_events), outcome(acceptor_events)
 
 
 def feed(end: Dialer | Acceptor, data: bytes, piece_bytes: int) -> list[Event]:
-    pieces = [data[start : start + piece_bytes] for start in range(0, len(data), piece_bytes)]
-    return [event for piece in pieces for event in end.feed(piece)]
+    chunks = [data[start : start + piece_bytes] for start in range(0, len(data), piece_bytes)]
+    return [event for chunk in chunks for event in end.feed(chunk)]
 
 
 @settings(max_examples=20, deadline=None)
 @given(piece_bytes=st.integers(1, 400))
 def test_both_ends_agree_however_the_bytes_are_split(piece_bytes: int) -> None:
-    calling, called = converse(
+    dialing, accepting = converse(
         dialer(admission_state("n1")), acceptor(admission_state("n2")), piece_bytes=piece_bytes
     )
-    assert isinstance(calling, Established)
-    assert isinstance(called, Established)
-    assert calling.peer.name == "n2"
-    assert called.peer.name == "n1"
-    assert calling.frame_key == called.frame_key
+    assert isinstance(dialing, Established)
+    assert isinstance(accepting, Established)
+    assert dialing.peer.name == "n2"
+    assert accepting.peer.name == "n1"
+    assert dialing.frame_key == accepting.frame_key
 
 
-def test_members_with_the_longest_addresses_still_greet_and_refuse_each_other() -> None:
+def test_members_with_the_longest_addresses_can_greet_and_reject_each_other() -> None:
     """If their hellos were too long, they could never connect again."""
     longest = ADDRESS_BYTES_MAX
     members = tuple(
@@ -142,14 +142,14 @@ def test_members_with_the_longest_addresses_still_greet_and_refuse_each_other() 
 def test_the_secret_never_crosses_the_wire_and_keys_differ_by_connection() -> None:
     keys = set()
     for nonce in (b"1" * 32, b"2" * 32):
-        calling, called = dialer(admission_state("n1"), nonce=nonce), acceptor(admission_state("n2"))
-        greeting = sent(called.feed(calling.greeting))
-        statement = sent(calling.feed(greeting))
-        events = called.feed(statement)
-        assert SECRET not in calling.greeting + greeting + statement + sent(events)
+        dialing, accepting = dialer(admission_state("n1"), nonce=nonce), acceptor(admission_state("n2"))
+        greeting = sent(accepting.feed(dialing.greeting))
+        statement = sent(dialing.feed(greeting))
+        events = accepting.feed(statement)
+        assert SECRET not in dialing.greeting + greeting + statement + sent(events)
         result = outcome(events)
         assert isinstance(result, Established)
-        assert result.frame_key not in calling.greeting + greeting + statement + sent(events)
+        assert result.frame_key not in dialing.greeting + greeting + statement + sent(events)
         keys.add(result.frame_key)
     assert len(keys) == 2
 
@@ -176,51 +176,51 @@ def test_acceptor_with_several_secrets_replies_with_the_dialers_secret() -> None
 
 def test_acceptor_with_another_secret_is_rejected() -> None:
     """The acceptor responds anyway, as an attacker would. The dialer must reject the response."""
-    calling = dialer(admission_state("n1"))
+    dialing = dialer(admission_state("n1"))
     impostor = acceptor(admission_state("n2"), secrets=[b"another secret"])
-    statement = sent(calling.feed(sent(impostor.feed(calling.greeting))))
-    forged = _statement_under(b"k" * 32, HelloReply(admission_state("n2").hello(target="n1", release="0")))
+    statement = sent(dialing.feed(sent(impostor.feed(dialing.greeting))))
+    forged = _sign_statement(b"k" * 32, HelloReply(admission_state("n2").hello(target="n1", release="0")))
     assert statement
     with pytest.raises(HandshakeFailed, match="secret"):
-        calling.feed(forged)
+        dialing.feed(forged)
 
 
 def test_replayed_handshake_fails_with_a_fresh_nonce() -> None:
-    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
-    statement = sent(calling.feed(sent(called.feed(calling.greeting))))
-    assert isinstance(outcome(called.feed(statement)), Established)
+    dialing, accepting = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+    statement = sent(dialing.feed(sent(accepting.feed(dialing.greeting))))
+    assert isinstance(outcome(accepting.feed(statement)), Established)
 
-    again = acceptor(admission_state("n2"), nonce=b"b" * 32)
-    again.feed(calling.greeting)
+    fresh = acceptor(admission_state("n2"), nonce=b"b" * 32)
+    fresh.feed(dialing.greeting)
     with pytest.raises(HandshakeFailed, match="secret"):
-        again.feed(statement)
+        fresh.feed(statement)
 
 
 def test_replayed_response_fails_with_a_fresh_nonce() -> None:
-    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
-    greeting = sent(called.feed(calling.greeting))
-    response = sent(called.feed(sent(calling.feed(greeting))))
+    dialing, accepting = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+    greeting = sent(accepting.feed(dialing.greeting))
+    response = sent(accepting.feed(sent(dialing.feed(greeting))))
 
-    again = dialer(admission_state("n1"), nonce=b"e" * 32)
-    again.feed(greeting)
+    fresh = dialer(admission_state("n1"), nonce=b"e" * 32)
+    fresh.feed(greeting)
     with pytest.raises(HandshakeFailed, match="secret"):
-        again.feed(response)
+        fresh.feed(response)
 
 
 def test_reflected_greeting_is_rejected_by_role() -> None:
-    calling = dialer(admission_state("n1"))
+    dialing = dialer(admission_state("n1"))
     with pytest.raises(HandshakeFailed, match="role"):
-        calling.feed(calling.greeting)
+        dialing.feed(dialing.greeting)
 
 
 def test_reflected_greeting_with_the_other_role_is_rejected_by_nonce() -> None:
-    calling = dialer(admission_state("n1"))
-    reflected = calling.greeting.replace(b"RAFTKV\x01D", b"RAFTKV\x01A")
+    dialing = dialer(admission_state("n1"))
+    reflected = dialing.greeting.replace(b"RAFTKV\x01D", b"RAFTKV\x01A")
     with pytest.raises(HandshakeFailed, match="own greeting back"):
-        calling.feed(reflected)
+        dialing.feed(reflected)
 
 
-def test_two_ends_of_the_same_role_do_not_talk() -> None:
+def test_two_ends_of_the_same_role_reject_each_other() -> None:
     with pytest.raises(HandshakeFailed, match="wrong role"):
         dialer(admission_state("n1")).feed(dialer(admission_state("n2"), nonce=b"e" * 32).greeting)
     with pytest.raises(HandshakeFailed, match="wrong role"):
@@ -229,60 +229,60 @@ def test_two_ends_of_the_same_role_do_not_talk() -> None:
 
 def test_response_to_another_statement_is_rejected() -> None:
     """Even with the same nonces, because the response's MAC covers the statement."""
-    called = acceptor(admission_state("n2"))
+    accepting = acceptor(admission_state("n2"))
     other = dialer(admission_state("n3"))
-    response = sent(called.feed(sent(other.feed(sent(called.feed(other.greeting))))))
+    response = sent(accepting.feed(sent(other.feed(sent(accepting.feed(other.greeting))))))
     assert response
-    calling = dialer(admission_state("n1"))
-    calling.feed(ACCEPTOR_GREETING)
+    dialing = dialer(admission_state("n1"))
+    dialing.feed(ACCEPTOR_GREETING)
     with pytest.raises(HandshakeFailed, match="secret"):
-        calling.feed(response)
+        dialing.feed(response)
 
 
 def test_reflected_statement_is_rejected() -> None:
     """The dialer's statement is returned as the response, whose MAC has a different key and input."""
-    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
-    statement = sent(calling.feed(sent(called.feed(calling.greeting))))
+    dialing, accepting = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+    statement = sent(dialing.feed(sent(accepting.feed(dialing.greeting))))
     with pytest.raises(HandshakeFailed, match="secret"):
-        calling.feed(statement)
+        dialing.feed(statement)
 
 
-def test_a_node_relayed_to_itself_is_refused() -> None:
+def test_a_node_relayed_to_itself_is_rejected() -> None:
     """A man in the middle connects n1 to its own port, so both ends have the secret."""
-    calling, called = converse(dialer(admission_state("n1")), acceptor(admission_state("n1")))
-    assert isinstance(called, Refused)
-    assert called.refusal.code == "own_name"
-    assert isinstance(calling, Refused)
+    dialing, accepting = converse(dialer(admission_state("n1")), acceptor(admission_state("n1")))
+    assert isinstance(accepting, Refused)
+    assert accepting.refusal.code == "own_name"
+    assert isinstance(dialing, Refused)
 
 
-def test_a_node_relayed_to_another_member_is_refused() -> None:
-    calling, called = converse(dialer(admission_state("n1"), target="n2"), acceptor(admission_state("n3")))
-    assert isinstance(called, Refused)
-    assert called.refusal.code == "wrong_target"
-    assert isinstance(calling, Refused)
-    assert calling.by_peer
+def test_a_node_relayed_to_another_member_is_rejected() -> None:
+    dialing, accepting = converse(dialer(admission_state("n1"), target="n2"), acceptor(admission_state("n3")))
+    assert isinstance(accepting, Refused)
+    assert accepting.refusal.code == "wrong_target"
+    assert isinstance(dialing, Refused)
+    assert dialing.by_peer
 
 
 def test_dialer_accepts_only_the_member_that_it_dialed() -> None:
     """The acceptor checks nothing here, so the dialer must reject it."""
-    me = admission_state("n3")
-    careless = Acceptor(
+    state = admission_state("n3")
+    permissive = Acceptor(
         secrets=[SECRET],
         nonce=b"a" * 32,
-        introduce=lambda name: me.hello(target=name, release="0"),
+        introduce=lambda name: state.hello(target=name, release="0"),
         check_admission=lambda hello: None,
     )
-    calling, _ = converse(dialer(admission_state("n1"), target="n2"), careless)
-    assert isinstance(calling, Refused)
-    assert calling.refusal.code == "wrong_target"
-    assert not calling.by_peer
+    dialing, _ = converse(dialer(admission_state("n1"), target="n2"), permissive)
+    assert isinstance(dialing, Refused)
+    assert dialing.refusal.code == "wrong_target"
+    assert not dialing.by_peer
 
 
 def _transcript() -> tuple[bytes, bytes, bytes, bytes]:
-    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
-    greeting = sent(called.feed(calling.greeting))
-    statement = sent(calling.feed(greeting))
-    return calling.greeting, greeting, statement, sent(called.feed(statement))
+    dialing, accepting = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+    greeting = sent(accepting.feed(dialing.greeting))
+    statement = sent(dialing.feed(greeting))
+    return dialing.greeting, greeting, statement, sent(accepting.feed(statement))
 
 
 DIALER_GREETING, ACCEPTOR_GREETING, STATEMENT, RESPONSE = _transcript()
@@ -292,43 +292,43 @@ def _flips(length: int) -> Iterable[int]:
     return range(length * 8)
 
 
-def test_no_bit_of_the_dialers_half_can_be_changed() -> None:
+def test_any_bit_flip_in_the_dialers_bytes_is_detected() -> None:
     transcript = DIALER_GREETING + STATEMENT
     for bit in _flips(len(transcript)):
         changed = bytearray(transcript)
         changed[bit // 8] ^= 1 << bit % 8
-        called = acceptor(admission_state("n2"))
+        accepting = acceptor(admission_state("n2"))
         try:
-            events = called.feed(bytes(changed[: len(DIALER_GREETING)]))
-            events += called.feed(bytes(changed[len(DIALER_GREETING) :]))
+            events = accepting.feed(bytes(changed[: len(DIALER_GREETING)]))
+            events += accepting.feed(bytes(changed[len(DIALER_GREETING) :]))
         except HandshakeFailed:
             continue
         assert outcome(events) is None, f"bit {bit}"  # a larger length: it waits until its deadline
 
 
-def test_no_bit_of_the_acceptors_half_can_be_changed() -> None:
+def test_any_bit_flip_in_the_acceptors_bytes_is_detected() -> None:
     transcript = ACCEPTOR_GREETING + RESPONSE
     for bit in _flips(len(transcript)):
         changed = bytearray(transcript)
         changed[bit // 8] ^= 1 << bit % 8
-        calling = dialer(admission_state("n1"))
+        dialing = dialer(admission_state("n1"))
         try:
-            events = calling.feed(bytes(changed[: len(ACCEPTOR_GREETING)]))
-            events += calling.feed(bytes(changed[len(ACCEPTOR_GREETING) :]))
+            events = dialing.feed(bytes(changed[: len(ACCEPTOR_GREETING)]))
+            events += dialing.feed(bytes(changed[len(ACCEPTOR_GREETING) :]))
         except HandshakeFailed:
             continue
         assert outcome(events) is None, f"bit {bit}"
 
 
-def test_a_truncated_half_decides_nothing() -> None:
-    half = DIALER_GREETING + STATEMENT
-    for length in range(len(half)):
-        assert outcome(acceptor(admission_state("n2")).feed(half[:length])) is None, length
+def test_a_truncated_handshake_stays_pending() -> None:
+    transcript = DIALER_GREETING + STATEMENT
+    for length in range(len(transcript)):
+        assert outcome(acceptor(admission_state("n2")).feed(transcript[:length])) is None, length
 
 
 @settings(max_examples=200, deadline=None)
 @given(data=st.binary(max_size=400))
-def test_random_bytes_never_get_through(data: bytes) -> None:
+def test_random_bytes_never_authenticate(data: bytes) -> None:
     for prefix in (b"", b"RAFTKV\x01D", DIALER_GREETING):
         try:
             events = acceptor(admission_state("n2")).feed(prefix + data)
@@ -337,21 +337,21 @@ def test_random_bytes_never_get_through(data: bytes) -> None:
         assert outcome(events) is None
 
 
-def test_a_length_out_of_bounds_is_refused_before_its_bytes_arrive() -> None:
+def test_an_out_of_bounds_length_is_rejected_before_its_bytes_arrive() -> None:
     for length in (0, STATEMENT_BYTES_MAX + 1, 0xFFFF):
-        called = acceptor(admission_state("n2"))
-        called.feed(DIALER_GREETING)
+        accepting = acceptor(admission_state("n2"))
+        accepting.feed(DIALER_GREETING)
         with pytest.raises(HandshakeFailed, match="are allowed"):
-            called.feed(length.to_bytes(2, "little"))
+            accepting.feed(length.to_bytes(2, "little"))
 
 
 def test_out_of_order_bytes_are_rejected() -> None:
-    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
-    statement = sent(calling.feed(sent(called.feed(calling.greeting))))
+    dialing, accepting = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+    statement = sent(dialing.feed(sent(accepting.feed(dialing.greeting))))
     with pytest.raises(HandshakeFailed, match="turn"):
-        called.feed(statement + b"x")
+        accepting.feed(statement + b"x")
     with pytest.raises(HandshakeFailed, match="turn"):
-        calling.feed(RESPONSE + b"x")
+        dialing.feed(RESPONSE + b"x")
 
 
 def test_newer_version_is_reported_to_both_ends() -> None:
@@ -368,14 +368,14 @@ def test_newer_version_is_reported_to_both_ends() -> None:
 
 def test_version_downgrade_in_transit_is_detected() -> None:
     """The MAC covers the version, so an attacker can't make two newer ends use an older one."""
-    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
-    altered = calling.greeting[:-1] + bytes([calling.greeting[-1] ^ 1])
-    statement = sent(calling.feed(sent(called.feed(altered))))
+    dialing, accepting = dialer(admission_state("n1")), acceptor(admission_state("n2"))
+    altered = dialing.greeting[:-1] + bytes([dialing.greeting[-1] ^ 1])
+    statement = sent(dialing.feed(sent(accepting.feed(altered))))
     with pytest.raises(HandshakeFailed, match="secret"):
-        called.feed(statement)
+        accepting.feed(statement)
 
 
-def test_another_protocol_is_refused_at_its_first_wrong_byte() -> None:
+def test_another_protocol_is_rejected_at_its_first_wrong_byte() -> None:
     with pytest.raises(HandshakeFailed, match="magic"):
         acceptor(admission_state("n2")).feed(b"G")
     with pytest.raises(HandshakeFailed, match="magic"):
@@ -397,25 +397,25 @@ def test_another_protocol_is_refused_at_its_first_wrong_byte() -> None:
     ids=range(8),
 )
 def test_malformed_hello_is_rejected_even_if_authenticated(payload: bytes) -> None:
-    called = acceptor(admission_state("n2"))
-    greeting = sent(called.feed(DIALER_GREETING))
+    accepting = acceptor(admission_state("n2"))
+    greeting = sent(accepting.feed(DIALER_GREETING))
     base = _hmac(SECRET, b"raftkv raft port 1" + DIALER_GREETING + greeting)
     with pytest.raises(HandshakeFailed, match="form"):
-        called.feed(_statement_under(_hmac(base, b"dialer hello"), payload))
+        accepting.feed(_sign_statement(_hmac(base, b"dialer hello"), payload))
 
 
 def _hmac(key: bytes, data: bytes) -> bytes:
     return hmac.new(key, data, hashlib.sha256).digest()
 
 
-def _statement_under(key: bytes, payload: bytes | HelloReply) -> bytes:
+def _sign_statement(key: bytes, payload: bytes | HelloReply) -> bytes:
     """Builds a statement from the format in the module's docstring, without using the module."""
     encoded = payload if isinstance(payload, bytes) else msgspec.msgpack.encode(payload)
     length = len(encoded).to_bytes(2, "little")
     return length + _hmac(key, length + encoded) + encoded
 
 
-# --- admit: who may talk to whom ------------------------------------------------------------------------
+# --- Admission ------------------------------------------------------------------------------------------
 
 
 def hello(name: str = "n2", *, instance: str = "", cluster: str = "", target: str = "n1") -> Hello:
@@ -423,8 +423,8 @@ def hello(name: str = "n2", *, instance: str = "", cluster: str = "", target: st
     return Hello(VERSION, "0", cluster, name, instance or name[-1] * 32, target, members)
 
 
-def judged(peer: Hello, me: AdmissionState) -> str:
-    refusal = admit(peer, me.identity, me.membership, me.initial_members)
+def admission_verdict(peer: Hello, state: AdmissionState) -> str:
+    refusal = admit(peer, state.identity, state.membership, state.initial_members)
     return refusal.code if refusal is not None else "admitted"
 
 
@@ -442,9 +442,9 @@ def judged(peer: Hello, me: AdmissionState) -> str:
         (hello(instance="f" * 32, cluster=CLUSTER), "admitted", "other_instance"),
     ],
 )
-def test_admit(peer: Hello, unformed: str, formed: str) -> None:
-    assert judged(peer, admission_state("n1")) == unformed
-    assert judged(peer, admission_state("n1", formed=True)) == formed
+def test_admission_rules(peer: Hello, unformed: str, formed: str) -> None:
+    assert admission_verdict(peer, admission_state("n1")) == unformed
+    assert admission_verdict(peer, admission_state("n1", formed=True)) == formed
 
 
 def test_member_list_mismatch_reports_both_lists() -> None:
@@ -458,31 +458,31 @@ def test_member_list_mismatch_reports_both_lists() -> None:
 
 def test_the_order_of_the_members_on_the_command_line_does_not_matter() -> None:
     shuffled = AdmissionState(admission_state("n2").identity, None, MEMBERS[::-1])
-    calling, called = converse(dialer(admission_state("n1")), acceptor(shuffled))
-    assert isinstance(calling, Established)
-    assert isinstance(called, Established)
+    dialing, accepting = converse(dialer(admission_state("n1")), acceptor(shuffled))
+    assert isinstance(dialing, Established)
+    assert isinstance(accepting, Established)
 
 
 def test_membership_wins_over_the_command_line() -> None:
     """Formed nodes ignore the initial members, both their own and the peer's."""
-    me = AdmissionState(Identity("n1", "1" * 32, CLUSTER), MEMBERSHIP, ())
-    assert judged(hello(cluster=CLUSTER), me) == "admitted"
+    state = AdmissionState(Identity("n1", "1" * 32, CLUSTER), MEMBERSHIP, ())
+    assert admission_verdict(hello(cluster=CLUSTER), state) == "admitted"
 
 
 @pytest.mark.parametrize("target_formed", [True, False])
 def test_rejection_reason_is_authenticated(target_formed: bool) -> None:
     wiped = admission_state("n1", instance="e" * 32) if target_formed else admission_state("n9")
-    calling, called = converse(dialer(wiped), acceptor(admission_state("n2", formed=target_formed)))
-    assert isinstance(calling, Refused)
-    assert isinstance(called, Refused)
-    assert calling.by_peer
-    assert calling.refusal == called.refusal
-    assert isinstance(calling.refusal, Refusal)
-    assert ("re-admit" if target_formed else "same members") in calling.refusal.reason
+    dialing, accepting = converse(dialer(wiped), acceptor(admission_state("n2", formed=target_formed)))
+    assert isinstance(dialing, Refused)
+    assert isinstance(accepting, Refused)
+    assert dialing.by_peer
+    assert dialing.refusal == accepting.refusal
+    assert isinstance(dialing.refusal, Refusal)
+    assert ("re-admit" if target_formed else "same members") in dialing.refusal.reason
 
 
 def test_fifty_members_with_long_addresses_fit_into_a_hello() -> None:
-    many = tuple(
+    members = tuple(
         Member(
             f"node-{i:03}",
             f"node-{i:03}.raft.some-namespace.svc.cluster.local:8401",
@@ -490,7 +490,7 @@ def test_fifty_members_with_long_addresses_fit_into_a_hello() -> None:
         )
         for i in range(50)
     )
-    me = AdmissionState(Identity("node-000", "0" * 32, ""), None, many)
-    peer = AdmissionState(Identity("node-001", "1" * 32, ""), None, many)
-    calling, _ = converse(dialer(me, target="node-001"), acceptor(peer))
-    assert isinstance(calling, Established)
+    state = AdmissionState(Identity("node-000", "0" * 32, ""), None, members)
+    peer = AdmissionState(Identity("node-001", "1" * 32, ""), None, members)
+    dialing, _ = converse(dialer(state, target="node-001"), acceptor(peer))
+    assert isinstance(dialing, Established)

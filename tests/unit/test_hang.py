@@ -40,10 +40,10 @@ def test_the_next():
 """
 
 
-def test_a_test_that_hangs_is_ended_and_the_others_run(tmp_path: Path) -> None:
+def test_a_hanging_test_is_aborted_and_the_others_run(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_some.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", tmp_path]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert "2 failed, 2 passed, 1 error" in done.stdout, done.stdout + done.stderr
-    assert "in a_thread_that_sleeps" in done.stdout
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "2 failed, 2 passed, 1 error" in result.stdout, result.stdout + result.stderr
+    assert "in a_thread_that_sleeps" in result.stdout

@@ -66,7 +66,7 @@ def test_header_compression_bomb_is_rejected() -> None:
     assert caught.value.code == ENHANCE_YOUR_CALM
 
 
-def test_an_endless_integer_is_refused() -> None:
+def test_an_unterminated_integer_is_rejected() -> None:
     with pytest.raises(Broken):
         Table(LIST_BYTES_MAX).decode(b"\xff" * 50_000)
 
@@ -74,18 +74,18 @@ def test_an_endless_integer_is_refused() -> None:
 def test_decoded_block_is_reused_only_while_the_table_is_unchanged() -> None:
     encoder, blocks = Encoder(), HeaderBlocks(LIST_BYTES_MAX)
     first = encoder.encode(GRPC)
-    again = encoder.encode(GRPC)
-    assert first != again
-    assert blocks.request(first, 1) == blocks.request(again, 3) == blocks.request(again, 5)
-    assert blocks.request(again, 7) is blocks.request(again, 9)
+    repeated = encoder.encode(GRPC)
+    assert first != repeated
+    assert blocks.request(first, 1) == blocks.request(repeated, 3) == blocks.request(repeated, 5)
+    assert blocks.request(repeated, 7) is blocks.request(repeated, 9)
     other = encoder.encode([*GRPC[:3], (":authority", "n2:8400"), *GRPC[4:]])
     assert blocks.request(other, 11).authority == b"n2:8400"
     shifted = encoder.encode(GRPC)  # the same headers now have other table indexes
-    assert shifted != again
+    assert shifted != repeated
     assert blocks.request(shifted, 13).authority == b"n1:8400"
 
 
-def test_a_timeout_is_kept_apart_from_the_headers_that_repeat() -> None:
+def test_the_timeout_header_does_not_defeat_block_caching() -> None:
     encoder, blocks = Encoder(), HeaderBlocks(LIST_BYTES_MAX)
     for timeout in ("5S", "4999u", "4999u"):
         request = blocks.request(encoder.encode([*GRPC, ("grpc-timeout", timeout), ("token", "t")]), 1)

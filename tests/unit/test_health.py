@@ -18,24 +18,24 @@ from raftkv.metrics import Distribution, Histogram, Metrics, Sample
 def peers(*reachable: bool, lag: int = 0) -> list[dict[str, Any]]:
     return [
         {
-            "name": f"n{at + 1}",
-            "client_url": f"http://h{at + 1}:8400",
-            "peer": f"h{at + 1}:8401",
+            "name": f"n{index + 1}",
+            "client_url": f"http://h{index + 1}:8400",
+            "peer": f"h{index + 1}:8401",
             "role": "follower",
             "reachable": up,
-            "lag": lag if at else 0,
+            "lag": lag if index else 0,
         }
-        for at, up in enumerate(reachable)
+        for index, up in enumerate(reachable)
     ]
 
 
-def quorum(answering: int, voters: int = 3) -> dict[str, Any]:
+def quorum(responding: int, voters: int = 3) -> dict[str, Any]:
     needed = voters // 2 + 1
-    names = [f"n{at + 1}" for at in range(voters)]
-    return {"voters": names, "quorum": needed, "reachable": answering, "tolerance": answering - needed}
+    names = [f"n{index + 1}" for index in range(voters)]
+    return {"voters": names, "quorum": needed, "reachable": responding, "tolerance": responding - needed}
 
 
-def node(number: int, *, leads: bool = False, ready: bool = True, **more: Any) -> Node:
+def node(number: int, *, leads: bool = False, ready: bool = True, **fields: Any) -> Node:
     status = {
         "name": f"n{number}",
         "cluster_id": "c",
@@ -52,7 +52,7 @@ def node(number: int, *, leads: bool = False, ready: bool = True, **more: Any) -
         "keys": 1,
         "bytes": 10,
     }
-    status |= more
+    status |= fields
     return Node(f"http://h{number}:8400", f"n{number}", status, ready_error=None if ready else "no majority")
 
 
@@ -112,7 +112,7 @@ def test_nodes_that_require_a_token_reveal_no_cluster_state() -> None:
     assert "--token-file" in assess_health([refused, gone(2)]).summary
 
 
-def test_the_document_has_every_node() -> None:
+def test_the_json_report_lists_every_node() -> None:
     nodes = [node(1, leads=True), gone(2), node(3, ready=False)]
     report = document(assess_health(nodes), nodes)
     assert [(entry["name"], entry["answers"], entry["ready"]) for entry in report["nodes"]] == [
@@ -129,18 +129,18 @@ def test_a_member_that_has_not_started_is_not_queried() -> None:
 
 
 def test_nodes_are_discovered_through_peers_and_listed_once() -> None:
-    by_another_name = Node("http://localhost:1", "n1", node(1).status)
-    assert unqueried([by_another_name]) == {"n2": "http://h2:8400", "n3": "http://h3:8400"}
+    alias = Node("http://localhost:1", "n1", node(1).status)
+    assert unqueried([alias]) == {"n2": "http://h2:8400", "n3": "http://h3:8400"}
     assert unqueried([node(1), node(2), gone(3)]) == {}
     nameless = Node("http://h3:8400", error="refused")
-    order = in_order([nameless, by_another_name, node(2), Node("http://other:1", error="refused")])
+    order = in_order([nameless, alias, node(2), Node("http://other:1", error="refused")])
     assert [member.name for member in order] == ["n1", "n2", "n3", ""]
 
 
 # --- between two polls -------------------------------------------------------------------------------------
 
 
-def readings(at: float, *, requests: float, syncs: list[float]) -> Readings:
+def readings(time_s: float, *, requests: float, syncs: list[float]) -> Readings:
     """Builds readings through a node's own metrics exposition."""
     metrics = Metrics()
     histogram = Histogram((0.001, 0.01, 0.1))
@@ -153,26 +153,26 @@ def readings(at: float, *, requests: float, syncs: list[float]) -> Readings:
             Distribution("sync_seconds", "", histogram),
         ]
     )
-    return Readings(metrics.text().decode(), at)
+    return Readings(metrics.text().decode(), time_s)
 
 
 def test_rates_and_quantiles_cover_the_interval_between_samples() -> None:
     before = readings(10.0, requests=100, syncs=[0.05] * 1000)
     after = readings(12.0, requests=140, syncs=[0.05] * 1000 + [0.0005] * 98 + [0.005] * 2)
-    happened = Between(before, after)
-    assert happened.rate("raftkv_requests_total", method="PUT") == 20
-    assert happened.rate("raftkv_requests_total") == 20
-    assert happened.quantile(0.5, "raftkv_sync_seconds") == pytest.approx(0.00051, rel=0.01)
-    assert happened.quantile(0.99, "raftkv_sync_seconds") == pytest.approx(0.0055, rel=0.01)
-    assert happened.mean("raftkv_sync_seconds") == pytest.approx((98 * 0.0005 + 2 * 0.005) / 100)
+    interval = Between(before, after)
+    assert interval.rate("raftkv_requests_total", method="PUT") == 20
+    assert interval.rate("raftkv_requests_total") == 20
+    assert interval.quantile(0.5, "raftkv_sync_seconds") == pytest.approx(0.00051, rel=0.01)
+    assert interval.quantile(0.99, "raftkv_sync_seconds") == pytest.approx(0.0055, rel=0.01)
+    assert interval.mean("raftkv_sync_seconds") == pytest.approx((98 * 0.0005 + 2 * 0.005) / 100)
 
 
 def test_a_node_that_restarted_counts_from_zero() -> None:
-    happened = Between(
+    interval = Between(
         readings(1.0, requests=100, syncs=[0.05] * 50), readings(2.0, requests=3, syncs=[0.005])
     )
-    assert happened.grown("raftkv_requests_total", method="PUT") == 3
-    assert happened.quantile(0.5, "raftkv_sync_seconds") == pytest.approx(0.0055)
+    assert interval.grown("raftkv_requests_total", method="PUT") == 3
+    assert interval.quantile(0.5, "raftkv_sync_seconds") == pytest.approx(0.0055)
 
 
 def test_idle_interval_has_no_quantile() -> None:
@@ -186,23 +186,23 @@ def test_idle_interval_has_no_quantile() -> None:
 def test_top_counts_no_probes() -> None:
     """An unready node responds to probes with 503, which is not a client failure."""
 
-    def asked(count: int, at: float) -> Readings:
+    def after_probes(count: int, time_s: float) -> Readings:
         metrics = Metrics(process=False)
         for _ in range(count):
             metrics.request("/readyz", "GET", 503, 0.001)
             metrics.request("/v1/txn", "POST", 504, 0.001)
-        return Readings(metrics.text().decode(), at)
+        return Readings(metrics.text().decode(), time_s)
 
-    there = node(1)
-    there.readings = asked(5, 2.0)
-    now = cluster_now([there], {there.url: asked(1, 1.0)})
+    reachable_node = node(1)
+    reachable_node.readings = after_probes(5, 2.0)
+    now = cluster_now([reachable_node], {reachable_node.url: after_probes(1, 1.0)})
     assert (now.failures, now.others) == (4.0, 4.0)
 
 
 def test_top_draws_reachable_and_unreachable_nodes() -> None:
-    there = node(1, leads=True)
-    there.readings = readings(1.0, requests=1, syncs=[])
-    now = cluster_now([there, gone(2)], {})
+    reachable_node = node(1, leads=True)
+    reachable_node.readings = readings(1.0, requests=1, syncs=[])
+    now = cluster_now([reachable_node, gone(2)], {})
     history = History()
     history.add(now)
     history.add(now)
@@ -214,11 +214,11 @@ def test_top_draws_reachable_and_unreachable_nodes() -> None:
     assert "unreachable" in text
 
 
-def test_top_cuts_nothing_off_on_eighty_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_top_fits_in_eighty_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    there = node(1, leads=True)
-    there.readings = readings(1.0, requests=1, syncs=[])
-    now = cluster_now([there], {})
+    reachable_node = node(1, leads=True)
+    reachable_node.readings = readings(1.0, requests=1, syncs=[])
+    now = cluster_now([reachable_node], {})
     times = dict.fromkeys(("put_p50_s", "put_p99_s", "get_p50_s", "get_p99_s", "sync_p99_s"), 0.0123)
     busy = dataclasses.replace(
         now.nodes[0], role="follower", revision=1_234_567, puts=18_841.0, gets=37_577.0, **times
@@ -232,7 +232,7 @@ def test_top_cuts_nothing_off_on_eighty_columns(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "expected"),
     [
         (duration(0.00025), "250 µs"),
         (duration(0.0123), "12.3 ms"),
@@ -243,5 +243,5 @@ def test_top_cuts_nothing_off_on_eighty_columns(monkeypatch: pytest.MonkeyPatch)
         (size(3 << 30), "3.0 GiB"),
     ],
 )
-def test_numbers_are_short(text: str, shown: str) -> None:
-    assert text == shown
+def test_numbers_are_abbreviated(text: str, expected: str) -> None:
+    assert text == expected

@@ -35,12 +35,12 @@ def test_every_command_has_a_description() -> None:
 
 def test_every_option_has_help() -> None:
     for name in ALL:
-        silent = [
+        undocumented = [
             option.opts[-1]
             for option in ALL[name].params
             if isinstance(option, click.Option) and not (option.help or "").strip()
         ]
-        assert silent == [], name
+        assert undocumented == [], name
 
 
 def examples(command: click.Command) -> list[str]:
@@ -49,7 +49,7 @@ def examples(command: click.Command) -> list[str]:
     matches = re.findall(
         r"^(?:Example: | +)(?:.*\| )?(raftkv [^|&<>\n]+)|\| (raftkv [^|&<>\n]+)", text, re.MULTILINE
     )
-    return [(one or other).strip() for one, other in matches]
+    return [(first or second).strip() for first, second in matches]
 
 
 def test_every_command_has_an_example() -> None:
@@ -75,9 +75,9 @@ def parse(command: click.Command, words: list[str], *, elided: bool = False) -> 
     ctx = click.Context(command, info_name="raftkv")
     values, rest, _ = command.make_parser(ctx).parse_args(list(words))
     if isinstance(command, click.Group):
-        _, chosen, rest = command.resolve_command(ctx, rest)
-        assert chosen is not None
-        parse(chosen, rest, elided=elided)
+        _, subcommand, rest = command.resolve_command(ctx, rest)
+        assert subcommand is not None
+        parse(subcommand, rest, elided=elided)
         return
     assert not rest, f"{command.name} takes no {rest}"
     if "--help" in words:  # needs no other arguments
@@ -106,7 +106,7 @@ def parse(command: click.Command, words: list[str], *, elided: bool = False) -> 
         ["restore", "--from", "file:///x"],
     ],
 )
-def test_a_planted_wrong_example_is_found(words: list[str]) -> None:
+def test_a_planted_invalid_example_is_detected(words: list[str]) -> None:
     with pytest.raises((click.UsageError, AssertionError)):
         parse(cli, words)
 

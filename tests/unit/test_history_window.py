@@ -1,4 +1,4 @@
-"""The window of recent changes is the same on every replica, whatever the replica has been through."""
+"""The window of recent changes is identical on every replica, across snapshots, compactions and restores."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def reloaded(machine: Machine) -> Machine:
 def changes(machine: Machine, after: int) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
     """Returns (revision, key, old value, new value) for each change."""
     return [
-        (revision, key, shown(old), shown(new))
+        (revision, key, value_or_none(old), value_or_none(new))
         for segment in machine.history.after(after)
         for revision, key, old, new in zip(
             segment.revisions, segment.keys, segment.olds, segment.news, strict=True
@@ -61,7 +61,7 @@ def changes(machine: Machine, after: int) -> list[tuple[int, bytes, bytes | None
     ]
 
 
-def shown(record: Record | None) -> bytes | None:
+def value_or_none(record: Record | None) -> bytes | None:
     return None if record is None or is_gone(record) else value(record)
 
 
@@ -154,13 +154,13 @@ def test_times_come_from_the_leaders_clocks() -> None:
 
 
 @dataclass
-class States:
+class StateHistory:
     """The full state at every revision."""
 
     machine: Machine
     states: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
 
-    def note(self) -> None:
+    def record(self) -> None:
         items = self.machine.scan(b"", None, 1_000)
         self.states[self.machine.revision] = {item.key: item.value for item in items}
 
@@ -185,33 +185,35 @@ Commands: st.SearchStrategy[Command] = st.one_of(
 @given(
     st.lists(st.lists(Commands, min_size=1, max_size=4), max_size=30), st.integers(0, 30), st.integers(1, 9)
 )
-def test_every_revision_of_the_window_reads_as_it_was(
+def test_every_revision_in_the_window_can_be_read(
     entries: list[list[Command]], reload_at: int, rows: int
 ) -> None:
-    machine, twin = Machine(), Machine()
-    past = States(machine)
+    machine, replica = Machine(), Machine()
+    past = StateHistory(machine)
     run(machine, KEEP)
-    run(twin, KEEP)
-    past.note()
+    run(replica, KEEP)
+    past.record()
     for number, commands in enumerate(entries):
         if number == reload_at:
-            twin = reloaded(twin)
+            replica = reloaded(replica)
         index = machine.applied_index + 1
         for command in commands:
             machine.apply(index, number, command)
-            past.note()
-            twin.apply(index, number, command)
-    assert [encode_page(page) for page in pages_of(machine)] == [encode_page(page) for page in pages_of(twin)]
-    assert machine.state() == twin.state()
+            past.record()
+            replica.apply(index, number, command)
+    assert [encode_page(page) for page in pages_of(machine)] == [
+        encode_page(page) for page in pages_of(replica)
+    ]
+    assert machine.state() == replica.state()
     history = machine.history
-    assert (history.count, history.bytes_kept) == (twin.history.count, twin.history.bytes_kept)
+    assert (history.count, history.bytes_kept) == (replica.history.count, replica.history.bytes_kept)
     for revision in range(history.floor, machine.revision + 1):
-        twin = reloaded(machine)
+        replica = reloaded(machine)
         state = past.states[revision]
-        then = Past(twin, revision, b"k1", b"k7", rows)
-        for _ in then.steps():
-            run(twin, Put(b"k%d" % (revision % 10), b"meanwhile"))
-        keys, records, _ = then.items.read(b"", None, 1_000)
+        historical = Past(replica, revision, b"k1", b"k7", rows)
+        for _ in historical.steps():
+            run(replica, Put(b"k%d" % (revision % 10), b"meanwhile"))
+        keys, records, _ = historical.items.read(b"", None, 1_000)
         expected = sorted((key, item) for key, item in state.items() if b"k1" <= key < b"k7")
         assert list(zip(keys, map(value, records), strict=True)) == expected[:rows]
 
@@ -226,8 +228,9 @@ def test_replaced_and_deleted_values_count_toward_the_window_size() -> None:
 
 
 def test_no_revision_or_token_is_reused_after_a_restore() -> None:
-    """This holds even if one backup is restored repeatedly. A watch can resume from before the backup, but
-    not from an undone revision.
+    """This holds even if one backup is restored repeatedly.
+
+    A watch can resume from before the backup, but not from an undone revision.
     """
     backup = Machine()
     run(backup, KEEP, Adopt("old", KEEP.time_ms), Put(b"a", b"1"), Put(b"a", b"2"))
@@ -242,11 +245,11 @@ def test_no_revision_or_token_is_reused_after_a_restore() -> None:
             assert machine.revision not in issued
             issued.add(machine.revision)
         check_after(machine, 3, linearizable=True)
-        for taken_back in (4, 99, (KEEP.time_ms + day) * 1_000 - 1):
+        for undone in (4, 99, (KEEP.time_ms + day) * 1_000 - 1):
             with pytest.raises(Compacted):
-                check_after(machine, taken_back, linearizable=True)
+                check_after(machine, undone, linearizable=True)
             with pytest.raises(Compacted):
-                check_revision(machine, taken_back)
+                check_revision(machine, undone)
 
 
 def test_no_revision_is_reused_after_restores_with_wrong_clocks() -> None:
@@ -281,7 +284,7 @@ async def test_latest_changes_response_is_limited_to_the_page_size() -> None:
 def test_loading_shares_the_records_of_the_items() -> None:
     machine = Machine()
     run(machine, KEEP, Put(b"a", b"1"), Put(b"a", b"2"))
-    again = reloaded(machine)
-    (segment,) = again.history.after(1)
-    assert segment.news[1] is again.lookup(b"a")
+    loaded = reloaded(machine)
+    (segment,) = loaded.history.after(1)
+    assert segment.news[1] is loaded.lookup(b"a")
     assert segment.olds[1] is segment.news[0]

@@ -24,7 +24,7 @@ class Client:
         self.received = b""
         self.stream = Stream(cast(Link, self), 1, cast(RequestHeaders, None))
 
-    def takes(self, size: int) -> None:
+    def open_window(self, size: int) -> None:
         self.window += size
         self.stream.window += size
         self.stream.push()
@@ -48,12 +48,12 @@ def test_single_byte_sends_copy_only_that_byte() -> None:
     tracemalloc.start()
     try:
         for _ in range(100):
-            client.takes(1)
+            client.open_window(1)
         assert tracemalloc.get_traced_memory()[1] < len(body) / 10
     finally:
         tracemalloc.stop()
     assert client.memory.taken == len(body)
-    client.takes(len(body))
+    client.open_window(len(body))
     assert client.received == body
     assert client.stream.ended
     assert not client.memory.taken

@@ -17,15 +17,15 @@ INSTANCE = "a" * 32
 FOUNDING = Membership("c" * 32, (Member("n1", "h:1", "http://h:2"),), (("n1", INSTANCE),))
 
 
-def draw() -> str:
+def new_instance() -> str:
     return INSTANCE
 
 
 def created(directory: Path) -> Stored:
-    return load_or_create(directory, "n1", draw=draw)
+    return load_or_create(directory, "n1", draw=new_instance)
 
 
-def test_an_empty_disk_gets_an_instance_once(tmp_path: Path) -> None:
+def test_an_empty_disk_gets_an_instance_id_once(tmp_path: Path) -> None:
     directory = tmp_path / "new" / "n1"
     first = load_or_create(directory, "n1")
     assert len(first.identity.instance) == 32
@@ -44,7 +44,7 @@ def test_unrelated_files_do_not_count_as_data(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("inner", ["journal", "snapshots"])
-def test_data_without_an_identity_is_refused(tmp_path: Path, inner: str) -> None:
+def test_data_without_an_identity_is_rejected(tmp_path: Path, inner: str) -> None:
     (tmp_path / inner).mkdir()
     (tmp_path / inner / "something").write_bytes(b"")
     with pytest.raises(Fatal, match="identity is lost"):
@@ -64,7 +64,7 @@ def test_a_disk_of_another_name_is_a_configuration_error(tmp_path: Path) -> None
         load_or_create(tmp_path, "n2")
 
 
-def test_no_byte_of_the_file_can_change_unnoticed(tmp_path: Path) -> None:
+def test_any_changed_byte_is_detected(tmp_path: Path) -> None:
     settled = record_founding(tmp_path, created(tmp_path), FOUNDING)
     path = tmp_path / identity.FILE
     original = path.read_bytes()
@@ -85,7 +85,7 @@ def test_invalid_identity_is_rejected_with_its_path(tmp_path: Path, content: byt
         created(tmp_path)
 
 
-def test_every_torn_file_is_refused(tmp_path: Path) -> None:
+def test_a_torn_file_is_rejected(tmp_path: Path) -> None:
     created(tmp_path)
     path = tmp_path / identity.FILE
     original = path.read_bytes().rstrip()
@@ -116,7 +116,7 @@ def test_a_write_that_fails_leaves_the_old_identity(
 ) -> None:
     """Whichever step fails, the file is the complete old one or the complete new one."""
     before = created(tmp_path)
-    real = getattr(os, call)
+    original = getattr(os, call)
     calls = 0
 
     def failing(*arguments: object, **options: object) -> object:
@@ -124,7 +124,7 @@ def test_a_write_that_fails_leaves_the_old_identity(
         calls += 1
         if calls == nth:
             raise OSError(5, "Input/output error")
-        return real(*arguments, **options)
+        return original(*arguments, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(os, call, failing)
@@ -140,9 +140,7 @@ def test_a_write_that_fails_leaves_the_old_identity(
     assert failed or after != before
 
 
-def test_the_file_and_its_directory_are_synced_in_this_order(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_file_is_synced_before_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The content is synced first: a rename that reached the disk earlier would leave an empty identity."""
     steps: list[str] = []
     fsync, rename = os.fsync, os.rename
@@ -181,7 +179,7 @@ def test_a_formed_node_without_data_has_lost_its_journal(tmp_path: Path) -> None
         reconcile(tmp_path, stored, None)
 
 
-def test_a_journal_of_another_node_or_cluster_is_refused(tmp_path: Path) -> None:
+def test_a_journal_of_another_node_or_cluster_is_rejected(tmp_path: Path) -> None:
     stored = created(tmp_path)
     foreign = Membership("c" * 32, FOUNDING.members, (("n1", "b" * 32),))
     with pytest.raises(Fatal, match="different nodes"):
@@ -193,12 +191,12 @@ def test_a_journal_of_another_node_or_cluster_is_refused(tmp_path: Path) -> None
 
 def test_a_later_membership_keeps_the_founding(tmp_path: Path) -> None:
     settled = record_founding(tmp_path, created(tmp_path), FOUNDING)
-    grown = Membership(
+    expanded = Membership(
         FOUNDING.cluster,
         (*FOUNDING.members, Member("n2", "h:3", "http://h:4")),
         (*FOUNDING.instances, ("n2", "b" * 32)),
     )
-    assert reconcile(tmp_path, settled, grown) == settled
+    assert reconcile(tmp_path, settled, expanded) == settled
 
 
 def test_a_member_that_was_removed_and_added_again_may_have_a_membership_without_it(tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ def test_scripts_image_reads_the_configuration_that_docker_build_reads() -> None
     assert (check["Interval"], check["StartPeriod"], check["Retries"]) == (10 * 10**9, 30 * 10**9, 3)
 
 
-def test_an_instruction_that_scripts_image_does_not_know_is_an_error() -> None:
+def test_an_unknown_dockerfile_instruction_is_an_error() -> None:
     with pytest.raises(ValueError, match="RUN is not supported"):
         configuration("FROM scratch\nRUN rm -r /tmp\n", {})
 
@@ -93,18 +93,18 @@ def test_archive_has_every_platform_and_is_reproducible(tmp_path: Path, compress
             assert file is not None
             return file.read()
 
-        def blob(described: Any) -> bytes:
-            content = read(f"blobs/{described['digest'].replace(':', '/')}")
-            assert described["digest"] == f"sha256:{hashlib.sha256(content).hexdigest()}"
-            assert described["size"] == len(content)
+        def blob(descriptor: Any) -> bytes:
+            content = read(f"blobs/{descriptor['digest'].replace(':', '/')}")
+            assert descriptor["digest"] == f"sha256:{hashlib.sha256(content).hexdigest()}"
+            assert descriptor["size"] == len(content)
             return content
 
-        (named,) = json.loads(read("index.json"))["manifests"]
-        assert named["annotations"]["org.opencontainers.image.ref.name"] == "1"
-        manifests = json.loads(blob(named))["manifests"]
+        (index_entry,) = json.loads(read("index.json"))["manifests"]
+        assert index_entry["annotations"]["org.opencontainers.image.ref.name"] == "1"
+        manifests = json.loads(blob(index_entry))["manifests"]
         assert [manifest["platform"]["architecture"] for manifest in manifests] == ["amd64", "arm64"]
-        for described in manifests:
-            manifest = json.loads(blob(described))
+        for descriptor in manifests:
+            manifest = json.loads(blob(descriptor))
             content = blob(manifest["layers"][0])
             plain = gzip.decompress(content) if compressed else content
             image_config = json.loads(blob(manifest["config"]))
@@ -166,7 +166,7 @@ def test_probe_queries_the_node_configured_in_its_environment(
     assert local_address(environment) == address
 
 
-async def probed(reply: Reply) -> int:
+async def run_probe(reply: Reply) -> int:
     async with FakeNode(reply) as node:
         address = node.url.removeprefix("http://")
         run = CliRunner().invoke
@@ -176,8 +176,8 @@ async def probed(reply: Reply) -> int:
 
 
 async def test_probe_exits_0_only_for_200() -> None:
-    assert await probed(Reply(200, b"{}")) == 0
-    assert await probed(Reply(503, b'{"status": "not_ready"}')) == 1
+    assert await run_probe(Reply(200, b"{}")) == 0
+    assert await run_probe(Reply(503, b'{"status": "not_ready"}')) == 1
 
 
 def test_probe_fails_if_nothing_listens(unused_tcp_port: int) -> None:
@@ -257,9 +257,9 @@ def test_unchecked_packages_are_not_reported_as_safe(
     (tmp_path / "bill.json").write_text(json.dumps(BILL))
     index = f"http://127.0.0.1:{unused_tcp_port}"
     monkeypatch.setattr("sys.argv", ["vulnerabilities", "--index", index, str(tmp_path / "bill.json")])
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as caught:
         vulnerabilities.main()
-    assert ended.value.code == 2
+    assert caught.value.code == 2
     assert f"NOT CHECKED: {index} did not respond" in capsys.readouterr().out
 
 

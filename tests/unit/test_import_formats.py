@@ -132,14 +132,14 @@ def test_values_are_kept_as_written(name, text, expected):
         ("a.json", '[{"key": "a", "flags": 42, "value": ""}]', "flags are not imported"),
     ],
 )
-def test_what_may_surprise_is_reported(name, text, warning):
+def test_surprising_input_causes_a_warning(name, text, warning):
     warnings = []
     read(text, name, warn=warnings.append)
     assert len(warnings) == 1
     assert warning in warnings[0]
 
 
-LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(12))
+BILLION_LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(12))
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for 
         ("a.yaml", "a: &a [*a]", "undefined or recursive"),
         ("a.yaml", "a: {{ name }}", "template"),
         ("a.yaml", "a:\n\tb: 1", "line 2 is not YAML"),
-        ("a.yaml", LAUGHS, "aliases expand to more than"),
+        ("a.yaml", BILLION_LAUGHS, "aliases expand to more than"),
         ("a.yaml", "a: " + "[" * 5000, "nested too deeply|nesting depth"),
         ("a.json", "[" * 100_000, "nested too deeply"),
         ("a.json", '{"a": 1, "a": 2}', "duplicate name 'a'"),
@@ -213,7 +213,7 @@ def test_a_changed_export_fails_its_checksum():
         count(EXPORT.replace("abcd", "abce").encode())
 
 
-def test_an_export_cut_at_any_byte_is_noticed():
+def test_an_export_truncated_at_any_byte_is_detected():
     data = EXPORT.encode().rstrip()
     for length in range(1, len(data)):
         messages = []
@@ -299,7 +299,7 @@ def test_a_shell_that_sources_an_export_gets_the_values_and_runs_nothing(tmp_pat
     ("data", "message"),
     [({"a": b"\xff"}, "is binary"), ({"a/b": b"", "a.b": b""}, "both be the variable A_B")],
 )
-def test_env_rejects_what_it_cannot_hold(data, message):
+def test_the_env_format_rejects_unrepresentable_data(data, message):
     with pytest.raises(FormatError, match=message):
         env_file.write(entries(data))
 

@@ -100,7 +100,7 @@ def test_verify_exits_0_for_a_torn_tail_and_reports_what_is_dropped(directory: P
     assert files(directory) == before
 
 
-def test_verify_exits_1_for_damage_and_says_where_and_what_to_do(directory: Path) -> None:
+def test_verify_exits_1_for_damage_and_reports_location_and_remedy(directory: Path) -> None:
     first = min(directory.glob("*.journal"))
     data = bytearray(first.read_bytes())
     data[200] ^= 1
@@ -115,7 +115,7 @@ def test_verify_exits_1_for_damage_and_says_where_and_what_to_do(directory: Path
     assert files(directory) == before
 
 
-def test_inspect_shows_what_can_be_read_of_a_damaged_journal(directory: Path) -> None:
+def test_inspect_shows_the_readable_part_of_a_damaged_journal(directory: Path) -> None:
     last = max(directory.glob("*.journal"))
     data = bytearray(last.read_bytes())
     data[70] ^= 1

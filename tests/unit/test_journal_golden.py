@@ -1,7 +1,8 @@
-"""Existing journals must stay readable, byte for byte as in tests/golden. `journal` is version 1, `journal_2`
-has a version 2 frame, and `journal_encrypted` has an encrypted segment.
+"""Existing journals must stay readable, byte for byte as in tests/golden.
 
-If this fails, the format changed. An intended change needs a new version number, and the old version must
+`journal` is version 1, `journal_2` has a version 2 frame, and `journal_encrypted` has an encrypted segment.
+
+If a test fails, the format changed. An intended change needs a new version number, and the old version must
 stay readable: keep these files and add new ones.
 """
 
@@ -33,19 +34,19 @@ def commit(wal: Wal) -> None:
 
 
 def version_1() -> dict[str, bytes]:
-    """A journal with every kind of record, over two segments."""
+    """Writes a journal with every kind of record, over two segments."""
     disk = MemoryDisk(random.Random(0))
 
-    def opened() -> Wal:
+    def open_wal() -> Wal:
         return Wal.open(disk, 1024, clock=lambda: 0.0, draw_id=lambda size: b"0123456789abcdef"[:size])
 
-    wal = opened()
+    wal = open_wal()
     wal.setCurrentTerm(3, "n2")
     wal.reset(100, 2, b"\x01")
     wal.add(b"\x00first", 101, 3)
     commit(wal)
     wal.close()
-    wal = opened()
+    wal = open_wal()
     wal.add(b"\x00" * 600, 102, 3)
     wal.add(b"\x01", 103, 3)
     commit(wal)
@@ -63,7 +64,7 @@ def version_1() -> dict[str, bytes]:
 
 
 def version_2() -> dict[str, bytes]:
-    """A journal with a value that makes the last frame a spaced one."""
+    """Writes a journal with a value that makes the last frame a spaced one."""
     disk = MemoryDisk(random.Random(0))
     wal = Wal.open(disk, 2048, clock=lambda: 0.0, draw_id=lambda size: b"0123456789abcdef"[:size])
     wal.add(ZEROS, 1, 1)
@@ -83,7 +84,7 @@ def encrypted() -> dict[str, bytes]:
     return {name: disk.read(name) for name in disk.names()}
 
 
-def test_encrypted_segments() -> None:
+def test_encrypted_segments_are_stable() -> None:
     files = {path.name: path.read_bytes() for path in GOLDEN_ENCRYPTED.glob("*.journal")}
     assert encrypted() == files
     assert len(files) == 2
@@ -91,7 +92,7 @@ def test_encrypted_segments() -> None:
     assert recovered.entries == [(b"\x00first", 1, 1), (ZEROS, 2, 1)]
 
 
-def test_frames_of_version_2() -> None:
+def test_version_2_frames_are_stable() -> None:
     files = {path.name: path.read_bytes() for path in GOLDEN_2.glob("*.journal")}
     assert version_2() == files
     assert recover(list(files), lambda name, size: files[name][: size if size >= 0 else None]).entries == [

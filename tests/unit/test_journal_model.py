@@ -68,15 +68,15 @@ def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
                 wal.add(*entry)
                 model.add(entry)
             case "truncate" if model.entries:
-                at = number % len(model.entries)
-                wal.deleteEntriesFrom(at)
+                position = number % len(model.entries)
+                wal.deleteEntriesFrom(position)
                 model.position += 1
-                del model.entries[at:], model.positions[at:]
+                del model.entries[position:], model.positions[position:]
             case "compact" if model.entries:
-                at = number % len(model.entries)
-                wal.compact(*model.entries[at][1:])
-                model.position += at > 0
-                del model.entries[:at], model.positions[:at]
+                position = number % len(model.entries)
+                wal.compact(*model.entries[position][1:])
+                model.position += position > 0
+                del model.entries[:position], model.positions[:position]
             case "reset":
                 entry = (b"snapshot", 1 + number, wal.getCurrentTerm())
                 wal.reset(entry[1], entry[2], entry[0])
@@ -101,10 +101,10 @@ def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
                 assert state_of(wal)[:3] == before[:3]
                 model.position = model.durable = 0
                 model.positions = [0] * len(model.positions)
-        agree(wal, model)
+        assert_matches(wal, model)
 
 
-def agree(wal: Wal, model: Model) -> None:
+def assert_matches(wal: Wal, model: Model) -> None:
     assert wal[:] == model.entries
     assert len(wal) == len(model.entries)
     assert wal.position == model.position

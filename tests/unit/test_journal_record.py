@@ -75,7 +75,9 @@ def test_frame_is_spaced_only_if_a_sector_would_look_unwritten(size: int) -> Non
         data = encode_frame_at(offset, 7, 1, 2, parts)
         plain = encode_frame(7, 1, 2, parts)
         empty = [
-            at for at in range(-offset % 512, len(plain) - 511, 512) if plain.count(0, at, at + 512) > 510
+            sector
+            for sector in range(-offset % 512, len(plain) - 511, 512)
+            if plain.count(0, sector, sector + 512) > 510
         ]
         assert (data != plain) == bool(empty)
         for start in range(-offset % 512, len(data) - 511, 512):
@@ -94,10 +96,10 @@ def test_frame_from_another_position_is_invalid() -> None:
 
 def test_body_with_another_head_is_invalid() -> None:
     """The body's checksum is seeded from the head, so that neither can be swapped."""
-    one, two = (encode_frame(7, sequence, 1, [encode(Truncate(1))]) for sequence in (1, 2))
-    mixed = one[:FRAME_HEAD_BYTES] + two[FRAME_HEAD_BYTES:]
-    assert mixed == one
-    swapped = two[:24] + one[24:28] + two[28:]
+    first, second = (encode_frame(7, sequence, 1, [encode(Truncate(1))]) for sequence in (1, 2))
+    mixed = first[:FRAME_HEAD_BYTES] + second[FRAME_HEAD_BYTES:]
+    assert mixed == first
+    swapped = second[:24] + first[24:28] + second[28:]
     assert decode_frame_head(swapped, 0, 7) is None
 
 
@@ -119,16 +121,16 @@ def test_headers_round_trip(header: SegmentHeader) -> None:
 
 
 @given(st.binary(max_size=200), st.integers(0, 5))
-def test_any_body_is_read_or_unreadable(body: bytes, count: int) -> None:
+def test_any_body_decodes_or_is_rejected(body: bytes, count: int) -> None:
     try:
         decoded = list(decode_body(memoryview(body), count))
     except Unreadable:
         return
-    assert b"".join(encode(r) for r in decoded) == body, "what is read means one thing only"
+    assert b"".join(encode(r) for r in decoded) == body, "the encoding must be unambiguous"
 
 
 @pytest.mark.parametrize("kind", range(1, 8))
-def test_a_record_longer_than_its_frame_is_refused(kind: int) -> None:
+def test_a_record_longer_than_its_frame_is_rejected(kind: int) -> None:
     """A length is checked against the available bytes before it is used."""
     with pytest.raises(Unreadable, match="longer than what is left"):
         list(decode_body(memoryview(bytes([kind]) + b"\xff\xff\xff\xff" + b"x" * 20), 1))

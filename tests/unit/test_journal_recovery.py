@@ -52,7 +52,7 @@ disk_keys = NOT_ENCRYPTED  # for every journal here
 
 
 @pytest.fixture(params=[NOT_ENCRYPTED, ENCRYPTED], ids=["plain", "encrypted"])
-def each_kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def plain_and_encrypted(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the test with unencrypted journals and again with encrypted ones."""
     monkeypatch.setitem(globals(), "disk_keys", request.param)
 
@@ -111,9 +111,9 @@ def end_of(frame: FrameFound) -> int:
     return frame.offset + frame.head.frame_bytes
 
 
-def with_change(files: Files, name: str, at: int, data: bytes) -> Files:
+def with_change(files: Files, name: str, offset: int, data: bytes) -> Files:
     content = files[name]
-    return {**files, name: content[:at] + data + content[at + len(data) :]}
+    return {**files, name: content[:offset] + data + content[offset + len(data) :]}
 
 
 def outcome(files: Files) -> tuple[object, ...] | None:
@@ -130,7 +130,7 @@ def test_the_decision_table_is_complete() -> None:
     assert set(DECISIONS) == set(itertools.product(What, Where))
 
 
-def test_the_decision_table_cuts_only_a_torn_tail_and_refuses_all_damage() -> None:
+def test_the_decision_table_truncates_only_a_torn_tail_and_rejects_all_damage() -> None:
     decided = {
         what.name: [DECISIONS[what, where].name for where in (Where.SETTLED, Where.SEALED, Where.TAIL)]
         for what in What
@@ -156,7 +156,7 @@ def test_sample_journals_have_the_expected_shape() -> None:
 @pytest.mark.parametrize(
     ("mask", "keys"), [(0x01, NOT_ENCRYPTED), (0x80, NOT_ENCRYPTED), (0xFF, NOT_ENCRYPTED), (0x01, ENCRYPTED)]
 )
-def test_a_flip_anywhere_is_refused(mask: int, keys: DiskKeys, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bit_flip_anywhere_is_rejected(mask: int, keys: DiskKeys, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(globals(), "disk_keys", keys)
     files = journal(COMMITS)[-1]
     intact = state(files)
@@ -164,38 +164,40 @@ def test_a_flip_anywhere_is_refused(mask: int, keys: DiskKeys, monkeypatch: pyte
     tail_start = frames_of(files)[-1].offset
     tail_end = end_of(frames_of(files)[-1])
     for name, content in files.items():
-        for at in range(len(content)):
-            result = outcome(with_change(files, name, at, bytes([content[at] ^ mask])))
-            if name == last and at >= tail_end:
-                assert result == intact, f"{name} byte {at}: only zeros were changed"
+        for offset in range(len(content)):
+            result = outcome(with_change(files, name, offset, bytes([content[offset] ^ mask])))
+            if name == last and offset >= tail_end:
+                assert result == intact, f"{name} byte {offset}: only zeros were changed"
             else:
-                where = "tail" if name == last and at >= tail_start else "body"
-                assert result is None, f"{name} byte {at} ({where}): {result}"
+                where = "tail" if name == last and offset >= tail_start else "body"
+                assert result is None, f"{name} byte {offset} ({where}): {result}"
 
 
-def test_a_flip_in_a_tail_of_zeros_is_refused() -> None:
+def test_a_bit_flip_in_a_tail_of_zeros_is_rejected() -> None:
     """A payload of zeros must not look like sectors that were never written."""
     history = journal([[b"a"], [bytes(900)]], segment_bytes_max=2048)
     files, name = history[1], max(history[1])
-    for at in range(end_of(frames_of(history[0])[-1]), end_of(frames_of(files)[-1])):
+    for offset in range(end_of(frames_of(history[0])[-1]), end_of(frames_of(files)[-1])):
         for mask in (0x01, 0xFF):
-            result = outcome(with_change(files, name, at, bytes([files[name][at] ^ mask])))
-            assert result is None, f"byte {at}"
+            result = outcome(with_change(files, name, offset, bytes([files[name][offset] ^ mask])))
+            assert result is None, f"byte {offset}"
 
 
-def test_a_flip_in_a_head_whose_last_byte_is_a_zero_in_the_next_sector_is_refused() -> None:
-    def last_frame(lead: int, content: bytes) -> tuple[Files, int]:
-        files = journal([[b"a" * lead], [content]], segment_bytes_max=2048)[-1]
+def test_a_bit_flip_in_a_head_that_ends_with_a_zero_in_the_next_sector_is_rejected() -> None:
+    def last_frame(padding: int, content: bytes) -> tuple[Files, int]:
+        files = journal([[b"a" * padding], [content]], segment_bytes_max=2048)[-1]
         return files, frames_of(files)[-1].offset
 
     inside = SECTOR_BYTES - FRAME_HEAD_BYTES + 1
-    lead = next(lead for lead in range(SECTOR_BYTES) if last_frame(lead, b"")[1] % SECTOR_BYTES == inside)
+    padding = next(
+        padding for padding in range(SECTOR_BYTES) if last_frame(padding, b"")[1] % SECTOR_BYTES == inside
+    )
     for number in range(10_000):
-        files, at = last_frame(lead, b"%d" % number)
+        files, offset = last_frame(padding, b"%d" % number)
         name = max(files)
-        if files[name][at + FRAME_HEAD_BYTES - 1] == 0:
+        if files[name][offset + FRAME_HEAD_BYTES - 1] == 0:
             break
-    assert outcome(with_change(files, name, at, b"S")) is None
+    assert outcome(with_change(files, name, offset, b"S")) is None
 
 
 Contents = st.lists(
@@ -210,15 +212,15 @@ Contents = st.lists(
 @settings(max_examples=300)
 @given(st.integers(0, 600), Contents, st.data())
 def test_torn_tail_is_cut_and_bit_flip_is_rejected_for_any_payload(
-    lead: int, content: bytes, data: st.DataObject
+    padding: int, content: bytes, data: st.DataObject
 ) -> None:
-    history = journal([[b"a" * lead], [content]], segment_bytes_max=16_384)
+    history = journal([[b"a" * padding], [content]], segment_bytes_max=16_384)
     files, name = history[1], max(history[1])
     start, end = end_of(frames_of(history[0])[-1]), end_of(frames_of(files)[-1])
     assert state(files)[0][-1][0] == content  # type: ignore[index]
 
-    at, bit = data.draw(st.integers(start, end - 1)), data.draw(st.integers(0, 7))
-    assert outcome(with_change(files, name, at, bytes([files[name][at] ^ 1 << bit]))) is None
+    offset, bit = data.draw(st.integers(start, end - 1)), data.draw(st.integers(0, 7))
+    assert outcome(with_change(files, name, offset, bytes([files[name][offset] ^ 1 << bit]))) is None
 
     sectors = st.integers(start // SECTOR_BYTES, (end - 1) // SECTOR_BYTES)
     torn = files
@@ -228,15 +230,15 @@ def test_torn_tail_is_cut_and_bit_flip_is_rejected_for_any_payload(
     assert state(torn) == state(history[0])
 
 
-@pytest.mark.usefixtures("each_kind")
-def test_a_shorter_file_is_refused_where_the_file_system_preallocates() -> None:
+@pytest.mark.usefixtures("plain_and_encrypted")
+def test_a_truncated_file_is_rejected_if_the_file_system_preallocates() -> None:
     files = journal(COMMITS)[-1]
     for name, content in files.items():
         for size in range(len(content)):
             assert outcome({**files, name: content[:size]}) is None, f"{name} cut to {size}"
 
 
-@pytest.mark.usefixtures("each_kind")
+@pytest.mark.usefixtures("plain_and_encrypted")
 def test_shorter_last_segment_is_a_torn_tail_without_preallocation() -> None:
     history = journal(COMMITS, preallocates=False)
     files = history[-1]
@@ -253,29 +255,33 @@ def test_shorter_last_segment_is_a_torn_tail_without_preallocation() -> None:
                 assert result == states[len(states) - 1 - sum(end > size for end in ends)], f"cut to {size}"
 
 
-@pytest.mark.usefixtures("each_kind")
+@pytest.mark.usefixtures("plain_and_encrypted")
 @pytest.mark.parametrize("preallocates", [True, False])
-def test_a_tail_written_up_to_any_byte_is_cut(preallocates: bool) -> None:
+def test_a_partially_written_tail_is_truncated(preallocates: bool) -> None:
     history = journal(
         [[b"a" * 400], [b"b" * 1500, b"c" * 30]], segment_bytes_max=4096, preallocates=preallocates
     )
     files, name = history[1], max(history[1])
     start, end = end_of(frames_of(history[0])[-1]), end_of(frames_of(files)[-1])
-    for at in range(start, end):
-        torn = with_change(files, name, at, bytes(end - at)) if preallocates else {name: files[name][:at]}
+    for offset in range(start, end):
+        torn = (
+            with_change(files, name, offset, bytes(end - offset))
+            if preallocates
+            else {name: files[name][:offset]}
+        )
         result = recovered(torn)
-        assert state(torn) == state(history[0]), f"written up to {at}"
-        if at > start:
+        assert state(torn) == state(history[0]), f"written up to {offset}"
+        if offset > start:
             assert result.torn is not None
             assert (result.torn.segment, result.torn.offset) == (name, start)
 
 
-@pytest.mark.usefixtures("each_kind")
+@pytest.mark.usefixtures("plain_and_encrypted")
 @pytest.mark.parametrize("filler", [b"x", b"\0", b"RKVF"])
-@pytest.mark.parametrize("lead", range(0, 560, 40))
-def test_tail_with_any_sectors_missing_is_cut(filler: bytes, lead: int) -> None:
+@pytest.mark.parametrize("padding", range(0, 560, 40))
+def test_a_tail_with_missing_sectors_is_truncated(filler: bytes, padding: int) -> None:
     """Covers every subset of its sectors, with the frame starting at many offsets within a sector."""
-    history = journal([[b"a" * lead], [filler * (1400 // len(filler))]], segment_bytes_max=4096)
+    history = journal([[b"a" * padding], [filler * (1400 // len(filler))]], segment_bytes_max=4096)
     files, name = history[1], max(history[1])
     start, end = end_of(frames_of(history[0])[-1]), end_of(frames_of(files)[-1])
     cuts = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES), end]
@@ -289,23 +295,23 @@ def test_tail_with_any_sectors_missing_is_cut(filler: bytes, lead: int) -> None:
         assert state(torn) == state(history[1] if unchanged else history[0]), written
 
 
-@pytest.mark.usefixtures("each_kind")
+@pytest.mark.usefixtures("plain_and_encrypted")
 def test_intact_frame_after_a_torn_one_is_corruption() -> None:
     """Only one frame is in flight at a time, so the torn frame must have been acknowledged."""
     files = journal([[b"a"], [b"b" * 1200], [b"c" * 10]], segment_bytes_max=4096)[-1]
     name = max(files)
-    damaged, behind = frames_of(files)[-2:]
+    damaged, following = frames_of(files)[-2:]
     for size in (1, 32, 600, damaged.head.frame_bytes):
         with pytest.raises(JournalDamaged, match=f"{name} at byte {damaged.offset}"):
             recovered(with_change(files, name, damaged.offset, bytes(size)))
     with pytest.raises(JournalDamaged, match="is not the last one"):
         recovered(with_change(files, name, damaged.offset + 40, bytes(1150)))
-    with pytest.raises(JournalDamaged, match=f"a whole frame follows at byte {behind.offset}"):
+    with pytest.raises(JournalDamaged, match=f"a whole frame follows at byte {following.offset}"):
         recovered(with_change(files, name, damaged.offset, bytes(damaged.head.frame_bytes)))
 
 
-@pytest.mark.usefixtures("each_kind")
-def test_a_missing_segment_is_refused() -> None:
+@pytest.mark.usefixtures("plain_and_encrypted")
+def test_a_missing_segment_is_rejected() -> None:
     files = journal(COMMITS)[-1]
     first, middle, last = sorted(files)
     with pytest.raises(JournalDamaged, match="entries 2 to 3 are missing: a segment before this one is gone"):
@@ -316,14 +322,14 @@ def test_a_missing_segment_is_refused() -> None:
         recovered({first: files[first], last: files[last]})
 
 
-def test_a_segment_under_another_name_is_refused() -> None:
+def test_a_renamed_segment_is_rejected() -> None:
     files = journal(COMMITS)[-1]
     names = sorted(files)
     with pytest.raises(JournalDamaged, match="says that it is segment 2"):
         recovered({**files, names[-1]: files[names[1]]})
 
 
-def test_a_segment_of_another_journal_is_refused() -> None:
+def test_a_segment_of_another_journal_is_rejected() -> None:
     files = journal(COMMITS)[-1]
     foreign = files[segment_name(3)]
     header = record.decode_header(foreign)
@@ -344,7 +350,7 @@ def test_a_segment_of_another_journal_is_refused() -> None:
 def test_segments_superseded_by_an_anew_segment_are_not_read() -> None:
     files = journal([[b"a" * 50]])[-1]
     number = 9
-    anew = made([(HardState(4, None), Reset(7, 3, b"seven"))], number=number, first=20)
+    anew = build_segment([(HardState(4, None), Reset(7, 3, b"seven"))], number=number, first=20)
     result = recovered({**files, "0000000000000003.journal": b"rubbish", segment_name(number): anew})
     assert (result.entries, result.term, result.next_number) == ([(b"seven", 7, 3)], 4, number + 1)
     assert len(result.ours) == 3
@@ -367,7 +373,7 @@ def test_unfinished_segments_and_foreign_files_are_not_read() -> None:
 # --- frame contents ----------------------------------------------------------------------------------------
 
 
-def made(
+def build_segment(
     frames: list[tuple[Record, ...]],
     *,
     number: int = 1,
@@ -383,7 +389,7 @@ def made(
     return b"".join(parts)
 
 
-REFUSED: dict[str, tuple[list[tuple[Record, ...]], str]] = {
+REJECTED: dict[str, tuple[list[tuple[Record, ...]], str]] = {
     "a gap": ([(Entry(1, 1, b""), Entry(3, 1, b""))], "entry 3 where entry 2 must be"),
     "twice": ([(Entry(1, 1, b""),), (Entry(1, 1, b""),)], "entry 1 where entry 2 must be"),
     "an older term": ([(Entry(1, 5, b""), Entry(2, 4, b""))], "entry 2 has term 4, the one before it 5"),
@@ -399,26 +405,26 @@ REFUSED: dict[str, tuple[list[tuple[Record, ...]], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", REJECTED)
 def test_out_of_sequence_records_are_rejected(name: str) -> None:
-    frames, reason = REFUSED[name]
+    frames, reason = REJECTED[name]
     with pytest.raises(JournalDamaged, match=reason):
-        recovered({segment_name(1): made(frames)})
+        recovered({segment_name(1): build_segment(frames)})
 
 
-def test_a_jump_in_the_sequence_is_refused() -> None:
-    data = made([(Entry(1, 1, b""),), (Entry(2, 1, b""),)], sequences=[1, 3])
+def test_a_gap_in_the_sequence_is_rejected() -> None:
+    data = build_segment([(Entry(1, 1, b""),), (Entry(2, 1, b""),)], sequences=[1, 3])
     with pytest.raises(JournalDamaged, match="frame 3 is where frame 2 must be"):
         recovered({segment_name(1): data})
 
 
-def test_a_segment_that_begins_too_late_is_refused() -> None:
-    one = made([(Entry(1, 1, b""),)])
-    two = made([(Carry(0, None, 0, 2, (b"", 1, 1)),)], number=2, first=3, anew=False)
+def test_a_segment_that_begins_too_late_is_rejected() -> None:
+    first = build_segment([(Entry(1, 1, b""),)])
+    second = build_segment([(Carry(0, None, 0, 2, (b"", 1, 1)),)], number=2, first=3, anew=False)
     with pytest.raises(
         JournalDamaged, match="begins with frame 3, but the segment before it ends with frame 1"
     ):
-        recovered({segment_name(1): one, segment_name(2): two})
+        recovered({segment_name(1): first, segment_name(2): second})
 
 
 @pytest.mark.parametrize(
@@ -432,27 +438,27 @@ def test_a_segment_that_begins_too_late_is_refused() -> None:
     ],
 )
 def test_a_carried_state_must_agree_with_the_segments_before(carry: Carry) -> None:
-    one = made([(HardState(5, None), Entry(1, 1, b"one"), Entry(2, 1, b"two"))])
+    first = build_segment([(HardState(5, None), Entry(1, 1, b"one"), Entry(2, 1, b"two"))])
 
     def joined(carried: Carry) -> Files:
-        two = made([(carried, Entry(3, 5, b"three"))], number=2, first=2, anew=False)
-        return {segment_name(1): one, segment_name(2): two}
+        second = build_segment([(carried, Entry(3, 5, b"three"))], number=2, first=2, anew=False)
+        return {segment_name(1): first, segment_name(2): second}
 
     assert len(recovered(joined(Carry(5, None, 1, 3, (b"one", 1, 1)))).entries) == 3
     with pytest.raises(JournalDamaged, match="the segments before end with"):
         recovered(joined(carry))
 
 
-def test_a_segment_without_a_carried_state_is_refused() -> None:
+def test_a_segment_without_a_carried_state_is_rejected() -> None:
     with pytest.raises(JournalDamaged, match="to carry over"):
-        recovered({segment_name(2): made([(Entry(1, 1, b""),)], number=2, anew=False)})
+        recovered({segment_name(2): build_segment([(Entry(1, 1, b""),)], number=2, anew=False)})
 
 
-def test_a_deleted_segment_may_have_held_only_what_is_compacted_away() -> None:
+def test_a_deleted_segment_may_have_held_only_compacted_entries() -> None:
     carry = Carry(5, "n1", 3, 10, (b"one", 1, 1))
 
     def after(*records: Record) -> Recovered:
-        return recovered({segment_name(2): made([(carry, *records)], number=2, first=9, anew=False)})
+        return recovered({segment_name(2): build_segment([(carry, *records)], number=2, first=9, anew=False)})
 
     with pytest.raises(JournalDamaged, match="entries 2 to 9 are missing"):
         after(Entry(10, 5, b""))
@@ -468,13 +474,13 @@ def test_a_deleted_segment_may_have_held_only_what_is_compacted_away() -> None:
 
 def test_a_commit_hint_is_clamped_to_the_log() -> None:
     entries = (Entry(5, 1, b""), Entry(6, 1, b""))
-    assert recovered({segment_name(1): made([(*entries, CommitHint(99))])}).commit_index == 6
-    assert recovered({segment_name(1): made([(*entries, CommitHint(1))])}).commit_index == 5
-    assert recovered({segment_name(1): made([(CommitHint(99),)])}).commit_index == 0
+    assert recovered({segment_name(1): build_segment([(*entries, CommitHint(99))])}).commit_index == 6
+    assert recovered({segment_name(1): build_segment([(*entries, CommitHint(1))])}).commit_index == 5
+    assert recovered({segment_name(1): build_segment([(CommitHint(99),)])}).commit_index == 0
 
 
 def test_corruption_in_settled_frames_is_never_mistaken_for_a_torn_tail() -> None:
-    data = made([(Entry(1, 1, b"x" * 2000),), (Entry(2, 1, b"y"),)], settled=2)
+    data = build_segment([(Entry(1, 1, b"x" * 2000),), (Entry(2, 1, b"y"),)], settled=2)
     name = segment_name(1)
     assert len(recovered({name: data}).entries) == 2
     for size in range(HEADER_BYTES, len(data), 7):
@@ -484,20 +490,20 @@ def test_corruption_in_settled_frames_is_never_mistaken_for_a_torn_tail() -> Non
             recovered({name: data[:size] + bytes(len(data) - size)})
 
 
-def restamped(data: bytes, at: int, value: bytes, size: int) -> bytes:
-    """Returns a header with different bytes at `at` and a corrected checksum."""
-    fixed = data[:at] + value + data[at + len(value) : size - 4]
+def patch_header(data: bytes, offset: int, value: bytes, size: int) -> bytes:
+    """Returns a header with different bytes at `offset` and a corrected checksum."""
+    fixed = data[:offset] + value + data[offset + len(value) : size - 4]
     return fixed + zlib.crc32(fixed).to_bytes(4, "little") + data[size:]
 
 
-def test_a_newer_release_is_refused_by_name() -> None:
-    data = made([(Entry(1, 1, b""),)])
-    for at, value in ((8, b"\2"), (12, b"\7")):
+def test_a_segment_from_a_newer_release_is_reported() -> None:
+    data = build_segment([(Entry(1, 1, b""),)])
+    for offset, value in ((8, b"\2"), (12, b"\7")):
         with pytest.raises(JournalDamaged, match="newer release"):
-            recovered({segment_name(1): restamped(data, at, value, HEADER_BYTES)})
+            recovered({segment_name(1): patch_header(data, offset, value, HEADER_BYTES)})
 
 
-def test_an_unknown_kind_of_record_is_refused_as_newer() -> None:
+def test_an_unknown_record_type_is_reported_as_newer() -> None:
     header = SegmentHeader(JOURNAL_ID, 1, 1, 0, True, 0)
     data = encode_header(header) + encode_frame(header.seed, 1, 1, [b"\x63" + (0).to_bytes(4, "little")])
     with pytest.raises(JournalDamaged, match=r"unknown kind 99.*newer release"):
@@ -507,7 +513,7 @@ def test_an_unknown_kind_of_record_is_refused_as_newer() -> None:
 # --- encrypted journals ------------------------------------------------------------------------------------
 
 
-def with_right_checksums(data: bytes, header: SegmentHeader) -> bytes:
+def with_valid_checksums(data: bytes, header: SegmentHeader) -> bytes:
     """Recomputes the checksums of the segment's first frame, as an attacker would."""
     start = header.bytes
     (body_bytes,) = struct.unpack_from("<I", data, start + 16)
@@ -529,20 +535,22 @@ def test_encrypted_journal_hides_values_and_detects_tampering(
     (entry,) = recovered(files).entries
     assert entry[0] == b"a secret value" * 20
     header = record.decode_header(data)
-    assert with_right_checksums(data, header) == data
+    assert with_valid_checksums(data, header) == data
 
-    changes = {at: data[at] ^ 1 for at in (header.bytes + 20, header.bytes + FRAME_HEAD_BYTES + 3)}
-    for at, value in changes.items():  # the number of records, and a record
-        changed = data[:at] + bytes([value]) + data[at + 1 :]
+    changes = {
+        offset: data[offset] ^ 1 for offset in (header.bytes + 20, header.bytes + FRAME_HEAD_BYTES + 3)
+    }
+    for offset, value in changes.items():  # the number of records, and a record
+        changed = data[:offset] + bytes([value]) + data[offset + 1 :]
         with pytest.raises(JournalDamaged, match="altered since it was encrypted"):
-            recovered({name: with_right_checksums(changed, header)})
+            recovered({name: with_valid_checksums(changed, header)})
     for change in ({"settled_sequence": 0}, {"encryption": replace(header.encryption, salt=bytes(16))}):
         altered = encode_header(replace(header, **change))  # type: ignore[arg-type]
         with pytest.raises(JournalDamaged, match="altered since it was encrypted"):
             recovered({name: altered + data[len(altered) :]})
 
 
-def test_a_missing_key_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_key_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(globals(), "disk_keys", ENCRYPTED)
     files = journal([[b"a"]])[-1]
     for keys, expected in (((), "none"), ((b"x" * 32,), key_id(b"x" * 32).hex())):
@@ -570,7 +578,7 @@ def test_no_two_frames_share_a_key_and_a_number(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(record, "Cipher", Recording)
 
-    def life(disk: MemoryDisk, filler: bytes) -> None:
+    def write_entries(disk: MemoryDisk, filler: bytes) -> None:
         wal = Wal.open(disk, 1024, keys=ENCRYPTED)
         for _ in range(12):
             wal.add(filler * 100, wal[-1][1] + 1 if len(wal) else 1, 1)
@@ -578,10 +586,10 @@ def test_no_two_frames_share_a_key_and_a_number(monkeypatch: pytest.MonkeyPatch)
         wal.close()
 
     disk = MemoryDisk(random.Random(0))
-    life(disk, b"a")
+    write_entries(disk, b"a")
     other = deepcopy(disk)
-    life(disk, b"b")
-    life(other, b"c")
+    write_entries(disk, b"b")
+    write_entries(other, b"c")
     assert len(used) > 36
 
 
@@ -594,11 +602,11 @@ def damaged_copies(files: Files, rng: random.Random) -> Iterator[Files]:
         for _ in range(rng.randint(1, 3)):
             name = rng.choice(sorted(copy))
             size = len(copy[name])
-            at = rng.randrange(size)
+            offset = rng.randrange(size)
             data = rng.choice(
-                (bytes(rng.randint(1, 600)), rng.randbytes(rng.randint(1, 40)), copy[name][:at])
+                (bytes(rng.randint(1, 600)), rng.randbytes(rng.randint(1, 40)), copy[name][:offset])
             )
-            copy = with_change(copy, name, at, data[: size - at])
+            copy = with_change(copy, name, offset, data[: size - offset])
         yield copy
 
 
@@ -611,6 +619,6 @@ def test_any_corruption_yields_an_earlier_state_or_an_error() -> None:
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_as_a_segment_are_refused_or_read(data: bytes) -> None:
+def test_arbitrary_segment_bytes_are_read_or_rejected(data: bytes) -> None:
     outcome({segment_name(1): data})
-    outcome({segment_name(1): made([(Entry(1, 1, b"a"),)]) + data})
+    outcome({segment_name(1): build_segment([(Entry(1, 1, b"a"),)]) + data})

@@ -42,10 +42,10 @@ def test_synced_entries_survive_a_restart(tmp_path: Path) -> None:
     before = state(wal)
     assert before[1:] == (4, None, 90)
     wal.close()
-    again = reopen(tmp_path / "journal")
-    assert state(again) == before
-    assert not again.recovery.created
-    assert again.durable_index == 91
+    reopened = reopen(tmp_path / "journal")
+    assert state(reopened) == before
+    assert not reopened.recovery.created
+    assert reopened.durable_index == 91
 
 
 def test_unwritten_entries_are_lost_on_restart(tmp_path: Path) -> None:
@@ -55,8 +55,8 @@ def test_unwritten_entries_are_lost_on_restart(tmp_path: Path) -> None:
     wal.add(b"two", 2, 1)
     wal.setCurrentTerm(1, "n1")
     wal.close()
-    again = reopen(tmp_path)
-    assert (again[:], again.getCurrentTerm()) == ([(b"one", 1, 0)], 0)
+    reopened = reopen(tmp_path)
+    assert (reopened[:], reopened.getCurrentTerm()) == ([(b"one", 1, 0)], 0)
 
 
 def test_durability_is_counted_in_positions_not_in_indexes(tmp_path: Path) -> None:
@@ -110,8 +110,8 @@ def test_compaction_keeps_the_entry_at_the_index_and_deletes_segments_behind_it(
     assert len(list(tmp_path.iterdir())) == wal.segments
     assert (wal[0][1], len(wal), wal.bytes_behind(95)) == (95, 6, 2500)
     wal.close()
-    again = reopen(tmp_path)
-    assert [index for _, index, _ in again[:]] == list(range(95, 101))
+    reopened = reopen(tmp_path)
+    assert [index for _, index, _ in reopened[:]] == list(range(95, 101))
 
 
 def test_reset_replaces_the_log(tmp_path: Path) -> None:
@@ -179,14 +179,14 @@ def test_the_commit_index_stays_within_the_log(tmp_path: Path) -> None:
     assert wal.getRaftCommitIndex() == 3
     wal.setRaftCommitIndex(1)
     wal.compact(2, 1)
-    assert wal.getRaftCommitIndex() == 2, "what is compacted away was committed"
+    assert wal.getRaftCommitIndex() == 2, "compacted entries count as committed"
     wal.setRaftCommitIndex(99)
     commit(wal)
     wal.close()
     assert reopen(tmp_path).getRaftCommitIndex() == 3
 
 
-def test_a_frame_larger_than_a_segment_gets_its_own(tmp_path: Path) -> None:
+def test_a_frame_larger_than_a_segment_gets_its_own_segment(tmp_path: Path) -> None:
     wal = reopen(tmp_path)
     for index, payload in enumerate((b"first", b"small", b"z" * 3 * SEGMENT, b"y" * 1000), start=1):
         wal.add(payload, index, 1)

@@ -63,26 +63,28 @@ def test_removed_member_is_not_admitted_by_its_stale_membership() -> None:
     removed = changed(FOUNDING, Remove("n2"), term=1, index=2)
     members.effective = removed
     greeting = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=FOUNDING)
-    me = Identity("n1", "1" * 32, FOUNDING.cluster)
-    assert check_admission(greeting, members.admission_state(me)) is None, "its removal is not committed yet"
+    identity = Identity("n1", "1" * 32, FOUNDING.cluster)
+    assert check_admission(greeting, members.admission_state(identity)) is None, (
+        "its removal is not committed yet"
+    )
     members.learn(removed)
-    refusal = check_admission(greeting, members.admission_state(me))
+    refusal = check_admission(greeting, members.admission_state(identity))
     assert refusal is not None
     assert refusal.code == "unknown_name"
 
 
 def test_membership_claimed_by_one_peer_excludes_nobody() -> None:
     members = known()
-    me = Identity("n1", "1" * 32, FOUNDING.cluster)
+    identity = Identity("n1", "1" * 32, FOUNDING.cluster)
     outsider = Member("n9", "10.0.0.9:8401", "http://10.0.0.9:8400")
     alone = Membership(FOUNDING.cluster, (outsider,), (("n9", "9" * 32),), term=99, index=99)
     claim = msgspec.structs.replace(hello("n9", "9" * 32, FOUNDING.cluster), membership=alone)
-    assert check_admission(claim, members.admission_state(me)) is None, (
+    assert check_admission(claim, members.admission_state(identity)) is None, (
         "it may have been added while this node was away"
     )
     members.called(claim)
-    assert members.refused_by_majority(me) is None
-    assert check_admission(hello("n2", "2" * 32, FOUNDING.cluster), members.admission_state(me)) is None
+    assert members.refused_by_majority(identity) is None
+    assert check_admission(hello("n2", "2" * 32, FOUNDING.cluster), members.admission_state(identity)) is None
     assert members.members == MEMBERS
     assert members.dialed == (*MEMBERS, outsider)
 
@@ -91,11 +93,11 @@ def test_member_admitted_on_a_peers_membership_is_dialed() -> None:
     """n2 was removed and added again. It connected when its own log had neither change, and now leads."""
     members = known()
     removed = changed(FOUNDING, Remove("n2"), term=1, index=2)
-    again = changed(removed, Add(MEMBERS[1]), term=1, index=3)
+    readded = changed(removed, Add(MEMBERS[1]), term=1, index=3)
     members.called(msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=FOUNDING))
     members.learn(removed)
     assert members.dialed == (MEMBERS[0], MEMBERS[2])
-    members.called(msgspec.structs.replace(hello("n3", "3" * 32, FOUNDING.cluster), membership=again))
+    members.called(msgspec.structs.replace(hello("n3", "3" * 32, FOUNDING.cluster), membership=readded))
     assert (
         check_admission(
             hello("n2", "2" * 32, FOUNDING.cluster),
@@ -109,8 +111,8 @@ def test_member_admitted_on_a_peers_membership_is_dialed() -> None:
 def test_member_named_by_peers_is_dialed_as_soon_as_it_connects() -> None:
     """A follower that missed the entry adding its leader received every message but replied to none."""
     members = known()
-    grown = changed(FOUNDING, Add(Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")), term=1, index=2)
-    members.linked(msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=grown))
+    expanded = changed(FOUNDING, Add(Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")), term=1, index=2)
+    members.linked(msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=expanded))
     assert "n4" not in [member.name for member in members.dialed]
     assert members.called(
         msgspec.structs.replace(hello("n4", "4" * 32, FOUNDING.cluster), membership=FOUNDING)
@@ -118,34 +120,34 @@ def test_member_named_by_peers_is_dialed_as_soon_as_it_connects() -> None:
     assert "n4" in [member.name for member in members.dialed]
 
 
-def test_a_member_gives_up_once_a_majority_of_the_others_refuses_it() -> None:
+def test_a_member_gives_up_once_a_majority_of_the_others_rejects_it() -> None:
     members = known()
-    me = Identity("n1", "1" * 32, FOUNDING.cluster)
+    identity = Identity("n1", "1" * 32, FOUNDING.cluster)
     without = changed(FOUNDING, Remove("n1"), term=1, index=2)
     refusal = Refusal("unknown_name", "")
-    knows = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=without)
-    members.refused("n2", Refused(knows, refusal, by_peer=True))
-    members.refused("n9", Refused(knows, refusal, by_peer=True))  # not a member in this node's log
+    informed = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=without)
+    members.refused("n2", Refused(informed, refusal, by_peer=True))
+    members.refused("n9", Refused(informed, refusal, by_peer=True))  # not a member in this node's log
     members.refused("n3", Refused(hello("n3", "3" * 32), refusal, by_peer=True))  # its disk is empty
-    assert members.refused_by_majority(me) is None
-    members.refused("n3", Refused(knows, refusal, by_peer=True))
-    assert members.refused_by_majority(me) == ("unknown_name", without)
+    assert members.refused_by_majority(identity) is None
+    members.refused("n3", Refused(informed, refusal, by_peer=True))
+    assert members.refused_by_majority(identity) == ("unknown_name", without)
 
 
 def test_readded_member_stays_before_a_majority_learns_of_it() -> None:
     """The others were all down, and know only of its removal."""
     members = known()
-    me = Identity("n1", "1" * 32, FOUNDING.cluster)
+    identity = Identity("n1", "1" * 32, FOUNDING.cluster)
     without = changed(FOUNDING, Remove("n1"), term=1, index=2)
-    again = changed(without, Add(MEMBERS[0]), term=1, index=3)
-    leader = msgspec.structs.replace(hello("n4", "4" * 32, FOUNDING.cluster), membership=again)
+    readded = changed(without, Add(MEMBERS[0]), term=1, index=3)
+    leader = msgspec.structs.replace(hello("n4", "4" * 32, FOUNDING.cluster), membership=readded)
     members.called(leader)
     for name, instance in (("n2", "2" * 32), ("n3", "3" * 32)):
-        behind = msgspec.structs.replace(hello(name, instance, FOUNDING.cluster), membership=without)
-        members.refused(name, Refused(behind, Refusal("unknown_name", ""), by_peer=True))
-    assert members.refused_by_majority(me) is None
-    later = changed(again, Remove("n1"), term=1, index=4)
+        stale = msgspec.structs.replace(hello(name, instance, FOUNDING.cluster), membership=without)
+        members.refused(name, Refused(stale, Refusal("unknown_name", ""), by_peer=True))
+    assert members.refused_by_majority(identity) is None
+    later = changed(readded, Remove("n1"), term=1, index=4)
     for name, instance in (("n2", "2" * 32), ("n3", "3" * 32)):
         caught_up = msgspec.structs.replace(hello(name, instance, FOUNDING.cluster), membership=later)
         members.refused(name, Refused(caught_up, Refusal("unknown_name", ""), by_peer=True))
-    assert members.refused_by_majority(me) == ("unknown_name", later)
+    assert members.refused_by_majority(identity) == ("unknown_name", later)

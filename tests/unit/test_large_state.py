@@ -65,7 +65,7 @@ def test_the_older_snapshot_is_deleted_before_a_new_one_is_written() -> None:
     assert len(leader.store.list()) == 1
 
 
-def left_behind(*, snapshot: bool = True) -> tuple[Trio, Node, Node]:
+def lagging_follower(*, snapshot: bool = True) -> tuple[Trio, Node, Node]:
     """Sets up a follower with stale values and a leader that has evicted the entries that it lacks.
 
     With `snapshot`, the first of those entries is gone from the leader's journal too.
@@ -73,84 +73,84 @@ def left_behind(*, snapshot: bool = True) -> tuple[Trio, Node, Node]:
     trio = Trio(LIMITS)
     leader = trio.elect()
     write(trio, leader, range(100))
-    behind = trio.follower_of(leader)
+    lagging = trio.follower_of(leader)
     leader.engine.compaction.request(lambda _: None)
     trio.wait(1)
-    trio.cut = {behind.name}
+    trio.cut = {lagging.name}
     trio.wait(2)
     if snapshot:
         write(trio, leader, range(5))
         leader.engine.compaction.request(lambda _: None)
     write(trio, leader, range(30), VALUE.upper())
-    assert (behind.engine.core.last_index < leader.engine.wal.base_index) == snapshot
+    assert (lagging.engine.core.last_index < leader.engine.wal.base_index) == snapshot
     assert leader.engine.compaction.manifest.index < leader.engine.core.first_index
-    return trio, leader, behind
+    return trio, leader, lagging
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_a_follower_gets_evicted_entries_from_the_journal(snapshot: bool) -> None:
-    trio, leader, behind = left_behind(snapshot=snapshot)
+    trio, leader, lagging = lagging_follower(snapshot=snapshot)
     snapshots_before = leader.engine.compaction.snapshots_taken
     trio.reconnect()
     trio.wait(2)
 
-    assert (behind.engine.catch_up.installed, leader.engine.compaction.snapshots_taken) == (
+    assert (lagging.engine.catch_up.installed, leader.engine.compaction.snapshots_taken) == (
         snapshot,
         snapshots_before,
     )
-    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+    assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
 def test_writes_beyond_the_backlog_during_a_transfer_do_not_require_another_snapshot() -> None:
-    trio, leader, behind = left_behind()
-    behind.held_lanes = {"snapshot"}
+    trio, leader, lagging = lagging_follower()
+    lagging.held_lanes = {"snapshot"}
     trio.reconnect()
     trio.wait(1)
-    assert behind.engine.catch_up.running
+    assert lagging.engine.catch_up.running
     write(trio, leader, range(25))
-    behind.held_lanes = set()
+    lagging.held_lanes = set()
     trio.wait(2)
 
-    assert behind.engine.catch_up.installed == 1
-    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+    assert lagging.engine.catch_up.installed == 1
+    assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
 def test_a_follower_gets_a_fresh_snapshot_if_the_journal_is_unreadable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    trio, leader, behind = left_behind(snapshot=False)
+    trio, leader, lagging = lagging_follower(snapshot=False)
     monkeypatch.setattr(Reader, "read", mock.Mock(side_effect=OSError("bad sector")))
     trio.reconnect()
     trio.wait(2)
 
-    assert (behind.engine.catch_up.installed, leader.fatals) == (1, [])
-    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+    assert (lagging.engine.catch_up.installed, leader.fatals) == (1, [])
+    assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
 def test_a_follower_is_not_sent_entries_faster_than_it_applies_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    trio, leader, behind = left_behind(snapshot=False)
+    trio, leader, lagging = lagging_follower(snapshot=False)
     monkeypatch.setattr(log_catch_up, "APPEND_BYTES_MAX", 1)
     monkeypatch.setattr(progress, "IN_FLIGHT_BYTES_MAX", 3_000)
     monkeypatch.setattr(core, "UNAPPLIED_BYTES_MAX", 3_000)
-    with mock.patch.object(behind.engine.core, "apply_committed"):
+    with mock.patch.object(lagging.engine.core, "apply_committed"):
         trio.reconnect()
         trio.wait(2)
-        assert 3 <= behind.engine.core.last_index - behind.engine.core.last_applied <= 6
+        assert 3 <= lagging.engine.core.last_index - lagging.engine.core.last_applied <= 6
     trio.wait(2)
 
-    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+    assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
 def test_the_old_state_is_freed_before_the_new_one_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    trio, _, behind = left_behind()
-    old_items, load_machine = behind.engine.machine.items, catch_up.load_machine
+    trio, _, lagging = lagging_follower()
+    old_items, load_machine = lagging.engine.machine.items, catch_up.load_machine
 
     def load(*arguments):
         assert old_items.count == 0
         with pytest.raises(NotReady):
-            behind.engine.machine.get(b"000")
+            lagging.engine.machine.get(b"000")
         with pytest.raises(NotReady):
-            behind.engine.machine.scan(b"", None, 10)
+            lagging.engine.machine.scan(b"", None, 10)
         return load_machine(*arguments)
 
     monkeypatch.setattr(catch_up, "DISCARD_FIRST_BYTES", 0)
@@ -158,27 +158,27 @@ def test_the_old_state_is_freed_before_the_new_one_is_loaded(monkeypatch: pytest
     trio.reconnect()
     trio.wait(2)
 
-    assert behind.fatals == []
-    assert behind.engine.machine.get(b"000").value == VALUE.upper()
+    assert lagging.fatals == []
+    assert lagging.engine.machine.get(b"000").value == VALUE.upper()
 
 
 def test_a_node_that_has_freed_its_state_stops_if_the_load_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def load(*_):
         raise OSError("the disk is gone")
 
-    trio, _, behind = left_behind()
+    trio, _, lagging = lagging_follower()
     monkeypatch.setattr(catch_up, "DISCARD_FIRST_BYTES", 0)
     monkeypatch.setattr(catch_up, "load_machine", load)
     trio.reconnect()
     trio.wait(2)
 
-    [fatal] = behind.fatals
+    [fatal] = lagging.fatals
     assert "the disk is gone" in str(fatal)
 
 
 # --- restarting ---------------------------------------------------------------------------------------------
 
-GROWN = membership_of(("n1",), ("n2",))
+WITH_LEARNER = membership_of(("n1",), ("n2",))
 
 
 def long_journal(committed: int = 50) -> tuple[MemoryDisk, MemoryDisk]:
@@ -189,7 +189,7 @@ def long_journal(committed: int = 50) -> tuple[MemoryDisk, MemoryDisk]:
     wal.setCurrentTerm(1, "n1")
     for index in range(2, 51):
         put = encode_entry(index, [encode(Put(b"%03d" % index, VALUE))], COMMANDS)
-        wal.add(encode_membership(GROWN) if index == 10 else put, index, 1)
+        wal.add(encode_membership(WITH_LEARNER) if index == 10 else put, index, 1)
         wal.setRaftCommitIndex(min(index - 1, committed))
         sync(wal)
     wal.close()
@@ -207,7 +207,7 @@ def assert_complete(opened) -> None:
     assert opened.wal[0][1] <= opened.snapshot.index == opened.machine.applied_index
     assert opened.wal[-1][1] == 50
     assert opened.machine.keys == opened.snapshot.index - 2
-    assert opened.membership == GROWN
+    assert opened.membership == WITH_LEARNER
     assert (opened.wal.getCurrentTerm(), opened.wal.getVotedForNodeId()) == (1, "n1")
 
 

@@ -66,12 +66,12 @@ def leader() -> Leader:
 
 def test_a_lease_expires_at_its_deadline_and_no_sooner(leader: Leader) -> None:
     lease = leader.grant(5)
-    began = leader.now
+    granted_at = leader.now
     leader.wait(4.9)
     assert not leader.ended
     assert 0 < (leader.deadlines.left_ms(lease) or 0) <= 120
     leader.wait(1)
-    assert 5 <= leader.ended[lease] - began <= 5.1
+    assert 5 <= leader.ended[lease] - granted_at <= 5.1
     assert leader.deadlines.left_ms(lease) is None
 
 
@@ -80,9 +80,9 @@ def test_keep_alive_extends_a_lease(leader: Leader) -> None:
     for _ in range(10):
         leader.wait(1.5)
         assert leader.deadlines.keep(lease) == 2_000
-    kept = leader.now
+    renewed_at = leader.now
     leader.wait(3)
-    assert 2 <= leader.ended[lease] - kept <= 2.1
+    assert 2 <= leader.ended[lease] - renewed_at <= 2.1
     assert leader.deadlines.keep(lease) is None
 
 
@@ -112,12 +112,12 @@ def test_a_new_leader_resets_every_lease_to_its_full_ttl(
     leases = [leader.grant(5) for _ in range(10)]
     leader.wait(4)
     leader.deadlines.restart(leads=True)
-    began = leader.now
+    granted_at = leader.now
     leader.wait(4.9)
     assert not leader.ended
     leader.wait(1)
     assert set(leader.ended) == set(leases)
-    assert min(leader.ended.values()) - began >= 5
+    assert min(leader.ended.values()) - granted_at >= 5
 
 
 def test_a_follower_does_not_expire_leases(leader: Leader) -> None:

@@ -29,22 +29,22 @@ from tests.campaigns.linearizability import (
 HISTORIES = Path(__file__).parents[3] / "shared" / "histories"
 
 
-def _recorded(path: Path) -> list[Operation]:
+def _parse_jepsen_log(path: Path) -> list[Operation]:
     """Parses a Jepsen log into operations, using line numbers as timestamps."""
     started: dict[str, tuple[int, Hashable]] = {}
     operations = []
-    for at, line in enumerate(path.read_text().splitlines()):
+    for index, line in enumerate(path.read_text().splitlines()):
         left, kind, function, value = line.split("\t")
         process = left.split()[-1]
         if kind == ":invoke":
-            started[process] = (at, _call(function, value))
+            started[process] = (index, _call(function, value))
             continue
         invoked, call = started.pop(process)
         if kind == ":info":
             operations.append(Operation(call, None, invoked, None, process))
         elif kind == ":ok" or isinstance(call, CompareAndSet):
-            operations.append(Operation(call, _result(kind, function, value), invoked, at, process))
-    operations += [Operation(call, None, at, None, process) for process, (at, call) in started.items()]
+            operations.append(Operation(call, _result(kind, function, value), invoked, index, process))
+    operations += [Operation(call, None, index, None, process) for process, (index, call) in started.items()]
     return operations
 
 
@@ -71,22 +71,24 @@ def test_agrees_with_the_recorded_verdict() -> None:
     assert len(verdicts) == len(list(HISTORIES.glob("*.log"))) == 60
     assert set(verdicts.values()) == {"true", "false"}
     for name, verdict in verdicts.items():
-        assert check(Register(), _recorded(HISTORIES / name)).linearizable is (verdict == "true"), name
+        assert check(Register(), _parse_jepsen_log(HISTORIES / name)).linearizable is (verdict == "true"), (
+            name
+        )
 
 
-# --- plain search ---------------------------------------------------------------------------------------
+# --- Brute-force search ---------------------------------------------------------------------------------
 
 
-def brute(model: Model[Hashable], operations: Sequence[Operation]) -> bool:
+def brute_force(model: Model[Hashable], operations: Sequence[Operation]) -> bool:
     """Checks by definition: tries each order of all completed operations and any of the unknown ones."""
 
-    def search(state: Hashable, left: frozenset[int]) -> bool:
-        if all(operations[at].completed is None for at in left):
+    def search(state: Hashable, remaining: frozenset[int]) -> bool:
+        if all(operations[index].completed is None for index in remaining):
             return True
-        for at in left:
-            operation = operations[at]
-            rest = left - {at}
-            if any(_before(operations[other], operation) for other in rest):
+        for index in remaining:
+            operation = operations[index]
+            rest = remaining - {index}
+            if any(_precedes(operations[other], operation) for other in rest):
                 continue
             after, result = model.apply(state, operation.call)
             fits = operation.completed is None or operation.result is ANY or operation.result == result
@@ -97,8 +99,8 @@ def brute(model: Model[Hashable], operations: Sequence[Operation]) -> bool:
     return search(model.initial, frozenset(range(len(operations))))
 
 
-def _before(one: Operation, other: Operation) -> bool:
-    return one.completed is not None and one.completed < other.invoked
+def _precedes(first: Operation, second: Operation) -> bool:
+    return first.completed is not None and first.completed < second.invoked
 
 
 VALUES = st.sampled_from([b"a", b"b"])
@@ -130,23 +132,23 @@ def histories(draw: st.DrawFn, model: Model[Hashable], calls: st.SearchStrategy[
         unknown = draw(st.integers(0, 3)) == 0
         effect = draw(st.integers(invoked, 24 if unknown else completed))
         planned.append((invoked, completed, effect, unknown, draw(calls)))
-    order = sorted(range(count), key=lambda at: planned[at][2])
+    order = sorted(range(count), key=lambda index: planned[index][2])
     state = model.initial
     operations: list[Operation | None] = [None] * count
-    for at in order:
-        invoked, completed, _, unknown, call = planned[at]
+    for index in order:
+        invoked, completed, _, unknown, call = planned[index]
         if unknown and draw(st.booleans()):
-            operations[at] = Operation(call, None, invoked, None)
+            operations[index] = Operation(call, None, invoked, None)
             continue
         state, result = model.apply(state, call)
-        operations[at] = Operation(call, result, invoked, None if unknown else completed)
-    done = [operation for operation in operations if operation is not None]
-    for at in draw(st.lists(st.integers(0, count - 1), max_size=2)):
-        victim, other = done[at], done[draw(st.integers(0, count - 1))]
-        _, result = model.apply(draw(st.sampled_from(_states(model, done))), victim.call)
+        operations[index] = Operation(call, result, invoked, None if unknown else completed)
+    finished = [operation for operation in operations if operation is not None]
+    for index in draw(st.lists(st.integers(0, count - 1), max_size=2)):
+        victim, other = finished[index], finished[draw(st.integers(0, count - 1))]
+        _, result = model.apply(draw(st.sampled_from(_states(model, finished))), victim.call)
         corrupted = draw(st.sampled_from([result, ANY, other.result]))
-        done[at] = Operation(victim.call, corrupted, victim.invoked, victim.completed)
-    return done
+        finished[index] = Operation(victim.call, corrupted, victim.invoked, victim.completed)
+    return finished
 
 
 def _states(model: Model[Hashable], operations: Sequence[Operation]) -> list[Hashable]:
@@ -191,35 +193,39 @@ UNKNOWN_SEEN_BEFORE_INVOKED = [Operation(Get(), b"b", 0, 1), Operation(Put(b"b")
 )
 def test_known_cases(operations: list[Operation], linearizable: bool) -> None:
     assert check(Register(), operations).linearizable is linearizable
-    assert brute(Register(), operations) is linearizable
+    assert brute_force(Register(), operations) is linearizable
 
 
 @settings(max_examples=1500, deadline=None)
 @given(histories(Register(), REGISTER_CALLS))
 @example(REDUNDANT_PUT_IS_NEEDED_LATER)
-def test_register_agrees_with_plain_search(operations: list[Operation]) -> None:
-    assert check(Register(), operations).linearizable is brute(Register(), operations)
+def test_register_agrees_with_brute_force(operations: list[Operation]) -> None:
+    assert check(Register(), operations).linearizable is brute_force(Register(), operations)
 
 
 @settings(max_examples=1000, deadline=None)
 @given(histories(AppendString(), STRING_CALLS))
-def test_append_string_agrees_with_plain_search(operations: list[Operation]) -> None:
-    assert check(AppendString.of(operations), operations).linearizable is brute(AppendString(), operations)
+def test_append_string_agrees_with_brute_force(operations: list[Operation]) -> None:
+    assert check(AppendString.of(operations), operations).linearizable is brute_force(
+        AppendString(), operations
+    )
 
 
 @settings(max_examples=1000, deadline=None)
 @given(histories(AppendString(), GROWING_CALLS))
-def test_growing_string_agrees_with_plain_search(operations: list[Operation]) -> None:
-    assert check(AppendString.of(operations), operations).linearizable is brute(AppendString(), operations)
+def test_growing_string_agrees_with_brute_force(operations: list[Operation]) -> None:
+    assert check(AppendString.of(operations), operations).linearizable is brute_force(
+        AppendString(), operations
+    )
 
 
 @settings(max_examples=1000, deadline=None)
 @given(histories(Counter(), COUNTER_CALLS))
-def test_counter_agrees_with_plain_search(operations: list[Operation]) -> None:
-    assert check(Counter(), operations).linearizable is brute(Counter(), operations)
+def test_counter_agrees_with_brute_force(operations: list[Operation]) -> None:
+    assert check(Counter(), operations).linearizable is brute_force(Counter(), operations)
 
 
-# --- what it says, and how long it takes ------------------------------------------------------------------
+# --- Diagnostics and cost ---------------------------------------------------------------------------------
 
 
 def test_a_violation_reports_where_linearization_failed() -> None:
@@ -229,25 +235,28 @@ def test_a_violation_reports_where_linearization_failed() -> None:
 
 
 def test_a_search_over_its_bound_is_undecided() -> None:
-    many = [Operation(Put(b"%d" % at), ANY, 0, 100) for at in range(30)]
-    assert check(Register(), [*many, Operation(Get(), b"x", 200, 201)], steps_max=500).linearizable is None
+    concurrent = [Operation(Put(b"%d" % index), ANY, 0, 100) for index in range(30)]
+    assert (
+        check(Register(), [*concurrent, Operation(Get(), b"x", 200, 201)], steps_max=500).linearizable is None
+    )
 
 
 def _busy_register(count: int, unknown_every: int) -> list[Operation]:
-    """Generates overlapping operations from five clients. Some outcomes are unknown, and half of those took
-    effect.
+    """Generates overlapping operations from five clients.
+
+    Some outcomes are unknown, and half of those took effect.
     """
     operations, state = [], None
-    for at in range(count):
-        unknown = at % unknown_every == unknown_every - 1
-        if unknown or at % 3 == 0:
-            value = b"%d" % at
+    for index in range(count):
+        unknown = index % unknown_every == unknown_every - 1
+        if unknown or index % 3 == 0:
+            value = b"%d" % index
             result: object = state is None
-            if not unknown or at % 2:
+            if not unknown or index % 2:
                 state = value
-            operations.append(Operation(Put(value), result, at, None if unknown else at + 4.5))
+            operations.append(Operation(Put(value), result, index, None if unknown else index + 4.5))
         else:
-            operations.append(Operation(Get(), state, at, at + 4.5))
+            operations.append(Operation(Get(), state, index, index + 4.5))
     return operations
 
 
@@ -255,32 +264,33 @@ def test_five_thousand_operations_on_a_key_take_few_steps_each() -> None:
     operations = _busy_register(5000, 40)
     steps_max = 10 * len(operations)
     assert check(Register(), operations, steps_max=steps_max).linearizable is True
-    last = max(at for at, operation in enumerate(operations) if operation.call == Get())
+    last = max(index for index, operation in enumerate(operations) if operation.call == Get())
     corrupted = [*operations]
     corrupted[last] = Operation(Get(), b"never written", operations[last].invoked, operations[last].completed)
     assert check(Register(), corrupted, steps_max=steps_max).linearizable is False
 
 
 def test_many_unknown_appends_stay_tractable() -> None:
-    """The reads show every third unknown append. Without pruning by the last read, every subset and order of
-    the others would be a separate state.
+    """The reads show every third unknown append.
+
+    Without pruning by the last read, every subset and order of the others would be a separate state.
     """
     operations, value = [], b""
-    for at in range(600):
-        token = b"%d;" % at
-        unknown = at % 5 == 0
-        if not unknown or at % 3 == 0:
+    for index in range(600):
+        token = b"%d;" % index
+        unknown = index % 5 == 0
+        if not unknown or index % 3 == 0:
             value += token
-        operations.append(Operation(Append(token), len(value), at, None if unknown else at + 0.5))
+        operations.append(Operation(Append(token), len(value), index, None if unknown else index + 0.5))
     operations.append(Operation(Get(), value, 700, 701))
     assert check(AppendString.of(operations), operations).linearizable is True
-    wrong = [*operations[:-1], Operation(Get(), value + b"lost;", 700, 701)]
-    assert check(AppendString.of(wrong), wrong).linearizable is False
+    invalid = [*operations[:-1], Operation(Get(), value + b"lost;", 700, 701)]
+    assert check(AppendString.of(invalid), invalid).linearizable is False
 
 
 def test_many_equal_unknown_increments_stay_tractable() -> None:
-    operations: list[Operation] = [Operation(Increment(1), None, at, None) for at in range(60)]
-    operations += [Operation(Increment(1), 31 + at, 100 + at, 100.5 + at) for at in range(20)]
+    operations: list[Operation] = [Operation(Increment(1), None, index, None) for index in range(60)]
+    operations += [Operation(Increment(1), 31 + index, 100 + index, 100.5 + index) for index in range(20)]
     assert check(Counter(), operations).linearizable is True
     operations.append(Operation(Get(), b"7", 200, 201))
     assert check(Counter(), operations).linearizable is False

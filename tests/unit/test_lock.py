@@ -35,7 +35,7 @@ on_every_machine = pytest.mark.parametrize(
 )
 
 
-def chosen(requirements: list[str], machine: dict[str, str]) -> list[Requirement]:
+def applicable(requirements: list[str], machine: dict[str, str]) -> list[Requirement]:
     """Returns the requirements that pip would install on the machine."""
     parsed = map(Requirement, requirements)
     return [
@@ -48,7 +48,7 @@ def chosen(requirements: list[str], machine: dict[str, str]) -> list[Requirement
 def locked(name: str, machine: dict[str, str]) -> dict[str, str]:
     """Maps each package to its locked version."""
     lines = re.findall(r"^\w\S+==[^\\\n]+", (LOCKS / f"{name}.txt").read_text(), re.MULTILINE)
-    return {requirement.name: str(requirement.specifier)[2:] for requirement in chosen(lines, machine)}
+    return {requirement.name: str(requirement.specifier)[2:] for requirement in applicable(lines, machine)}
 
 
 def test_client_dependencies_are_a_subset_of_raftkv_dependencies() -> None:
@@ -61,16 +61,16 @@ def test_client_dependencies_are_a_subset_of_raftkv_dependencies() -> None:
 @pytest.mark.parametrize("name", REQUIREMENTS)
 def test_pyproject_allows_the_locked_versions(name: str, machine: dict[str, str]) -> None:
     versions = locked(name, machine)
-    wrong = [
+    mismatches = [
         f"{requirement}, locked: {versions.get(requirement.name)}"
-        for requirement in chosen(REQUIREMENTS[name], machine)
+        for requirement in applicable(REQUIREMENTS[name], machine)
         if requirement.name not in versions or not requirement.specifier.contains(versions[requirement.name])
     ]
-    assert wrong == [], "run scripts/lock"
+    assert mismatches == [], "run scripts/lock"
 
 
 @on_every_machine
-def test_the_image_has_the_versions_that_the_tests_run_with(machine: dict[str, str]) -> None:
+def test_the_image_pins_the_same_versions_as_the_tests(machine: dict[str, str]) -> None:
     assert locked("node", machine).items() <= locked("dev", machine).items()
 
 

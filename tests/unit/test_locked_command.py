@@ -46,23 +46,23 @@ def terminal() -> Iterator[int]:
     os.close(slave)
 
 
-@pytest.mark.parametrize("at_terminal", [False, True], ids=["by itself", "at a terminal"])
+@pytest.mark.parametrize("at_terminal", [False, True], ids=["without a terminal", "at a terminal"])
 def test_child_processes_are_terminated_with_the_command(
     at_terminal: bool, terminal: int, tmp_path: Path
 ) -> None:
     command = [sys.executable, "-c", HOLDER]
     if at_terminal:
         command = [sys.executable, "-c", SHELL, str(terminal), *command]
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=tmp_path, pass_fds=[terminal], start_new_session=not at_terminal, timeout=60
     )
-    assert done.returncode == 6, "nobody knows how far it came"
+    assert result.returncode == 6, "the command's outcome is unknown"
     started = int((tmp_path / "pid").read_text())
-    wait_until(lambda: not runs(started), "the program that the script has started ends")
+    wait_until(lambda: not is_running(started), "the program that the script has started ends")
     assert not (tmp_path / "after").exists()
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -31,11 +31,11 @@ class FlakyBucket(MemoryBucket):
     lost_responses = 0
 
     def load(self, name: str) -> Register | None:
-        self._refuse()
+        self._fail_if_unavailable()
         return super().load(name)
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
-        self._refuse()
+        self._fail_if_unavailable()
         if self.full:
             raise StoreUnavailable("the store is full", reason="full")
         new = super().swap(name, data, version)
@@ -45,10 +45,10 @@ class FlakyBucket(MemoryBucket):
         return new
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        self._refuse()
+        self._fail_if_unavailable()
         super().write(objects)
 
-    def _refuse(self) -> None:
+    def _fail_if_unavailable(self) -> None:
         if self.unavailable:
             raise StoreUnavailable("the store is away", reason="timed_out")
 
@@ -86,15 +86,15 @@ class Node:
     def wall_ms(self) -> int:
         return int((WALL_S + self.now + self.wall_ahead_s) * 1000)
 
-    def run(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+    def run(self, job: Callable[[], Any], callback: Callable[[Any], None]) -> None:
         if self.held is not None:
-            self.held.append((job, done))
+            self.held.append((job, callback))
             return
         try:
             result = job()
         except Exception as error:  # noqa: BLE001 as the real door hands it over
             result = error
-        done(result)
+        callback(result)
 
     def write(self, count: int, size: int = 10) -> None:
         for _ in range(count):
@@ -126,8 +126,8 @@ class Node:
         return [
             entry
             for log_range in self.ranges(index)
-            for at, entry in enumerate(log_range.entries, log_range.head.first)
-            if at > index
+            for entry_index, entry in enumerate(log_range.entries, log_range.head.first)
+            if entry_index > index
         ]
 
     def times_ms(self) -> dict[int, tuple[int, int]]:
@@ -137,8 +137,8 @@ class Node:
             for index, times in enumerate(log_range.times(), log_range.head.first)
         }
 
-    def own(self, index: int = 1) -> list[Entry]:
-        return [(term, payload) for payload, at, term in self.journal if at > index]
+    def journal_entries(self, index: int = 1) -> list[Entry]:
+        return [(term, payload) for payload, entry_index, term in self.journal if entry_index > index]
 
 
 @pytest.fixture
@@ -150,7 +150,7 @@ def test_committed_entries_are_archived_within_the_interval(node: Node) -> None:
     for _ in range(5):
         node.write(3)
         node.pass_time(1.1)
-        assert node.sent() == node.own()
+        assert node.sent() == node.journal_entries()
     status = node.archive.status()
     assert (status.state, status.index, status.lag_entries, status.lag_s) == ("current", node.applied, 0, 0)
     newest = node.archived.newest()
@@ -217,7 +217,7 @@ def test_a_backlog_is_uploaded_in_bounded_slices_without_waiting(
     monkeypatch.setattr(log_shipper, "SLICE_BYTES_MAX", 1000)
     node.write(100, size=100)
     node.pass_time(0.5)
-    assert node.sent() == node.own()
+    assert node.sent() == node.journal_entries()
     assert node.archive.status().ranges >= 10
 
 
@@ -242,7 +242,7 @@ def test_the_archive_catches_up_from_the_journal_after_a_store_outage(
     node.pass_time(12)
     status = node.archive.status()
     assert (status.state, status.lag_entries, status.gaps, status.error) == ("current", 0, 0, "")
-    assert node.sent() == node.own()
+    assert node.sent() == node.journal_entries()
 
 
 def test_slow_and_hung_stores_are_reported(node: Node) -> None:
@@ -276,7 +276,7 @@ def test_entries_compacted_before_upload_cause_a_gap_and_an_alarm(
     assert any("log_archive_gap" in record.message for record in caplog.records)
     first, second = node.store.catalogue(CLUSTER).log
     assert (first.last, second.first) == (6, 16)
-    assert node.sent(15) == node.own(15)
+    assert node.sent(15) == node.journal_entries(15)
 
 
 def test_a_full_store_is_reported_once_and_retried_with_backoff(
@@ -297,7 +297,7 @@ def test_a_full_store_is_reported_once_and_retried_with_backoff(
     node.bucket.full = False
     node.pass_time(11)
     assert node.archive.status().state == "current"
-    assert node.sent() == node.own()
+    assert node.sent() == node.journal_entries()
 
 
 def test_a_lost_response_causes_neither_a_gap_nor_a_fork(node: Node) -> None:
@@ -308,7 +308,7 @@ def test_a_lost_response_causes_neither_a_gap_nor_a_fork(node: Node) -> None:
     node.pass_time(1)
     node.write(7)
     node.pass_time(5)
-    assert node.sent() == node.own()
+    assert node.sent() == node.journal_entries()
     assert node.archive.status().state == "current"
 
 
@@ -321,7 +321,7 @@ def test_a_new_leader_resumes_where_the_previous_one_stopped(node: Node) -> None
     other.write(3)
     other.pass_time(2)
     node.pass_time(2)  # It does not know that it was deposed.
-    assert other.sent() == other.own()
+    assert other.sent() == other.journal_entries()
     (stretch,) = other.store.catalogue(CLUSTER).log
     assert stretch.first == 2
 
@@ -336,7 +336,7 @@ def test_a_newly_elected_leader_uploads_within_the_interval(node: Node) -> None:
     follower.term = 2
     follower.write(5)
     follower.pass_time(1.1)
-    assert follower.sent() == follower.own()
+    assert follower.sent() == follower.journal_entries()
 
 
 def test_a_new_leader_knows_how_long_the_store_has_been_unavailable(node: Node) -> None:
@@ -362,7 +362,7 @@ def test_a_restored_cluster_begins_at_its_snapshot(node: Node) -> None:
     node.term = 8
     node.write(3)
     node.pass_time(2)
-    assert node.sent(40) == node.own(40)
+    assert node.sent(40) == node.journal_entries(40)
 
 
 def test_a_log_from_a_different_history_is_not_extended(node: Node) -> None:
@@ -373,7 +373,7 @@ def test_a_log_from_a_different_history_is_not_extended(node: Node) -> None:
     other.write(10)
     other.pass_time(3)
     assert "another cluster runs under the same id" in other.archive.status().error
-    assert node.sent() == node.own()
+    assert node.sent() == node.journal_entries()
 
 
 def test_a_rollback_of_the_disks_is_reported_as_a_backup_error(node: Node) -> None:
@@ -385,10 +385,10 @@ def test_a_rollback_of_the_disks_is_reported_as_a_backup_error(node: Node) -> No
     older.write(2)
     older.pass_time(2)
     assert "older copy" in older.archive.status().error
-    assert node.sent() == node.own()
+    assert node.sent() == node.journal_entries()
 
 
-# --- when entries were made ------------------------------------------------------------------------------
+# --- Entry timestamps ------------------------------------------------------------------------------------
 
 
 def test_timestamps_come_from_the_leaders_clock(node: Node) -> None:
@@ -405,18 +405,18 @@ def test_timestamps_come_from_the_leaders_clock(node: Node) -> None:
 
 def test_a_clock_jump_is_recorded_where_it_happened(node: Node) -> None:
     written_ms = {}
-    for turn in range(30):
-        if turn in (10, 20):
-            node.wall_ahead_s += -3_600 if turn == 10 else 7_200
+    for iteration in range(30):
+        if iteration in (10, 20):
+            node.wall_ahead_s += -3_600 if iteration == 10 else 7_200
         node.write(1)
         written_ms[node.applied] = node.wall_ms
         node.pass_time(0.1)
     node.pass_time(2)
-    unsure = 0
+    uncertain = 0
     for index, (earliest_ms, latest_ms) in node.times_ms().items():
         assert earliest_ms - 2 <= written_ms[index] <= latest_ms + 2
-        unsure += earliest_ms != latest_ms
-    assert unsure <= 2
+        uncertain += earliest_ms != latest_ms
+    assert uncertain <= 2
 
 
 def test_timestamps_are_only_bounded_if_their_leader_uploaded_nothing(node: Node) -> None:
@@ -436,7 +436,7 @@ def test_timestamps_are_only_bounded_if_their_leader_uploaded_nothing(node: Node
     third.log_time_base_ms = -4_000
     third.write(4)
     third.pass_time(2)
-    assert third.sent() == third.own()
+    assert third.sent() == third.journal_entries()
     times = third.times_ms()
     assert times[last_of_first][0] == times[last_of_first][1]
     for index in range(last_of_first + 1, last_of_first + 5):

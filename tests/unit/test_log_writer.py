@@ -34,17 +34,17 @@ def fill(descriptor: int) -> int:
 def test_a_stalled_reader_drops_lines_and_does_not_block_the_caller(
     pipe: tuple[int, int], blocking: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    reading, writing = pipe
-    filled = fill(writing)
-    os.set_blocking(writing, blocking)
-    writer = LogWriter(writing, queued_bytes_max=20)
+    read_end, write_end = pipe
+    filled = fill(write_end)
+    os.set_blocking(write_end, blocking)
+    writer = LogWriter(write_end, queued_bytes_max=20)
     for number in range(100):
         writer.write(f"{number:03}\n")
     assert not writer.drain(0.01)
     while filled:
-        filled -= len(os.read(reading, filled))
+        filled -= len(os.read(read_end, filled))
     assert writer.drain(HANG_S)
-    assert os.read(reading, 1000) == b"000\n001\n002\n003\n004\n"
+    assert os.read(read_end, 1000) == b"000\n001\n002\n003\n004\n"
     wait_until(lambda: caplog.messages == ["log_lines_dropped count=95"])
 
 

@@ -99,7 +99,7 @@ def test_no_op_commands_do_not_advance_the_revision(log: Log) -> None:
     ],
 )
 def test_conditions_guard_every_single_key_write(condition: Condition, absent: bool, present: bool) -> None:
-    for exists, holds in ((False, absent), (True, present)):
+    for exists, satisfied in ((False, absent), (True, present)):
         for command in (
             Put(b"a", b"7", condition=condition),
             Delete(b"a", condition=condition),
@@ -111,7 +111,7 @@ def test_conditions_guard_every_single_key_write(condition: Condition, absent: b
                 log(Put(b"a", b"1"))
             before = log.machine.get(b"a")
             result = log(command)
-            if holds:
+            if satisfied:
                 assert not isinstance(result, PreconditionFailed)
             else:
                 assert result == PreconditionFailed(1 if exists else 0)
@@ -150,7 +150,7 @@ def test_increment_of_a_non_integer_is_rejected(log: Log, text: bytes) -> None:
 
 
 def test_increment_stays_within_64_bits(log: Log) -> None:
-    for text, by, works in (
+    for text, amount, succeeds in (
         (INTEGER_MAX - 1, 1, True),
         (INTEGER_MAX, 1, False),
         (INTEGER_MIN, -1, False),
@@ -160,7 +160,7 @@ def test_increment_stays_within_64_bits(log: Log) -> None:
         (0, INTEGER_MAX + 1, False),
     ):
         log(Put(b"n", b"%d" % text))
-        assert isinstance(log(Increment(b"n", by)), Incremented) == works, (text, by)
+        assert isinstance(log(Increment(b"n", amount)), Incremented) == succeeds, (text, amount)
 
 
 def test_delete_prefix_takes_the_first_keys_in_order_in_one_revision(log: Log) -> None:
@@ -177,7 +177,7 @@ def test_delete_prefix_takes_the_first_keys_in_order_in_one_revision(log: Log) -
 
 def test_transaction_writes_share_one_revision_and_see_each_other(log: Log) -> None:
     log(Put(b"gone", b"1"))
-    done = log(
+    result = log(
         Transaction(
             (),
             (
@@ -193,7 +193,7 @@ def test_transaction_writes_share_one_revision_and_see_each_other(log: Log) -> N
             (),
         )
     )
-    assert done == TransactionDone(
+    assert result == TransactionDone(
         True,
         2,
         (
@@ -254,9 +254,9 @@ def test_compares_choose_the_branch(
     log(Put(b"b", b"1"))
     log(Put(b"a", b"v"))
     compare = Compare(b"a", target, operator, value)  # type: ignore[arg-type]
-    done = log(Transaction((compare,), (Put(b"yes", b""),), (Put(b"no", b""),)))
-    assert isinstance(done, TransactionDone)
-    assert done.succeeded == expected
+    result = log(Transaction((compare,), (Put(b"yes", b""),), (Put(b"no", b""),)))
+    assert isinstance(result, TransactionDone)
+    assert result.succeeded == expected
     assert (log.machine.get(b"yes") is not None) == expected
     assert (log.machine.get(b"no") is None) == expected
 
@@ -273,22 +273,27 @@ def test_compares_choose_the_branch(
         ("create_revision", ">", 0, False),
     ],
 )
-def test_compares_of_an_absent_key(
+def test_compares_handle_an_absent_key(
     log: Log, target: str, operator: str, value: bytes | bool | int, expected: bool
 ) -> None:
     compare = Compare(b"a", target, operator, value)  # type: ignore[arg-type]
-    done = log(Transaction((compare,), (), ()))
-    assert isinstance(done, TransactionDone)
-    assert done.succeeded == expected
+    result = log(Transaction((compare,), (), ()))
+    assert isinstance(result, TransactionDone)
+    assert result.succeeded == expected
 
 
 def test_every_compare_must_hold_and_none_sees_the_transaction(log: Log) -> None:
     log(Put(b"a", b"1"))
-    yes, no = Compare(b"a", "exists", "==", True), Compare(b"b", "exists", "==", True)
-    for compares, expected in (((yes,), True), ((yes, no), False), ((no, yes), False), ((), True)):
-        done = log(Transaction(compares, (Delete(b"x"),), ()))
-        assert isinstance(done, TransactionDone)
-        assert done.succeeded == expected
+    true_compare, false_compare = Compare(b"a", "exists", "==", True), Compare(b"b", "exists", "==", True)
+    for compares, expected in (
+        ((true_compare,), True),
+        ((true_compare, false_compare), False),
+        ((false_compare, true_compare), False),
+        ((), True),
+    ):
+        result = log(Transaction(compares, (Delete(b"x"),), ()))
+        assert isinstance(result, TransactionDone)
+        assert result.succeeded == expected
 
 
 def test_log_time_is_monotonic(log: Log) -> None:
@@ -306,7 +311,7 @@ def test_scan_is_in_key_order_and_bounded(log: Log) -> None:
     assert log.machine.scan(b"b", b"a", 9) == []
 
 
-def test_prefix_end() -> None:
+def test_prefix_end_is_the_exclusive_upper_bound() -> None:
     assert prefix_end(b"a/") == b"a0"
     assert prefix_end(b"a\xff\xff") == b"b"
     assert prefix_end(b"\xff") is None
@@ -318,9 +323,9 @@ def test_the_common_prefix_of_a_range_is_exact() -> None:
     bounds = [bytes(key) for size in range(3) for key in product((0, 1, 2, 255), repeat=size)]
     keys = [bytes(key) for size in range(4) for key in product((0, 1, 2, 3, 254, 255), repeat=size)]
     for start, end in product(bounds, bounds):
-        within = [key for key in keys if start <= key < end]
-        if within and end != start + b"\0":
-            parts = (within[0][:size] for size in range(4))
-            shared = [part for part in parts if all(key.startswith(part) for key in within)]
+        in_range = [key for key in keys if start <= key < end]
+        if in_range and end != start + b"\0":
+            parts = (in_range[0][:size] for size in range(4))
+            shared = [part for part in parts if all(key.startswith(part) for key in in_range)]
             assert beginning(start, end) == shared[-1], (start, end)
     assert beginning(b"a", b"a\0") == b"a"

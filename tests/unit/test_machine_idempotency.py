@@ -70,16 +70,16 @@ def test_a_key_belongs_to_its_owner(log: Log, name: str) -> None:
         Incremented(1, 1),
         Incremented(2, 2),
     ]
-    again = log.increment(f"aaaa\0{name}", b"aaaa" * 4)
-    assert (again.result, again.replayed) == (Incremented(1, 1), True)
+    replayed = log.increment(f"aaaa\0{name}", b"aaaa" * 4)
+    assert (replayed.result, replayed.replayed) == (Incremented(1, 1), True)
 
 
 @pytest.mark.parametrize("name", ["0b2c", "client/1"])
 def test_a_write_with_a_legacy_ownerless_key_is_applied_once(log: Log, name: str) -> None:
     """This happens when a write is retried on a leader that has since been upgraded."""
     first = log.increment(name)
-    again = log.increment(f"aaaa\0{name}")
-    assert (again.result, again.replayed) == (first.result, True)
+    replayed = log.increment(f"aaaa\0{name}")
+    assert (replayed.result, replayed.replayed) == (first.result, True)
     assert log.increment(f"aaaa\0{name}", b"another request.").result == Incremented(2, 2)
 
 
@@ -108,8 +108,8 @@ def test_every_kind_of_outcome_is_replayed_in_full(log: Log, name: str, make: ob
     command = make(key(name))
     first = log(command)
     before = log.machine.scan(b"", None, 10), log.machine.revision
-    again = log(command)
-    assert again == Applied(4, first.result, replayed=True)
+    replayed = log(command)
+    assert replayed == Applied(4, first.result, replayed=True)
     assert (log.machine.scan(b"", None, 10), log.machine.revision) == before
 
 
@@ -171,8 +171,8 @@ def test_sequence_numbers_may_arrive_out_of_order_within_the_window(log: Log) ->
 def test_an_idle_client_is_forgotten_and_a_busy_one_is_not(log: Log) -> None:
     log.increment("idle/1")
     log.increment("busy/1")
-    for turn in range(1, 13):
-        log.at_ms = turn * KEEP_MS // 4
+    for step in range(1, 13):
+        log.at_ms = step * KEEP_MS // 4
         assert log.increment("busy/1").replayed  # A client that only retries is not idle.
         log.other_commands(WINDOW // STEPS_PER_COMMAND)
         if log.at_ms < KEEP_MS:
@@ -181,7 +181,7 @@ def test_an_idle_client_is_forgotten_and_a_busy_one_is_not(log: Log) -> None:
     assert not log.increment("idle/1").replayed
 
 
-def test_a_forgotten_client_begins_a_new_session(log: Log) -> None:
+def test_an_expired_client_begins_a_new_session(log: Log) -> None:
     for n in range(1, 501):
         log.increment(f"c/{n}")
     log.at_ms = KEEP_MS

@@ -76,14 +76,14 @@ def granted(result: Result) -> int:
 
 
 def test_ending_a_lease_deletes_its_keys_in_one_revision(log: Log) -> None:
-    one = granted(log(GrantLease(5_000)))
+    lease_id = granted(log(GrantLease(5_000)))
     for key in (b"a", b"b", b"c"):
-        assert isinstance(log(LeasedPut(key, b"", lease=one)), Written)
+        assert isinstance(log(LeasedPut(key, b"", lease=lease_id)), Written)
     log(Put(b"c", b"stays"))
     log(Append(b"b", b"+", MIB))
-    assert log.machine.get(b"b").lease == one  # type: ignore[union-attr]
+    assert log.machine.get(b"b").lease == lease_id  # type: ignore[union-attr]
     before = log.machine.revision
-    assert log(EndLease(one, expired=True)) == LeaseEnded(before + 1, 2)
+    assert log(EndLease(lease_id, expired=True)) == LeaseEnded(before + 1, 2)
     assert log.keys() == [b"c"]
     (changes,) = log.machine.history.after(before)
     assert (list(changes.revisions), changes.keys, changes.news) == (
@@ -91,8 +91,8 @@ def test_ending_a_lease_deletes_its_keys_in_one_revision(log: Log) -> None:
         [b"a", b"b"],
         [EXPIRED] * 2,
     )
-    assert log(EndLease(one)) == LeaseRefused("missing")
-    assert log(LeasedPut(b"d", b"", lease=one)) == LeaseRefused("missing")
+    assert log(EndLease(lease_id)) == LeaseRefused("missing")
+    assert log(LeasedPut(b"d", b"", lease=lease_id)) == LeaseRefused("missing")
 
 
 def test_touching_a_key_keeps_it_alive_with_its_value(log: Log) -> None:
@@ -145,10 +145,10 @@ def test_a_key_with_a_ttl_has_a_private_lease_that_ends_with_it(log: Log) -> Non
 
 
 def test_a_failed_transaction_leaves_leases_unchanged(log: Log) -> None:
-    one = granted(log(GrantLease(5_000)))
-    log(LeasedPut(b"a", b"", lease=one))
+    lease_id = granted(log(GrantLease(5_000)))
+    log(LeasedPut(b"a", b"", lease=lease_id))
     log(LeasedPut(b"own", b"", ttl_ms=1_000))
-    before = list(log.machine.leases), log.machine.leases.keys_of(one)
+    before = list(log.machine.leases), log.machine.leases.keys_of(lease_id)
     writes: tuple[Step, ...] = (
         Put(b"a", b"x"),
         Put(b"own", b""),
@@ -157,11 +157,11 @@ def test_a_failed_transaction_leaves_leases_unchanged(log: Log) -> None:
     )
     log(Put(b"n", b"no number"))
     assert isinstance(log(Transaction((), (*writes, Put(b"n", b"x"), Increment(b"n", 1)), ())), NotANumber)
-    assert (list(log.machine.leases), log.machine.leases.keys_of(one)) == before
-    done = log(
+    assert (list(log.machine.leases), log.machine.leases.keys_of(lease_id)) == before
+    result = log(
         Transaction((), (LeasedPut(b"t", b"", ttl_ms=1), Put(b"t", b""), LeasedPut(b"t", b"", ttl_ms=2)), ())
     )
-    assert isinstance(done, TransactionDone)
+    assert isinstance(result, TransactionDone)
     assert [lease.ttl_ms for lease in log.machine.leases if lease.own] == [1_000, 2]
 
 
@@ -172,8 +172,8 @@ def test_a_transaction_can_transfer_a_private_lease_to_another_key(log: Log, oth
         log(GrantLease(5_000, number + 1))
     log(LeasedPut(b"a", b"", ttl_ms=1_000))
     own = lease(log.machine.lookup(b"a") or b"")
-    done = log(Transaction((), (Delete(b"a"), LeasedPut(b"b", b"", lease=own)), ()))
-    assert isinstance(done, TransactionDone)
+    result = log(Transaction((), (Delete(b"a"), LeasedPut(b"b", b"", lease=own)), ()))
+    assert isinstance(result, TransactionDone)
     assert log.machine.leases.keys_of(own) == [b"b"]
     log(Delete(b"b"))
     assert log.machine.leases.get(own) is None
@@ -185,9 +185,9 @@ def test_a_transaction_can_transfer_a_private_lease_to_another_key(log: Log, oth
 
 def test_the_first_waiter_holds_the_lock_and_fencing_tokens_are_never_reused(log: Log) -> None:
     log(Put(b"jobs/data", b"no claim"))
-    one, two = (granted(log(GrantLease(5_000))) for _ in range(2))
+    first_lease, second_lease = (granted(log(GrantLease(5_000))) for _ in range(2))
     tokens = []
-    for lease_id in (two, one):
+    for lease_id in (second_lease, first_lease):
         written = log(
             LeasedPut(b"jobs/%x" % lease_id, b"", condition=Condition(exists=False), lease=lease_id)
         )  # type: ignore[arg-type]
@@ -197,10 +197,10 @@ def test_the_first_waiter_holds_the_lock_and_fencing_tokens_are_never_reused(log
     assert log.machine.holder(b"jobs/") == first
     assert log(Fenced(b"jobs/", second, Put(b"x", b"2"))) == LockLost(first)
     assert isinstance(log(Fenced(b"jobs/", first, Put(b"x", b"1"))), Written)
-    log(EndLease(two, expired=True))
+    log(EndLease(second_lease, expired=True))
     assert log(Fenced(b"jobs/", first, Put(b"x", b"late"))) == LockLost(second)
     assert isinstance(log(Fenced(b"jobs/", second, Transaction((), (Put(b"x", b"2"),), ()))), TransactionDone)
-    log(EndLease(one))
+    log(EndLease(first_lease))
     assert log(Fenced(b"jobs/", second, Put(b"x", b"late"))) == LockLost(0)
     assert log(Fenced(b"jobs/", 0, Put(b"x", b"late"))) == LockLost(0)
     assert log.machine.get(b"x").value == b"2"  # type: ignore[union-attr]
@@ -213,27 +213,27 @@ def test_ranges_are_compared_key_by_key(log: Log) -> None:
     for key, value in ((b"p/1", b"x"), (b"p/2", b"x"), (b"q", b"y")):
         log(Put(key, value))
 
-    def holds(*compare: RangeCompare) -> bool:
-        done = log(RangeTransaction((), (), (), ranges=compare))
-        assert isinstance(done, TransactionDone)
-        return done.succeeded
+    def succeeds(*compare: RangeCompare) -> bool:
+        result = log(RangeTransaction((), (), (), ranges=compare))
+        assert isinstance(result, TransactionDone)
+        return result.succeeded
 
-    assert holds(RangeCompare(b"p/", b"p0", "value", "==", b"x"))
-    assert not holds(RangeCompare(b"p/", None, "value", "==", b"x"))
-    assert holds(RangeCompare(b"p/", b"p0", "mod_revision", "<", 4))
-    assert not holds(RangeCompare(b"p/", b"p0", "mod_revision", "<", 3))
-    assert holds(RangeCompare(b"none/", b"none0", "exists", "==", False))
-    assert holds(RangeCompare(b"none/", b"none0", "version", "==", 0))
-    assert holds(RangeCompare(b"q", b"q\0", "lease", "==", 0))
+    assert succeeds(RangeCompare(b"p/", b"p0", "value", "==", b"x"))
+    assert not succeeds(RangeCompare(b"p/", None, "value", "==", b"x"))
+    assert succeeds(RangeCompare(b"p/", b"p0", "mod_revision", "<", 4))
+    assert not succeeds(RangeCompare(b"p/", b"p0", "mod_revision", "<", 3))
+    assert succeeds(RangeCompare(b"none/", b"none0", "exists", "==", False))
+    assert succeeds(RangeCompare(b"none/", b"none0", "version", "==", 0))
+    assert succeeds(RangeCompare(b"q", b"q\0", "lease", "==", 0))
 
 
 def test_nested_transactions_choose_their_branches_before_any_operation_runs(log: Log) -> None:
     inner = RangeTransaction(
         (Compare(b"a", "exists", "==", True),), (Put(b"was there", b""),), (Put(b"was not", b""), Get(b"a"))
     )
-    done = log(RangeTransaction((), (Put(b"a", b"1"), inner), ()))
-    assert isinstance(done, TransactionDone)
-    _, nested = done.responses
+    result = log(RangeTransaction((), (Put(b"a", b"1"), inner), ()))
+    assert isinstance(result, TransactionDone)
+    _, nested = result.responses
     assert isinstance(nested, TransactionDone)
     assert not nested.succeeded
     assert isinstance(nested.responses[1], Got)
@@ -249,11 +249,11 @@ def test_a_range_in_a_transaction_is_returned_in_the_requested_order(log: Log) -
 
     def get_range(**arguments: object) -> tuple[list[bytes], int]:
         wanted = GetRange(b"p/", b"p0", arguments.pop("limit", 9), MIB, **arguments)  # type: ignore[arg-type]
-        done = log(Transaction((), (wanted,), ()))
-        assert isinstance(done, TransactionDone)
-        (found,) = done.responses
-        assert isinstance(found, GotRange)
-        return [lease_id.key[-1:] for lease_id in found.items], found.count
+        result = log(Transaction((), (wanted,), ()))
+        assert isinstance(result, TransactionDone)
+        (response,) = result.responses
+        assert isinstance(response, GotRange)
+        return [lease_id.key[-1:] for lease_id in response.items], response.count
 
     assert get_range() == ([b"a", b"b", b"c"], 3)
     assert get_range(order="create_revision", limit=1) == ([b"b"], 3)
@@ -271,18 +271,18 @@ def test_keys_beyond_the_range_limit_are_counted_but_not_read(
     seen: list[int] = []
     read = Table.read
 
-    def spy(self: Table, *arguments: Any, **more: Any) -> tuple[list[bytes], list[bytes], bytes | None]:
-        found = read(self, *arguments, **more)
-        seen.append(len(found[0]))
-        return found
+    def spy(self: Table, *arguments: Any, **options: Any) -> tuple[list[bytes], list[bytes], bytes | None]:
+        rows = read(self, *arguments, **options)
+        seen.append(len(rows[0]))
+        return rows
 
     monkeypatch.setattr(Table, "read", spy)
     for start, end, count in ((b"p/", b"p0", 2_000), (b"p/0007", b"p/1500", 1_493), (b"p/1", None, 1_000)):
-        done = log(Transaction((), (GetRange(start, end, 2, MIB),), ()))
-        assert isinstance(done, TransactionDone)
-        (found,) = done.responses
-        assert isinstance(found, GotRange)
-        assert (len(found.items), found.count) == (2, count)
+        result = log(Transaction((), (GetRange(start, end, 2, MIB),), ()))
+        assert isinstance(result, TransactionDone)
+        (rows,) = result.responses
+        assert isinstance(rows, GotRange)
+        assert (len(rows.items), rows.count) == (2, count)
     assert sum(seen) == 6
 
 
@@ -314,16 +314,16 @@ def test_an_oversized_response_is_rejected_without_reading_every_range(
     monkeypatch.setattr(operation, "RANGE_KEYS_MAX", 7)
     for n in range(5):
         log(Put(b"p/%d" % n, b"v"))
-    first, every = GetRange(b"p/", b"p0", 1, MIB), GetRange(b"p/", b"p0", 1 << 62, MIB, keys_only=True)
+    first, whole_range = GetRange(b"p/", b"p0", 1, MIB), GetRange(b"p/", b"p0", 1 << 62, MIB, keys_only=True)
     deletes = DeleteRange(b"p/", b"p0", 9, return_previous=True)
 
     def size_of(*steps: Step) -> int:
         return Transaction((), steps, ()).response_bytes(Incoming(log.machine))
 
-    assert size_of(every, first, first) < size_of(first, deletes) < MIB
+    assert size_of(whole_range, first, first) < size_of(first, deletes) < MIB
     monkeypatch.setattr(Table, "read", None)  # It must not be called.
     monkeypatch.setattr(operation, "RANGE_KEYS_MAX", 4)
-    assert size_of(every, *(first,) * 99) > size_of(deletes) >= TOO_MUCH
+    assert size_of(whole_range, *(first,) * 99) > size_of(deletes) >= TOO_MUCH
 
 
 def test_a_transaction_deletes_a_bounded_number_of_keys(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -331,10 +331,10 @@ def test_a_transaction_deletes_a_bounded_number_of_keys(log: Log, monkeypatch: p
     monkeypatch.setattr(transaction, "RANGE_KEYS_MAX", 3)
     for n in range(5):
         log(Put(b"p/%d" % n, b""))
-    two, rest = DeleteRange(b"p/", b"p0", 2), DeleteRange(b"p/2", b"p0", 9)
-    assert log(Transaction((), (two, rest), ())) == TooMuchToRead("keys", 3)
+    first_two, rest = DeleteRange(b"p/", b"p0", 2), DeleteRange(b"p/2", b"p0", 9)
+    assert log(Transaction((), (first_two, rest), ())) == TooMuchToRead("keys", 3)
     assert len(log.keys()) == 5
-    assert isinstance(log(Transaction((), (two,), (rest,))), TransactionDone)
+    assert isinstance(log(Transaction((), (first_two,), (rest,))), TransactionDone)
     assert len(log.keys()) == 3
 
 
@@ -353,25 +353,25 @@ def test_a_delete_that_returns_previous_items_stops_after_one_page(
     monkeypatch.setattr(delete, "PREVIOUS_BYTES_MAX", 50)
     for n in range(5):
         log(Put(b"p/%d" % n, b"v" * 20))
-    done = log(DeleteRange(b"p/", b"p0", 9, return_previous=True))
-    assert isinstance(done, RangeDeleted)
-    assert (done.deleted, done.more, len(done.previous)) == (1, True, 1)
-    assert log(DeleteRange(b"p/", b"p0", 9)) == RangeDeleted(done.revision + 1, 4, False)
+    result = log(DeleteRange(b"p/", b"p0", 9, return_previous=True))
+    assert isinstance(result, RangeDeleted)
+    assert (result.deleted, result.more, len(result.previous)) == (1, True, 1)
+    assert log(DeleteRange(b"p/", b"p0", 9)) == RangeDeleted(result.revision + 1, 4, False)
 
 
 def test_any_range_can_be_deleted_with_return_previous(log: Log) -> None:
     for key in (b"a", b"b", b"c", b"d"):
         log(Put(key, key))
-    done = log(DeleteRange(b"b", b"d", 1, return_previous=True))
-    assert isinstance(done, RangeDeleted)
-    assert (done.revision, done.deleted, done.more, done.previous[0].value) == (6, 1, True, b"b")
-    within = log(Transaction((), (DeleteRange(b"c", None, 9), Get(b"c")), ()))
-    assert isinstance(within, TransactionDone)
-    assert within.responses == (RangeDeleted(7, 2, False), Got(None))
+    result = log(DeleteRange(b"b", b"d", 1, return_previous=True))
+    assert isinstance(result, RangeDeleted)
+    assert (result.revision, result.deleted, result.more, result.previous[0].value) == (6, 1, True, b"b")
+    in_transaction = log(Transaction((), (DeleteRange(b"c", None, 9), Get(b"c")), ()))
+    assert isinstance(in_transaction, TransactionDone)
+    assert in_transaction.responses == (RangeDeleted(7, 2, False), Got(None))
     assert log.keys() == [b"a"]
 
 
-# --- against a model: which lease each key hangs on -------------------------------------------------------
+# --- Against a model of each key's lease ------------------------------------------------------------------
 
 Keys = st.integers(0, 5).map(lambda n: b"k%d" % n)
 Writes = st.one_of(
@@ -397,12 +397,12 @@ class ExpectedLeases:
     """The expected contents of the lease tables, rebuilt from the items."""
 
     machine: Machine
-    found: dict[int, list[bytes]] = field(default_factory=dict)
+    keys_by_lease: dict[int, list[bytes]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         for item in self.machine.scan(b"", None, 100):
             if item.lease:
-                self.found.setdefault(item.lease, []).append(item.key)
+                self.keys_by_lease.setdefault(item.lease, []).append(item.key)
 
 
 @settings(max_examples=100, deadline=None)
@@ -415,12 +415,12 @@ def test_leases_and_keys_stay_consistent_under_arbitrary_writes(
         if number == reload_at:
             log.machine = reloaded(log.machine)
         log(command)
-        found = ExpectedLeases(log.machine).found
+        expected = ExpectedLeases(log.machine).keys_by_lease
         leases = {lease.id: lease for lease in log.machine.leases}
-        assert {lease_id: leases[lease_id].keys for lease_id in found} == {
-            lease_id: len(keys) for lease_id, keys in found.items()
+        assert {lease_id: leases[lease_id].keys for lease_id in expected} == {
+            lease_id: len(keys) for lease_id, keys in expected.items()
         }
-        assert all(log.machine.leases.keys_of(lease_id) == keys for lease_id, keys in found.items())
+        assert all(log.machine.leases.keys_of(lease_id) == keys for lease_id, keys in expected.items())
         assert sum(lease.keys for lease in leases.values()) == log.machine.leases.keys.count
         assert all(lease.keys == 1 for lease in leases.values() if lease.own)
 

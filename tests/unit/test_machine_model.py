@@ -52,7 +52,7 @@ def small_blocks() -> Iterator[None]:
         yield
 
 
-# --- the model: as plain as can be, copying the whole dict for a transaction ---------------------------
+# --- The model, which copies the whole dict for a transaction ------------------------------------------
 
 
 @dataclass
@@ -65,10 +65,10 @@ class Model:
     def apply(self, index: int, command: Command) -> Applied:
         keyed = command.idempotency
         if keyed is not None and keyed.key in self.outcomes:
-            fingerprint, known = self.outcomes[keyed.key]
+            fingerprint, outcome = self.outcomes[keyed.key]
             if fingerprint != keyed.fingerprint:
                 return Applied(index, IdempotencyMismatch())
-            return Applied(index, known, replayed=True)
+            return Applied(index, outcome, replayed=True)
         result = self.run(command)
         if keyed is not None:
             self.outcomes[keyed.key] = keyed.fingerprint, result
@@ -103,8 +103,8 @@ class Model:
     def revoke(self, name: str) -> Result:
         if name not in self.tokens:
             return TokenRefused("missing")
-        left = {token_id for token_id, token in self.tokens.items() if is_root(token)}
-        if left == {name}:
+        roots = {token_id for token_id, token in self.tokens.items() if is_root(token)}
+        if roots == {name}:
             return TokenRefused("last_admin")
         del self.tokens[name]
         self.revision += 1
@@ -193,7 +193,7 @@ OperationOutcome = (
     Written | Deleted | Appended | Incremented | Got | PreconditionFailed | NotANumber | ResultTooLarge
 )
 
-# --- commands: few keys, so that they meet ------------------------------------------------------------
+# --- Commands, on few keys so that they collide -------------------------------------------------------
 
 Keys = st.integers(0, 30).map(lambda n: b"k%02d" % n) | st.sampled_from([b"k", b"k1", b"\xff", b"k\xff"])
 Prefixes = st.sampled_from([b"", b"k", b"k0", b"k1", b"k2", b"\xff", b"none"])
@@ -257,10 +257,10 @@ def without_detail(applied: Applied) -> Applied:
 
 
 def pages(image: Image, count: int = 3) -> list[Page]:
-    found = []
+    collected = []
     while page := image.next_page(count):
-        found.append(page)
-    return found
+        collected.append(page)
+    return collected
 
 
 def dump(machine: Machine) -> bytes:
@@ -284,7 +284,7 @@ Steps = st.lists(
 @settings(max_examples=300)
 @given(st.lists(operations(st.none()), max_size=40), Steps)
 def test_machine_agrees_with_the_model(first: list[Step], steps: list[tuple[object, ...]]) -> None:
-    machine, twin, model = Machine(), Machine(), Model()
+    machine, replica, model = Machine(), Machine(), Model()
     images: list[tuple[Image, list[Item]]] = []
     index = 0
     for step in [*(("apply", command) for command in first), *steps]:
@@ -294,37 +294,37 @@ def test_machine_agrees_with_the_model(first: list[Step], steps: list[tuple[obje
                 assert isinstance(command, Command)
                 applied = machine.apply(index, index, command)
                 assert without_detail(applied) == without_detail(model.apply(index, command))
-                assert twin.apply(index, index, command) == applied
+                assert replica.apply(index, index, command) == applied
             case ("image", prefix):
                 assert prefix is None or isinstance(prefix, bytes)
                 image = machine.image() if prefix is None else machine.image_of_items(prefix)
                 keys = sorted(key for key in model.items if key.startswith(prefix or b""))
                 images.append((image, [model.items[key] for key in keys]))
             case ("page", int(which), int(count)) if which < len(images):
-                read_on(*images[which], count)
+                check_next_page(*images[which], count)
             case ("close", int(which)) if which < len(images):
                 images.pop(which)[0].close()
             case ("reload",):
-                twin = reloaded(twin)
+                replica = reloaded(replica)
     check(machine, model)
-    assert dump(machine) == dump(twin)
-    assert machine.state() == twin.state()
+    assert dump(machine) == dump(replica)
+    assert machine.state() == replica.state()
     for image, left in images:
         while left:
-            read_on(image, left, 4)
+            check_next_page(image, left, 4)
         pages(image)
         assert image.kept == 0
 
 
-def read_on(image: Image, left: list[Item], count: int) -> None:
+def check_next_page(image: Image, remaining: list[Item], count: int) -> None:
     page = image.next_page(count)
     if page.section is Section.ITEMS:
         items = list(page.items())
-        assert items == left[: len(items)]
-        assert len(items) == min(count, len(left))
-        del left[: len(items)]
+        assert items == remaining[: len(items)]
+        assert len(items) == min(count, len(remaining))
+        del remaining[: len(items)]
     else:
-        assert not left
+        assert not remaining
 
 
 def check(machine: Machine, model: Model) -> None:
@@ -343,7 +343,7 @@ def check(machine: Machine, model: Model) -> None:
     assert all(machine.get(key) == model.items.get(key) for key in [b"k01", b"k30", b"k", b"nothing"])
 
 
-# --- totality: what decodes, applies -------------------------------------------------------------------
+# --- Totality: any command that decodes can be applied -------------------------------------------------
 
 Anything = st.binary(max_size=40)
 AnyInteger = st.integers(-(2**63), 2**64 - 1)
@@ -391,13 +391,13 @@ def test_any_decodable_command_applies_and_survives_a_snapshot(entries: list[tup
     machine = Machine()
     for index, (at_ms, command) in enumerate(entries, 1):
         log_time_ms, decoded = commands.decode_entry(commands.encode_entry(at_ms, [commands.encode(command)]))
-        (one,) = decoded
-        assert one == command
-        machine.apply(index, log_time_ms, one)
-    again = reloaded(machine)
-    assert dump(again) == dump(machine)
-    assert (again.state(), again.keys, again.bytes) == (machine.state(), machine.keys, machine.bytes)
-    assert again.idempotency_bytes == machine.idempotency_bytes
+        (decoded_command,) = decoded
+        assert decoded_command == command
+        machine.apply(index, log_time_ms, decoded_command)
+    loaded = reloaded(machine)
+    assert dump(loaded) == dump(machine)
+    assert (loaded.state(), loaded.keys, loaded.bytes) == (machine.state(), machine.keys, machine.bytes)
+    assert loaded.idempotency_bytes == machine.idempotency_bytes
 
 
 def test_discarding_a_replaced_machine_keeps_open_images_valid() -> None:
@@ -415,15 +415,15 @@ def test_discarding_a_replaced_machine_keeps_open_images_valid() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 40_000), st.integers(0, 8)), max_size=200), st.integers(0, 200))
 def test_expiry_is_unaffected_by_a_reload(keyed: list[tuple[int, int]], reload_at: int) -> None:
-    machine, twin = Machine(), Machine()
+    machine, replica = Machine(), Machine()
     now_ms = 0
     for index, (wait_ms, client) in enumerate(keyed):
         now_ms += wait_ms
         name = b"c%d/%d" % (client, index + 1) if client % 2 else b"plain %d" % index
         command = Put(b"k%d" % client, b"", idempotency=Idempotency(name, b""))
         if index == reload_at % len(keyed):
-            twin = reloaded(twin)
+            replica = reloaded(replica)
         machine.apply(index, now_ms, command)
-        twin.apply(index, now_ms, command)
-        assert machine._idempotency.due_ms == twin._idempotency.due_ms
-    assert dump(machine) == dump(twin)
+        replica.apply(index, now_ms, command)
+        assert machine._idempotency.due_ms == replica._idempotency.due_ms
+    assert dump(machine) == dump(replica)

@@ -45,9 +45,9 @@ def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPat
     segment = Table._segment
 
     def counted(
-        table: Table, at: int, start: bytes, end: bytes | None, overlay: Table | None
+        table: Table, block_index: int, start: bytes, end: bytes | None, overlay: Table | None
     ) -> tuple[Block, bool, bytes | None]:
-        result = segment(table, at, start, end, overlay)
+        result = segment(table, block_index, start, end, overlay)
         records_read.append(len(result[0]))
         return result
 
@@ -74,8 +74,8 @@ async def test_an_export_renders_lines_in_small_batches() -> None:
     machine = filled(1_000)
     exports = SimpleNamespace(image=lambda *_: contextlib.closing(machine.image()))
 
-    async def records(found, *_, **__):
-        return found
+    async def records(page, *_, **__):
+        return page
 
     request = SimpleNamespace(
         service=SimpleNamespace(exports=exports, resolver=SimpleNamespace(records=records)),
@@ -103,14 +103,14 @@ def test_keys_use_little_memory_and_add_no_gc_work() -> None:
 
 def test_the_pause_benchmark_runs() -> None:
     """The timings depend on the machine, so the script's verdict is ignored."""
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "loadtest.bench.pauses", "--keys", "12000"],
         capture_output=True,
         text=True,
         check=False,
     )
-    assert "snapshot of 12,000 keys" in done.stdout, done.stderr
-    assert "longest step" in done.stdout, done.stderr
+    assert "snapshot of 12,000 keys" in result.stdout, result.stderr
+    assert "longest step" in result.stdout, result.stderr
 
 
 def test_settling_hides_existing_objects_from_the_gc() -> None:

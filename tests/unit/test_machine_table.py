@@ -102,27 +102,29 @@ def test_table_and_its_views_agree_with_a_dict(
         check_structure(table)
         assert all(table.get(key) == model.get(key) for key in {*model, b"absent"})
     assert pairs(table) == model
-    for view, left in views:
-        while left:
-            check_next_page(view, left, 5, None)
+    for view, remaining in views:
+        while remaining:
+            check_next_page(view, remaining, 5, None)
         assert view.read(5) == ([], [])
         assert view.kept == 0
-    assert not table._views or any(not left for _, left in views)
+    assert not table._views or any(not remaining for _, remaining in views)
 
 
-def check_next_page(view: TableView, left: dict[bytes, bytes], count: int, bytes_max: int | None) -> None:
+def check_next_page(
+    view: TableView, remaining: dict[bytes, bytes], count: int, bytes_max: int | None
+) -> None:
     """Checks that the view's next page starts the rest of the range, as of the view's creation."""
     keys, values = view.read(count, bytes_max)
-    expected = sorted(left)[:count]
+    expected = sorted(remaining)[:count]
     if bytes_max is not None:
         size = 0
-        for at, key in enumerate(expected):
-            size += len(key) + len(left[key])
+        for index, key in enumerate(expected):
+            size += len(key) + len(remaining[key])
             if size >= bytes_max:
-                del expected[at + 1 :]
+                del expected[index + 1 :]
                 break
     assert keys == expected
-    assert values == [left.pop(key) for key in keys]
+    assert values == [remaining.pop(key) for key in keys]
 
 
 @given(st.dictionaries(Keys, Values, max_size=60), Bounds, Bounds, st.integers(1, 10), st.integers(0, 30))
@@ -133,16 +135,16 @@ def test_paging_visits_each_pair_once_in_order(
     for key, value in model.items():
         table.set(key, value)
     expected = sorted(k for k in model if k >= (start or b"") and (end is None or k < end))
-    at: bytes | None = start or b""
+    cursor: bytes | None = start or b""
     seen: list[bytes] = []
     for _ in range(len(model) + 2):
-        if at is None:
+        if cursor is None:
             break
-        keys, values, at = table.read(at, end, count, bytes_max)
+        keys, values, cursor = table.read(cursor, end, count, bytes_max)
         assert values == [model[key] for key in keys]
         assert len(keys) <= count
         seen += keys
-    assert at is None
+    assert cursor is None
     assert seen == expected
     assert table.count_within(start or b"", end) == len(expected)
 
@@ -195,11 +197,11 @@ def test_counting_a_range_makes_no_per_block_calls() -> None:
 def test_first_is_the_oldest_of_ascending_keys() -> None:
     table = Table()
     added = removed = 0
-    for turn in range(300):
-        for _ in range(turn % 7):
+    for step in range(300):
+        for _ in range(step % 7):
             table.set(added.to_bytes(8), b"x")
             added += 1
-        for _ in range(turn % 5):
+        for _ in range(step % 5):
             if removed < added:
                 first = table.first()
                 assert first == (removed.to_bytes(8), b"x")
@@ -289,7 +291,7 @@ def test_range_sizes_and_bounds_agree_with_a_scan(keys: list[bytes], start: byte
         table.delete(keys[-1] if len(set(keys)) > 1 else b"")
     kept = table.read(b"", None, table.count)[0]
     for end in (None, *(key + b"\0" for key in kept), *kept[1:]):
-        found = table.read(start, end, table.count)[0]
-        assert table.bytes_within(start, end, 1 << 30) == sum(map(len, found)) + 5 * len(found)
-        assert table.read(start, table.end_of(start, end, count), count)[0] == found[:count]
+        actual = table.read(start, end, table.count)[0]
+        assert table.bytes_within(start, end, 1 << 30) == sum(map(len, actual)) + 5 * len(actual)
+        assert table.read(start, table.end_of(start, end, count), count)[0] == actual[:count]
         assert table.last_below(end) == max(key for key in kept if end is None or key < end)

@@ -21,7 +21,7 @@ from raftkv.snapshot.codec import decode_pages, encode_page
 from tests.unit.snapshot_samples import dump
 
 
-def a_token(name: str, role: str = "admin", prefix: bytes = b"", expires_ms: int = 0) -> Token:
+def make_token(name: str, role: str = "admin", prefix: bytes = b"", expires_ms: int = 0) -> Token:
     return Token(name, f"for {name}", (Grant(role, prefix),), b"salt", b"hash", (2, 1, 1), 1, expires_ms)
 
 
@@ -31,8 +31,8 @@ def run(machine: Machine, command: Command) -> Result:
 
 def test_creating_and_revoking_each_advance_the_revision() -> None:
     machine = Machine()
-    assert run(machine, CreateToken(a_token("a"))) == TokenCreated(1)
-    assert run(machine, CreateToken(a_token("b", "read", b"app/"))) == TokenCreated(2)
+    assert run(machine, CreateToken(make_token("a"))) == TokenCreated(1)
+    assert run(machine, CreateToken(make_token("b", "read", b"app/"))) == TokenCreated(2)
     assert run(machine, RevokeToken("b")) == TokenRevoked(3)
     assert [token.id for token in machine.tokens] == ["a"]
     assert machine.revision == 3
@@ -41,21 +41,21 @@ def test_creating_and_revoking_each_advance_the_revision() -> None:
 
 def test_the_bootstrap_token_is_created_once() -> None:
     machine = Machine()
-    assert run(machine, CreateToken(a_token("a"), only_first=True)) == TokenCreated(1)
-    assert run(machine, CreateToken(a_token("b"), only_first=True)) == TokenRefused("not_first")
-    assert run(machine, CreateToken(a_token("a"))) == TokenRefused("exists")
+    assert run(machine, CreateToken(make_token("a"), only_first=True)) == TokenCreated(1)
+    assert run(machine, CreateToken(make_token("b"), only_first=True)) == TokenRefused("not_first")
+    assert run(machine, CreateToken(make_token("a"))) == TokenRefused("exists")
     assert machine.revision == 1
 
 
 def test_the_last_administrator_cannot_be_revoked() -> None:
     machine = Machine()
-    run(machine, CreateToken(a_token("a")))
-    run(machine, CreateToken(a_token("below", "admin", b"app/")))
-    run(machine, CreateToken(a_token("expires", expires_ms=9)))
-    run(machine, CreateToken(a_token("reads", "read")))
+    run(machine, CreateToken(make_token("a")))
+    run(machine, CreateToken(make_token("below", "admin", b"app/")))
+    run(machine, CreateToken(make_token("expires", expires_ms=9)))
+    run(machine, CreateToken(make_token("reads", "read")))
     assert run(machine, RevokeToken("a")) == TokenRefused("last_admin")
     assert run(machine, RevokeToken("nobody")) == TokenRefused("missing")
-    run(machine, CreateToken(a_token("b")))
+    run(machine, CreateToken(make_token("b")))
     for name in ("a", "below", "expires", "reads"):
         assert isinstance(run(machine, RevokeToken(name)), TokenRevoked)
     assert run(machine, RevokeToken("b")) == TokenRefused("last_admin")
@@ -63,8 +63,8 @@ def test_the_last_administrator_cannot_be_revoked() -> None:
 
 def test_tokens_can_be_revoked_if_there_is_no_permanent_administrator() -> None:
     machine = Machine()
-    run(machine, CreateToken(a_token("expires", expires_ms=9)))
-    run(machine, CreateToken(a_token("reads", "read")))
+    run(machine, CreateToken(make_token("expires", expires_ms=9)))
+    run(machine, CreateToken(make_token("reads", "read")))
     assert isinstance(run(machine, RevokeToken("reads")), TokenRevoked)
     assert isinstance(run(machine, RevokeToken("expires")), TokenRevoked)
 
@@ -72,11 +72,11 @@ def test_tokens_can_be_revoked_if_there_is_no_permanent_administrator() -> None:
 def test_the_number_of_tokens_is_limited() -> None:
     machine = Machine()
     for n in range(TOKENS_MAX):
-        run(machine, CreateToken(a_token(f"{n:04d}")))
-    assert run(machine, CreateToken(a_token("more"))) == TokenRefused("too_many")
+        run(machine, CreateToken(make_token(f"{n:04d}")))
+    assert run(machine, CreateToken(make_token("more"))) == TokenRefused("too_many")
     assert len(list(machine.tokens)) == machine.tokens.count == TOKENS_MAX
     run(machine, RevokeToken("0007"))
-    assert isinstance(run(machine, CreateToken(a_token("more"))), TokenCreated)
+    assert isinstance(run(machine, CreateToken(make_token("more"))), TokenCreated)
 
 
 def test_roles_are_not_tokens() -> None:
@@ -84,7 +84,7 @@ def test_roles_are_not_tokens() -> None:
     for n in range(ROLES_MAX):
         assert isinstance(run(machine, SetRole(Role(f"r{n:03d}", (Grant("operator"),)))), RoleChanged)
     assert (machine.tokens.count, list(machine.tokens)) == (0, [])
-    assert run(machine, CreateToken(a_token("zz", "r001"), only_first=True)) == TokenCreated(ROLES_MAX + 1)
+    assert run(machine, CreateToken(make_token("zz", "r001"), only_first=True)) == TokenCreated(ROLES_MAX + 1)
     assert run(machine, SetRole(Role("more", ()))) == RoleRefused("too_many")
     reads = Role("r001", (Grant("read", b"app/"),))
     assert isinstance(run(machine, SetRole(reads)), RoleChanged)
@@ -96,8 +96,8 @@ def test_roles_are_not_tokens() -> None:
 
 def test_roles_are_logged_only_in_an_upgraded_cluster() -> None:
     """Older releases would crash on these entries."""
-    assert CreateToken(a_token("a")).level == 1
-    assert CreateToken(a_token("a", "operator")).level == SetRole(Role("a", ())).level == 4
+    assert CreateToken(make_token("a")).level == 1
+    assert CreateToken(make_token("a", "operator")).level == SetRole(Role("a", ())).level == 4
 
 
 def test_every_change_updates_the_version() -> None:
@@ -105,8 +105,8 @@ def test_every_change_updates_the_version() -> None:
     seen = {machine.tokens.version}
     role = Role("r", (Grant("operator"),))
     for command in (
-        CreateToken(a_token("a")),
-        CreateToken(a_token("b")),
+        CreateToken(make_token("a")),
+        CreateToken(make_token("b")),
         RevokeToken("a"),
         SetRole(role),
         DeleteRole("r"),
@@ -114,18 +114,18 @@ def test_every_change_updates_the_version() -> None:
         run(machine, command)
         assert machine.tokens.version not in seen
         seen.add(machine.tokens.version)
-    run(machine, CreateToken(a_token("b")))
+    run(machine, CreateToken(make_token("b")))
     assert machine.tokens.version in seen
 
 
 def test_tokens_are_part_of_the_state_hash_and_of_an_image() -> None:
     machine, other = Machine(), Machine()
-    run(machine, CreateToken(a_token("a")))
-    run(other, CreateToken(a_token("b")))
+    run(machine, CreateToken(make_token("a")))
+    run(other, CreateToken(make_token("b")))
     assert machine.state_hash != other.state_hash
-    again = Machine.load(machine.state(), decode_pages(dump(machine)))
-    assert list(again.tokens) == [a_token("a")]
-    assert again.state() == machine.state()
+    loaded = Machine.load(machine.state(), decode_pages(dump(machine)))
+    assert list(loaded.tokens) == [make_token("a")]
+    assert loaded.state() == machine.state()
 
 
 def page(name: bytes, record: bytes) -> Page:
@@ -133,22 +133,22 @@ def page(name: bytes, record: bytes) -> Page:
 
 
 @pytest.mark.parametrize(
-    ("bad", "words"),
+    ("bad", "message"),
     [
         (page(b"a", b"\xc1"), "can't be read"),
         (page(b"a", msgspec.msgpack.encode(["a", "name"])), "can't be read"),
-        (page(b"a", msgspec.msgpack.encode(a_token("b"))), "is that of 'b'"),
+        (page(b"a", msgspec.msgpack.encode(make_token("b"))), "is that of 'b'"),
     ],
 )
-def test_a_malformed_token_is_rejected_on_load(bad: Page, words: str) -> None:
-    with pytest.raises(ValueError, match=words):
+def test_a_malformed_token_is_rejected_on_load(bad: Page, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         Machine.load(MachineState(1, 1, 1, 1), [bad])
 
 
 def test_a_record_from_a_later_release_may_have_extra_fields() -> None:
-    more = [*msgspec.msgpack.decode(msgspec.msgpack.encode(a_token("a"))), "something new"]
-    machine = Machine.load(MachineState(1, 1, 1, 1), [page(b"a", msgspec.msgpack.encode(more))])
-    assert list(machine.tokens) == [a_token("a")]
+    extended = [*msgspec.msgpack.decode(msgspec.msgpack.encode(make_token("a"))), "something new"]
+    machine = Machine.load(MachineState(1, 1, 1, 1), [page(b"a", msgspec.msgpack.encode(extended))])
+    assert list(machine.tokens) == [make_token("a")]
 
 
 def test_an_unknown_section_is_named_in_the_error() -> None:

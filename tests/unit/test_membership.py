@@ -1,5 +1,4 @@
-"""Scripted tests of membership changes: quorum arithmetic, the core's handling of entries, and the engine's
-checks.
+"""Scripted tests of membership changes: quorum arithmetic, the core's log entries and the engine's checks.
 
 Properties that need many schedules are tested by the simulation (tests/sim/members.py).
 """
@@ -107,7 +106,7 @@ def test_the_only_voter_cannot_be_removed() -> None:
         after(membership_of(("n1",)), Remove("n1"))
 
 
-def test_a_change_that_would_stop_the_cluster_is_refused() -> None:
+def test_a_change_that_would_lose_quorum_is_rejected() -> None:
     with pytest.raises(QuorumAtRisk, match="n3 do not, so"):
         check_quorum(THREE, after(THREE, Remove("n2")), {"n1", "n2"})
     check_quorum(THREE, after(THREE, Remove("n3")), {"n1", "n2"})
@@ -131,7 +130,7 @@ def test_membership_round_trips_and_is_compatible_with_the_first_release() -> No
         decode_membership(b"\x02{}")
 
 
-# --- in a log ----------------------------------------------------------------------------------------------
+# --- The core ----------------------------------------------------------------------------------------------
 
 
 def entry(term: int, membership: Membership) -> Entry:
@@ -244,7 +243,7 @@ def test_a_leader_computes_quorum_from_the_latest_appended_membership() -> None:
     assert ours.core.commit_index == index
 
 
-# --- an engine ----------------------------------------------------------------------------------------------
+# --- The engine ---------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -271,8 +270,9 @@ class Five(Trio):
 
 
 def test_replaced_members_do_not_form_a_second_cluster_with_a_stale_node() -> None:
-    """n1 is partitioned while n4 and n5 are replaced. It then reaches their empty disks, and together they
-    are three of the five members in its log.
+    """n1 is partitioned while n4 and n5 are replaced.
+
+    It then reaches their empty disks, and together they are three of the five members in its log.
     """
     five = Five()
     leader = five.elect()
@@ -284,7 +284,7 @@ def test_replaced_members_do_not_form_a_second_cluster_with_a_stale_node() -> No
         member = leader.engine.membership.member(name)
         assert member is not None
         for change in (Remove(name), Add(member), Bind(name, EMPTY_DISK[:-1] + name[-1])):
-            [[outcome]] = settled(five, leader, change)
+            [[outcome]] = change_and_settle(five, leader, change)
             assert isinstance(outcome, Applied)
     five.side = frozenset({"n1", "n4", "n5"})
     five.wipe("n4")
@@ -301,7 +301,7 @@ def test_replaced_members_do_not_form_a_second_cluster_with_a_stale_node() -> No
     assert {node.engine.machine.revision for node in five.nodes.values()} == {1}
 
 
-def settled(bench: Trio, leader: Node, change: Change) -> list[Any]:
+def change_and_settle(bench: Trio, leader: Node, change: Change) -> list[Any]:
     outcome = propose(leader, change)
     bench.settle()
     return outcome
@@ -313,7 +313,7 @@ def propose(leader: Node, change: Change) -> list[Any]:
     return outcome
 
 
-def test_one_change_at_a_time(leader: Node) -> None:
+def test_only_one_change_runs_at_a_time(leader: Node) -> None:
     outcome = propose(leader, Add(N4))
     with pytest.raises(ChangeInFlight):
         propose(leader, Add(Member("n5", "n5:1", "http://n5:2")))
@@ -333,7 +333,7 @@ def test_a_new_leader_changes_nothing_before_its_own_term_has_committed(leader: 
         propose(leader, Add(N4))
 
 
-def test_a_leader_refuses_a_change_that_would_stop_the_cluster(leader: Node) -> None:
+def test_a_leader_rejects_a_change_that_would_lose_quorum(leader: Node) -> None:
     reachable, unreachable = (name for name in leader.bench.nodes if name != leader.name)
     leader.bench.cut = {unreachable}
     leader.bench.wait(1.1)
@@ -360,7 +360,7 @@ def test_a_learner_that_does_not_respond_is_not_promoted(leader: Node) -> None:
         propose(leader, Promote("n4"))
 
 
-# --- doors -----------------------------------------------------------------------------------------------
+# --- Admission -------------------------------------------------------------------------------------------
 
 
 def hello(name: str, instance: str, cluster: str, membership: Membership | None = None) -> Hello:
@@ -371,39 +371,43 @@ def test_a_stale_node_admits_an_unknown_leader() -> None:
     """The node also accepts the leader's membership, because it is committed."""
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(THREE)
-    me = Identity("n1", instance_of("n1"), THREE.cluster)
-    grown = after(THREE, Add(N4), Bind("n4", "4" * 32), Promote("n4"))
-    stranger = hello("n4", "4" * 32, THREE.cluster)
-    refusal = check_admission(stranger, known.admission_state(me))
+    identity = Identity("n1", instance_of("n1"), THREE.cluster)
+    expanded = after(THREE, Add(N4), Bind("n4", "4" * 32), Promote("n4"))
+    unknown = hello("n4", "4" * 32, THREE.cluster)
+    refusal = check_admission(unknown, known.admission_state(identity))
     assert refusal is not None
     assert refusal.code == "unknown_name"
-    newer = hello("n4", "4" * 32, THREE.cluster, grown)
-    assert check_admission(newer, known.admission_state(me)) is None
+    newer = hello("n4", "4" * 32, THREE.cluster, expanded)
+    assert check_admission(newer, known.admission_state(identity)) is None
     assert known.called(newer)
     assert [member.name for member in known.dialed] == ["n1", "n2", "n3", "n4"]
-    assert known.refused_by_majority(me) is None
+    assert known.refused_by_majority(identity) is None
 
 
 def test_an_added_member_may_join_with_an_empty_disk_or_its_previous_one() -> None:
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(after(THREE, Add(N4)))
-    me = Identity("n1", instance_of("n1"), THREE.cluster)
-    assert check_admission(hello("n4", "4" * 32, ""), known.admission_state(me)) is None
-    assert check_admission(hello("n4", "4" * 32, THREE.cluster), known.admission_state(me)) is None
-    elsewhere = check_admission(hello("n4", "4" * 32, "d" * 32), known.admission_state(me))
-    assert elsewhere is not None
-    assert elsewhere.code == "other_cluster"
+    identity = Identity("n1", instance_of("n1"), THREE.cluster)
+    assert check_admission(hello("n4", "4" * 32, ""), known.admission_state(identity)) is None
+    assert check_admission(hello("n4", "4" * 32, THREE.cluster), known.admission_state(identity)) is None
+    other_cluster = check_admission(hello("n4", "4" * 32, "d" * 32), known.admission_state(identity))
+    assert other_cluster is not None
+    assert other_cluster.code == "other_cluster"
 
 
 def test_an_uncommitted_removal_does_not_block_admission() -> None:
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(THREE)
     known.effective = after(THREE, Remove("n2"))
-    me = Identity("n1", instance_of("n1"), THREE.cluster)
-    assert check_admission(hello("n2", instance_of("n2"), THREE.cluster), known.admission_state(me)) is None
+    identity = Identity("n1", instance_of("n1"), THREE.cluster)
+    assert (
+        check_admission(hello("n2", instance_of("n2"), THREE.cluster), known.admission_state(identity))
+        is None
+    )
     known.learn(known.effective)
     assert (
-        check_admission(hello("n2", instance_of("n2"), THREE.cluster), known.admission_state(me)) is not None
+        check_admission(hello("n2", instance_of("n2"), THREE.cluster), known.admission_state(identity))
+        is not None
     )
 
 

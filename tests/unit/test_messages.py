@@ -11,12 +11,12 @@ from tests.fuzz.targets import message_samples
 
 @pytest.mark.parametrize("number", [-1, -(1 << 63), NUMBER_MAX + 1, (1 << 64) - 1, 1.5, "1", None])
 def test_an_out_of_range_term_or_index_is_rejected(number: object) -> None:
-    good = msgspec.to_builtins(AppendEntries(1, 2, 3, 1, 3, (Entry(1, b"\x01"),)))
-    for at in range(1, 6):
+    valid = msgspec.to_builtins(AppendEntries(1, 2, 3, 1, 3, (Entry(1, b"\x01"),)))
+    for field in range(1, 6):
         with pytest.raises(ValueError, match="not a message"):
-            decode(msgspec.msgpack.encode([*good[:at], number, *good[at + 1 :]]))
+            decode(msgspec.msgpack.encode([*valid[:field], number, *valid[field + 1 :]]))
     with pytest.raises(ValueError, match="not a message"):
-        decode(msgspec.msgpack.encode([*good[:6], [[number, b"\x01"]]]))
+        decode(msgspec.msgpack.encode([*valid[:6], [[number, b"\x01"]]]))
 
 
 def test_a_read_index_rejection_round_trips() -> None:

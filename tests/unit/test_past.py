@@ -30,8 +30,10 @@ def url(tmp_path: Path, source: Source) -> str:
 
 def test_an_export_contains_the_historical_keys(source: Source, url: str, tmp_path: Path) -> None:
     file = tmp_path / "out.ndjson"
-    done = run("backup", "export", "--prefix", "key/", "--to-index", "9", "--from", url, "--file", str(file))
-    assert done.exit_code == 0, done.stderr
+    result = run(
+        "backup", "export", "--prefix", "key/", "--to-index", "9", "--from", url, "--file", str(file)
+    )
+    assert result.exit_code == 0, result.stderr
     items = [json.loads(line) for line in file.read_bytes().splitlines()]
     expected = source.machine(9).scan(b"key/", b"key0", 1000)
     assert [(item["key"], item["mod_revision"]) for item in items] == [

@@ -38,15 +38,15 @@ def test_every_documented_operation_has_a_request() -> None:
         except Exception:  # noqa: BLE001  # the refusals: no such route, or no such method there
             continue
         requested.add((route.method, "?key=" if route in BY_QUERY.values() else route.template))
-    there = {(route.method, route.template) for route in ROUTES if route.responses}
-    assert there | {(method, "?key=") for method in BY_QUERY} == requested
-    described = {
+    implemented = {(route.method, route.template) for route in ROUTES if route.responses}
+    assert implemented | {(method, "?key=") for method in BY_QUERY} == requested
+    documented = {
         (method.upper(), path)
         for path, methods in document("1")["paths"].items()
         for method, operation in methods.items()
         if method != "head" and any(status.startswith(("2", "3")) for status in operation["responses"])
     }
-    assert described - requested <= {("PUT", "/v1/kv"), ("POST", "/v1/kv")}  # These are the ?key= forms.
+    assert documented - requested <= {("PUT", "/v1/kv"), ("POST", "/v1/kv")}  # These are the ?key= forms.
 
 
 def test_every_request_checks_its_response_status() -> None:

@@ -25,7 +25,7 @@ def with_lease(trio: Trio) -> Node:
     return leader
 
 
-def moments(trio: Trio) -> Iterator[list[str]]:
+def lease_holders(trio: Trio) -> Iterator[list[str]]:
     """Samples for two seconds which nodes could serve a read immediately."""
     for _ in range(100):
         trio.wait(0.02)
@@ -45,10 +45,10 @@ def test_a_leader_read_needs_no_messages_and_a_follower_read_needs_one_request(t
 def test_a_partitioned_leaders_lease_expires_before_a_new_leader_is_elected(trio: Trio) -> None:
     old = with_lease(trio)
     trio.cut = {old.name}
-    able = [names for names in moments(trio) if names]
-    assert all(len(names) == 1 for names in able)
-    assert able[0] == [old.name]
-    assert able[-1] != [old.name]
+    holders = [names for names in lease_holders(trio) if names]
+    assert all(len(names) == 1 for names in holders)
+    assert holders[0] == [old.name]
+    assert holders[-1] != [old.name]
 
 
 def test_no_vote_is_granted_during_a_lease_promise_even_after_a_restart(trio: Trio) -> None:
@@ -99,7 +99,7 @@ def test_there_is_no_lease_without_promises_from_followers() -> None:
     trio = Trio()
     leader = trio.elect()
     leader.engine.core.timing = LEASES
-    assert not any(moments(trio))
+    assert not any(lease_holders(trio))
 
 
 def test_the_lease_of_a_single_member_expires(trio: Trio) -> None:

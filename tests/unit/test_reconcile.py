@@ -21,7 +21,7 @@ from raftkv.client import SyncClient, Unavailable
 from raftkv.model import Member
 
 
-def wanted(*names: str) -> tuple[Member, ...]:
+def desired_members(*names: str) -> tuple[Member, ...]:
     return tuple(Member(name, f"{name}:8401", f"http://{name}:8400") for name in names)
 
 
@@ -42,8 +42,8 @@ def parse_members(text: str) -> list[dict[str, Any]]:
     [
         ("n1* n2 n3", "n1 n2 n3", None),
         ("n1* n2 n3!", "n1 n2 n3", None),
-        ("n1* n2 n3", "n1 n2 n3 n4 n5", Adding(*wanted("n4"))),
-        ("n1* n2 n3 n4+!", "n1 n2 n3 n4 n5", Adding(*wanted("n5"))),
+        ("n1* n2 n3", "n1 n2 n3 n4 n5", Adding(*desired_members("n4"))),
+        ("n1* n2 n3 n4+!", "n1 n2 n3 n4 n5", Adding(*desired_members("n5"))),
         ("n1* n2 n3 n4+! n5+!", "n1 n2 n3 n4 n5", None),
         ("n1* n2 n3 n4 n5", "n1 n2 n3", Removing("n5")),
         ("n1* n2 n3 n4", "n1 n2 n3", Removing("n4")),
@@ -53,15 +53,15 @@ def parse_members(text: str) -> list[dict[str, Any]]:
         ("n1! n2 n3 n4* n5", "n1 n2 n3", TransferringLeadership("n2")),
         ("n1! n2! n4*", "n1 n2", Waiting(("n1", "n2"))),
         ("n1* n2+ n3 n4", "n1 n2 n3", Waiting(("n2",))),
-        ("n1* n2 n3", "n4 n5 n6", Adding(*wanted("n4"))),
+        ("n1* n2 n3", "n4 n5 n6", Adding(*desired_members("n4"))),
         ("n1* n2 n3 n4+ n5 n6", "n4 n5 n6", Waiting(("n4",))),
         ("n1* n2 n3 n4 n5 n6", "n4 n5 n6", TransferringLeadership("n4")),
         ("n1 n2 n3 n4* n5 n6", "n4 n5 n6", Removing("n3")),
     ],
     ids=str,
 )
-def test_the_next_step(members: str, names: str, step: object) -> None:
-    assert next_step(parse_members(members), wanted(*names.split())) == step
+def test_each_state_has_the_expected_next_step(members: str, names: str, step: object) -> None:
+    assert next_step(parse_members(members), desired_members(*names.split())) == step
 
 
 def test_reconciliation_converges_and_never_loses_quorum() -> None:
@@ -72,7 +72,7 @@ def test_reconciliation_converges_and_never_loses_quorum() -> None:
         roles = dict.fromkeys(before, "follower") | {rng.choice(before): "leader"}
         for _ in range(60):
             members = [{"name": name, "role": role, "reachable": True} for name, role in roles.items()]
-            match next_step(members, wanted(*sorted(after))):
+            match next_step(members, desired_members(*sorted(after))):
                 case None:
                     break
                 case Adding(member):
@@ -91,7 +91,7 @@ def test_reconciliation_converges_and_never_loses_quorum() -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "names", "running", "left"),
+    ("members", "names", "running", "skipped"),
     [
         ("", "n1 n2 n3", "n1 n2 n3", True),  # No node responds; the rollout may fix them.
         ("", "n1 n2 n3", "", True),  # No node exists yet.
@@ -104,9 +104,14 @@ def test_reconciliation_converges_and_never_loses_quorum() -> None:
     ids=str,
 )
 def test_reconciliation_is_skipped_only_if_no_voter_is_lost(
-    members: str, names: str, running: str, left: bool
+    members: str, names: str, running: str, skipped: bool
 ) -> None:
-    assert is_safe_to_skip(parse_members(members), wanted(*names.split()), wanted(*running.split())) == left
+    assert (
+        is_safe_to_skip(
+            parse_members(members), desired_members(*names.split()), desired_members(*running.split())
+        )
+        == skipped
+    )
 
 
 class Clock:
@@ -128,14 +133,16 @@ def test_the_failure_is_reported_before_the_deadline_even_if_requests_hang(
     clock = Clock()
     monkeypatch.setattr(reconcile, "time", clock)
 
-    class Silent(SyncClient):
+    class HangingClient(SyncClient):
         def __init__(self) -> None: ...
 
         def cluster(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> dict[str, Any]:
             clock.now += 15.0 if timeout_s is None else timeout_s
             raise reconcile.not_yet("nobody answers")
 
-    trying = Reconciliation(Silent(), wanted("n1"), None, within_s=40.0, timeout_s=15.0)
+    reconciliation = Reconciliation(
+        HangingClient(), desired_members("n1"), None, within_s=40.0, timeout_s=15.0
+    )
     with pytest.raises(Unavailable):
-        trying.run()
+        reconciliation.run()
     assert 35.0 < clock.now < 42.0

@@ -35,18 +35,18 @@ def source(tmp_path: Path) -> Source:
     return Source(tmp_path / "source")
 
 
-def refused(source: Source, **ends: int) -> NotRestorable:
+def expect_not_restorable(source: Source, **ends: int) -> NotRestorable:
     """Expects a refusal, and checks that each alternative that it offers restores correctly."""
     with pytest.raises(NotRestorable) as caught:
         source.recover(**ends)
-    for moment in caught.value.nearest:
-        recovered = source.recover(to_index=moment.index)
-        assert same(recovered.machine, source.machine(moment.index))
-        assert moment.revision in (0, recovered.machine.revision)
+    for point in caught.value.nearest:
+        recovered = source.recover(to_index=point.index)
+        assert same(recovered.machine, source.machine(point.index))
+        assert point.revision in (0, recovered.machine.revision)
     return caught.value
 
 
-# --- which state -----------------------------------------------------------------------------------------
+# --- Selecting a state -----------------------------------------------------------------------------------
 
 
 def test_latest_is_the_newest_snapshot_plus_the_log_after_it(source: Source) -> None:
@@ -114,7 +114,9 @@ def test_a_historical_state_has_the_newest_tokens(source: Source, snapshot_at: i
     assert machine.scan(b"", None, 1000) == source.machine(10).scan(b"", None, 1000)
     source.log[26] = (TERM, b"\0" + encode_entry(log_time_ms(26), [encode(RevokeToken(kept.id))]))
     source.archive(27, newest=newest)
-    assert source.recover(recovered.target).machine.state_hash == machine.state_hash, "as it was planned"
+    assert source.recover(recovered.target).machine.state_hash == machine.state_hash, (
+        "the state must match the plan"
+    )
     assert {token.id for token in source.recover(to_index=10).machine.tokens} == {new.id}
 
 
@@ -145,10 +147,10 @@ def test_a_time_selects_the_last_entry_written_by_then(source: Source) -> None:
             assert same(recovered.machine, source.machine(index))
 
 
-def test_a_revision_beyond_the_log_is_refused(source: Source) -> None:
+def test_a_revision_beyond_the_log_is_rejected(source: Source) -> None:
     source.archive(11)
-    refusal = refused(source, to_revision=1000)
-    assert [moment.index for moment in refusal.nearest] == [11]
+    refusal = expect_not_restorable(source, to_revision=1000)
+    assert [point.index for point in refusal.nearest] == [11]
 
 
 def test_an_empty_store_and_an_unknown_cluster_are_reported(source: Source) -> None:
@@ -162,13 +164,15 @@ def test_an_empty_store_and_an_unknown_cluster_are_reported(source: Source) -> N
 def test_a_store_with_several_clusters_requires_a_cluster_id(source: Source) -> None:
     source.publish(8)
     source.store.change("e" * 32, lambda catalogue: catalogue)
-    with pytest.raises(BadRequest) as refused:
+    with pytest.raises(BadRequest) as expect_not_restorable:
         source.recover()
-    assert f"2 clusters: {CLUSTER} (until 2023-11-14T22:13:28.000Z), {'e' * 32} (empty)" in str(refused.value)
+    assert f"2 clusters: {CLUSTER} (until 2023-11-14T22:13:28.000Z), {'e' * 32} (empty)" in str(
+        expect_not_restorable.value
+    )
     assert same(source.recover(Target(cluster=CLUSTER[:4])).machine, source.machine(8))
 
 
-# --- gaps, and ends that nobody stated -------------------------------------------------------------------
+# --- Gaps and missing end markers ------------------------------------------------------------------------
 
 
 def test_the_last_entry_before_a_gap_is_not_mistaken_for_the_end_of_the_log(source: Source) -> None:
@@ -178,14 +182,14 @@ def test_the_last_entry_before_a_gap_is_not_mistaken_for_the_end_of_the_log(sour
     source.archive(23, newest=source.begin(20, newest))
     assert source.recover(to_time_ms=TIME_MS + 23_000).machine.applied_index == 23
     source.bucket.remove([object_name(CLUSTER, 21)])
-    assert "nothing for" in refused(source, to_time_ms=TIME_MS + 23_000).reason
+    assert "nothing for" in expect_not_restorable(source, to_time_ms=TIME_MS + 23_000).reason
 
 
 def test_cataloged_ranges_missing_from_the_store_are_reported(source: Source) -> None:
     source.archive(4, 7, 10, 13)
     source.archived.enter_sections()
     source.bucket.remove(name for name in source.bucket.names(CLUSTER) if name.endswith((".log", ".range")))
-    assert "entries are missing" in refused(source, to_time_ms=TIME_MS + 6_000).reason
+    assert "entries are missing" in expect_not_restorable(source, to_time_ms=TIME_MS + 6_000).reason
 
 
 def test_a_gap_is_never_skipped(source: Source) -> None:
@@ -193,7 +197,7 @@ def test_a_gap_is_never_skipped(source: Source) -> None:
     source.publish(8)
     newest = source.archive(11)
     newest = source.archive(25, newest=source.begin(19, newest))
-    assert "never reached the store" in str(refused(source))
+    assert "never reached the store" in str(expect_not_restorable(source))
     source.publish(22)
     assert same(source.recover().machine, source.machine(25))
     assert same(source.recover(to_index=10).machine, source.machine(10))
@@ -202,17 +206,17 @@ def test_a_gap_is_never_skipped(source: Source) -> None:
         {"to_revision": source.machine(15).revision},
         {"to_time_ms": TIME_MS + log_time_ms(15)},
     ):
-        refusal = refused(source, **ends)
-        assert [moment.index for moment in refusal.nearest][-1] == 22
-        assert 11 in [moment.index for moment in refusal.nearest]
+        refusal = expect_not_restorable(source, **ends)
+        assert [point.index for point in refusal.nearest][-1] == 22
+        assert 11 in [point.index for point in refusal.nearest]
 
 
 def test_entries_that_a_gap_may_hide_are_not_assumed_absent(source: Source) -> None:
     """The next leader's clock was 3 s behind, so its entries may be dated before the log's last ones."""
     newest = source.begin(19, source.archive(14))
     source.add(newest, 25, leaders=((TERM, TIME_MS), (TERM + 1, TIME_MS - 3_000)))
-    refusal = refused(source, to_time_ms=TIME_MS + log_time_ms(12))
-    assert [moment.index for moment in refusal.nearest] == [12]
+    refusal = expect_not_restorable(source, to_time_ms=TIME_MS + log_time_ms(12))
+    assert [point.index for point in refusal.nearest] == [12]
     recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(10))
     assert same(recovered.machine, source.machine(10))
 
@@ -229,23 +233,23 @@ def test_the_error_names_the_last_entry_before_the_gap(source: Source) -> None:
     newest = source.archive(11)
     source.archive(25, newest=source.begin(19, newest))
     for second in (15, 22, 30):
-        refusal = refused(source, to_time_ms=TIME_MS + log_time_ms(second))
-        assert [moment.index for moment in refusal.nearest] == [11]
+        refusal = expect_not_restorable(source, to_time_ms=TIME_MS + log_time_ms(second))
+        assert [point.index for point in refusal.nearest] == [11]
 
 
 def test_a_time_not_covered_by_the_store_is_rejected(source: Source) -> None:
     source.publish(8)
     source.add(source.archive(11), 11, as_of_ms=TIME_MS + 13_000)
     assert same(source.recover(to_time_ms=TIME_MS + 13_000).machine, source.machine(11))
-    assert text_of(TIME_MS + 13_000) in str(refused(source, to_time_ms=TIME_MS + 13_001))
+    assert text_of(TIME_MS + 13_000) in str(expect_not_restorable(source, to_time_ms=TIME_MS + 13_001))
 
 
 def test_a_time_before_cluster_creation_reports_the_start_of_the_log(source: Source) -> None:
     """No entry is missing, so the error must not claim that one is."""
     source.archive(11)
-    refusal = refused(source, to_time_ms=TIME_MS - 1)
+    refusal = expect_not_restorable(source, to_time_ms=TIME_MS - 1)
     assert f"its log begins at {text_of(TIME_MS + log_time_ms(2))}" in refusal.reason
-    assert [moment.index for moment in refusal.nearest] == [1]
+    assert [point.index for point in refusal.nearest] == [1]
 
 
 def test_a_lost_range_is_never_mistaken_for_the_end_of_the_log(source: Source) -> None:
@@ -255,7 +259,7 @@ def test_a_lost_range_is_never_mistaken_for_the_end_of_the_log(source: Source) -
     for name in ranges:
         data = source.memory.objects.pop(name)
         first = int(name.split(".")[1])
-        assert "gone" in str(refused(source))
+        assert "gone" in str(expect_not_restorable(source))
         assert same(source.recover(to_index=first - 1).machine, source.machine(first - 1))
         source.memory.objects[name] = data
     assert same(source.recover().machine, source.machine(25))
@@ -264,9 +268,9 @@ def test_a_lost_range_is_never_mistaken_for_the_end_of_the_log(source: Source) -
 def test_latest_is_rejected_without_the_end_of_log_marker(source: Source) -> None:
     source.archive(8, 16, 18)
     del source.memory.objects[f"{CLUSTER}.log"]
-    refusal = refused(source)
+    refusal = expect_not_restorable(source)
     assert "says where the log ends" in str(refusal)
-    assert [moment.index for moment in refusal.nearest] == [16]
+    assert [point.index for point in refusal.nearest] == [16]
 
 
 def test_a_snapshot_whose_log_is_lost_is_not_mistaken_for_the_latest_state(
@@ -278,10 +282,10 @@ def test_a_snapshot_whose_log_is_lost_is_not_mistaken_for_the_latest_state(
     source.archive(20)
     for name in ("log", "catalogue"):
         del source.memory.objects[f"{CLUSTER}.{name}"]
-    assert [point.index for point in refused(source).nearest] == [8]
+    assert [point.index for point in expect_not_restorable(source).nearest] == [8]
     # This rewrites the catalogue.
     source.snapshots.pin(source.snapshots.catalogue().snapshots[0].snapshot, "kept")
-    refused(source)
+    expect_not_restorable(source)
     source.publish(25)
     assert same(source.recover().machine, source.machine(25))
 
@@ -328,7 +332,7 @@ def test_a_lagging_log_does_not_hide_the_newest_snapshot(source: Source) -> None
     assert same(source.recover().machine, source.machine(14))
 
 
-# --- clocks that lie -------------------------------------------------------------------------------------
+# --- Wrong clocks ----------------------------------------------------------------------------------------
 
 
 def test_an_ambiguous_time_is_rejected_with_both_positions(source: Source) -> None:
@@ -337,9 +341,9 @@ def test_an_ambiguous_time_is_rejected_with_both_positions(source: Source) -> No
     newest = source.archive(12)
     source.add(newest, 25, clock_ms=TIME_MS - 6_000, as_of_ms=TIME_MS + 19_000)
     for second, indexes in ((9, (9, 15)), (7, (7, 13)), (11, (11, 17))):
-        refusal = refused(source, to_time_ms=TIME_MS + log_time_ms(second))
+        refusal = expect_not_restorable(source, to_time_ms=TIME_MS + log_time_ms(second))
         assert "set back" in str(refusal)
-        assert tuple(moment.index for moment in refusal.nearest)[:2] == indexes
+        assert tuple(point.index for point in refusal.nearest)[:2] == indexes
     for second, index in ((6, 6), (12, 18), (14, 20)):
         recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(second))
         assert same(recovered.machine, source.machine(index))
@@ -380,8 +384,8 @@ def test_without_a_log_a_damaged_snapshot_is_not_replaced_by_an_older_one(source
     source.publish(8)
     source.publish(14)
     del source.memory.objects[chunks(source)[1]]
-    refusal = refused(source)
-    assert [moment.index for moment in refusal.nearest] == [8]
+    refusal = expect_not_restorable(source)
+    assert [point.index for point in refusal.nearest] == [8]
 
 
 def damage_one_object(source: Source, seed: int) -> str:

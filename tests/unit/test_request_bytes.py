@@ -17,15 +17,15 @@ HEAD = b"PUT /v1/kv/a?prev HTTP/1.1\r\nHost: n1\r\nContent-Length: 5\r\n"
 def decode_chunks(*pieces: bytes) -> tuple[bytes, bytes, bool]:
     """Returns the body, the bytes after it, and whether the body is complete."""
     chunks, body, rest = Chunks(), b"", b""
-    for piece in pieces:
-        parts, rest = chunks.take(piece)
+    for part in pieces:
+        parts, rest = chunks.take(part)
         body += b"".join(parts)
     return body, rest, chunks.ended
 
 
 def test_a_chunked_body_may_be_split_anywhere() -> None:
     expected = (b"first and second", b"", True)
-    assert decode_chunks(*(CHUNKED[at : at + 1] for at in range(len(CHUNKED)))) == expected
+    assert decode_chunks(*(CHUNKED[offset : offset + 1] for offset in range(len(CHUNKED)))) == expected
     for cut in range(len(CHUNKED)):
         assert decode_chunks(CHUNKED[:cut], CHUNKED[cut:]) == expected
         assert not decode_chunks(CHUNKED[:cut])[2]
@@ -33,12 +33,12 @@ def test_a_chunked_body_may_be_split_anywhere() -> None:
 
 
 @pytest.mark.parametrize(
-    "broken",
+    "malformed",
     [b"x\r\n", b"\r\n", b"-1\r\n", b"1 \r\n", b"1\r\nab", b"1\nabc\r\n", b"0\r\na b: c\r\n", b"1" * 5000],
 )
-def test_a_malformed_chunk_is_rejected(broken: bytes) -> None:
+def test_a_malformed_chunk_is_rejected(malformed: bytes) -> None:
     with pytest.raises(BadRequest, match="chunked"):
-        decode_chunks(broken)
+        decode_chunks(malformed)
 
 
 def test_no_prefix_of_a_valid_head_is_rejected() -> None:
@@ -60,7 +60,7 @@ def test_no_prefix_of_a_valid_head_is_rejected() -> None:
         b"Host: a\r\nTransfer-Encoding: gzip, chunked\r\n",
     ],
 )
-def test_headers_that_a_proxy_may_read_differently_are_refused(lines: bytes) -> None:
+def test_headers_that_a_proxy_may_parse_differently_are_rejected(lines: bytes) -> None:
     with pytest.raises(RaftkvError):
         read_headers(lines, LIMITS, old_version=False)
 

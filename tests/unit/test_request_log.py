@@ -78,20 +78,20 @@ def test_invalid_trace_headers_never_fail_a_request() -> None:
     assert collect_headers(raw) == {"Traceparent": "00-x, 00-y"}
 
 
-# --- slow and failed ---------------------------------------------------------------------------------------
+# --- Slow and failed requests ------------------------------------------------------------------------------
 
 
-def ended(status: int = 200, seconds: float = 0.0, body: bytes = b"", **more: bool) -> Ended:
+def finished_request(status: int = 200, seconds: float = 0.0, body: bytes = b"", **flags: bool) -> Ended:
     headers = {"Traceparent": TRACEPARENT}
-    return Ended("PUT", "/v1/kv/{key}", status, seconds, "r-1", headers, body, **more)
+    return Ended("PUT", "/v1/kv/{key}", status, seconds, "r-1", headers, body, **flags)
 
 
 def test_a_slow_request_is_logged_with_its_identifiers(caplog: pytest.LogCaptureFixture) -> None:
     requests = RequestLog(slow_s=0.5)
-    requests.ended(ended(seconds=0.4))
-    requests.ended(ended(seconds=9.0, streamed=True))  # Streams are never logged as slow.
+    requests.ended(finished_request(seconds=0.4))
+    requests.ended(finished_request(seconds=9.0, streamed=True))  # Streams are never logged as slow.
     assert caplog.messages == []
-    requests.ended(ended(seconds=0.5))
+    requests.ended(finished_request(seconds=0.5))
     (message,) = caplog.messages
     assert message == (
         "request_slow request_id=r-1 method=PUT route=/v1/kv/{key} status=200 code=- ms=500.0 "
@@ -103,11 +103,11 @@ def test_a_slow_request_is_logged_with_its_identifiers(caplog: pytest.LogCapture
 def test_a_failed_request_is_logged_with_its_code(caplog: pytest.LogCaptureFixture) -> None:
     requests = RequestLog()
     for status in (200, 404, 412, 429, 500, 501, 505):
-        requests.ended(ended(status, body=b'{"code":"-"}'))
-    requests.ended(ended(503, probe=True))
+        requests.ended(finished_request(status, body=b'{"code":"-"}'))
+    requests.ended(finished_request(503, probe=True))
     assert caplog.messages == []
-    requests.ended(ended(504, body=b'{"title": "x", "code": "commit_timeout"}'))
-    requests.ended(ended(503, body=b"not JSON"))
+    requests.ended(finished_request(504, body=b'{"title": "x", "code": "commit_timeout"}'))
+    requests.ended(finished_request(503, body=b"not JSON"))
     assert [message.split()[0] for message in caplog.messages] == ["request_failed"] * 2
     assert "code=commit_timeout" in caplog.messages[0]
     assert "code=-" in caplog.messages[1]
@@ -117,10 +117,10 @@ def test_a_burst_of_failures_is_counted_instead_of_logged(caplog: pytest.LogCapt
     now = 100.0
     requests = RequestLog(clock=lambda: now)
     for _ in range(1000):
-        requests.ended(ended(503))
+        requests.ended(finished_request(503))
     assert len(caplog.messages) == LINES_PER_SECOND
     now = 101.0
-    requests.ended(ended(503))
+    requests.ended(finished_request(503))
     assert caplog.messages[-1].endswith(f"left_out={1000 - LINES_PER_SECOND}")
 
 
@@ -129,15 +129,15 @@ def test_requests_are_not_observed_unless_configured() -> None:
     assert RequestLog(slow_s=2.0).observe_s == 2.0
 
 
-# --- lines -------------------------------------------------------------------------------------------------
+# --- Log formats -------------------------------------------------------------------------------------------
 
 
 @contextmanager
-def logging_to(form: str) -> Iterator[io.StringIO]:
+def logging_to(log_format: str) -> Iterator[io.StringIO]:
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     stream = io.StringIO()
-    configure_log(form, "info", "n1", stream)
+    configure_log(log_format, "info", "n1", stream)
     try:
         yield stream
     finally:

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.net.resolver import Address, Resolver
 
-AT_ONCE, PATIENTLY = 0.001, 60.0
+SHORT_WAIT_S, LONG_WAIT_S = 0.001, 60.0
 
 
 class NameServer:
@@ -20,12 +20,12 @@ class NameServer:
         self.known = known
         self.lookups: list[str] = []
         self.failing = False
-        self.there = threading.Event()
-        self.there.set()
+        self.available = threading.Event()
+        self.available.set()
 
     def lookup(self, host: str) -> list[Address]:
         self.lookups.append(host)
-        assert self.there.wait(PATIENTLY)
+        assert self.available.wait(LONG_WAIT_S)
         if self.failing:
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         if host not in self.known:
@@ -41,42 +41,42 @@ async def numeric(resolver: Resolver, host: str) -> list[str]:
 
 async def test_concurrent_callers_share_one_lookup() -> None:
     server = NameServer(n1="10.0.0.1")
-    server.there.clear()
-    resolver = Resolver(server.lookup, wait_seconds_max=PATIENTLY)
-    asked = [asyncio.create_task(numeric(resolver, "n1")) for _ in range(20)]
+    server.available.clear()
+    resolver = Resolver(server.lookup, wait_seconds_max=LONG_WAIT_S)
+    callers = [asyncio.create_task(numeric(resolver, "n1")) for _ in range(20)]
     await asyncio.sleep(0)
-    server.there.set()
-    assert await asyncio.gather(*asked) == [["10.0.0.1"]] * 20
+    server.available.set()
+    assert await asyncio.gather(*callers) == [["10.0.0.1"]] * 20
     assert server.lookups == ["n1"]
 
 
 async def test_the_last_address_is_used_while_a_name_resolves_slowly() -> None:
     server = NameServer(n1="10.0.0.1")
-    resolver = Resolver(server.lookup, wait_seconds_max=PATIENTLY)
+    resolver = Resolver(server.lookup, wait_seconds_max=LONG_WAIT_S)
     assert await numeric(resolver, "n1") == ["10.0.0.1"]
-    server.there.clear()
-    resolver._wait_seconds_max = AT_ONCE
+    server.available.clear()
+    resolver._wait_seconds_max = SHORT_WAIT_S
     for _ in range(20):
         assert await numeric(resolver, "n1") == ["10.0.0.1"]
-    assert server.lookups == ["n1"] * 2, "the second lookup is still under way"
+    assert server.lookups == ["n1"] * 2, "the second lookup is still in progress"
     server.known["n1"] = "10.0.0.2"
-    server.there.set()
-    resolver._wait_seconds_max = PATIENTLY
+    server.available.set()
+    resolver._wait_seconds_max = LONG_WAIT_S
     assert await numeric(resolver, "n1") == ["10.0.0.2"]
 
 
 async def test_the_wait_for_an_unresolved_name_is_bounded() -> None:
     server = NameServer(n1="10.0.0.1")
-    server.there.clear()
-    resolver = Resolver(server.lookup, wait_seconds_max=AT_ONCE)
+    server.available.clear()
+    resolver = Resolver(server.lookup, wait_seconds_max=SHORT_WAIT_S)
     with pytest.raises(socket.gaierror, match="no name server resolved n1 in time"):
         await resolver.resolve("n1")
-    server.there.set()
+    server.available.set()
 
 
 async def test_the_cached_address_survives_a_server_failure_but_not_an_unknown_name() -> None:
     server = NameServer(n1="10.0.0.1")
-    resolver = Resolver(server.lookup, wait_seconds_max=PATIENTLY)
+    resolver = Resolver(server.lookup, wait_seconds_max=LONG_WAIT_S)
     await resolver.resolve("n1")
     del server.known["n1"]
     server.failing = True
@@ -89,5 +89,5 @@ async def test_the_cached_address_survives_a_server_failure_but_not_an_unknown_n
 async def test_a_numeric_host_needs_no_lookup() -> None:
     resolver = Resolver(NameServer().lookup)
     assert await numeric(resolver, "127.0.0.1") == ["127.0.0.1"]
-    ((found),) = await resolver.resolve("::1", 8401)
-    assert (found["host"], found["port"]) == ("::1", 8401)
+    ((address),) = await resolver.resolve("::1", 8401)
+    assert (address["host"], address["port"]) == ("::1", 8401)

@@ -61,20 +61,20 @@ def test_restored_members_start_as_one_formed_cluster(source: Source, tmp_path: 
 
 def test_two_restores_create_distinct_clusters(source: Source, tmp_path: Path) -> None:
     recovered = recovered_state(source)
-    one = restore.restore(recovered, directories(tmp_path / "1"), MEMBERS).membership
+    first = restore.restore(recovered, directories(tmp_path / "1"), MEMBERS).membership
     other = restore.restore(recovered, directories(tmp_path / "2"), MEMBERS).membership
-    assert one.cluster != other.cluster
-    assert not set(dict(one.instances).values()) & set(dict(other.instances).values())
+    assert first.cluster != other.cluster
+    assert not set(dict(first.instances).values()) & set(dict(other.instances).values())
 
 
 def test_members_can_be_restored_one_by_one_under_one_cluster_id(source: Source, tmp_path: Path) -> None:
     recovered = recovered_state(source)
-    made = [
+    results = [
         restore.restore(recovered, {member.name: tmp_path / member.name}, MEMBERS, cluster="ab" * 16)
         for member in MEMBERS
     ]
-    assert len({restored.membership for restored in made}) == 1
-    assert len({restored.manifest.sha256 for restored in made}) == 1
+    assert len({restored.membership for restored in results}) == 1
+    assert len({restored.manifest.sha256 for restored in results}) == 1
 
 
 def test_a_non_empty_directory_is_rejected_and_nothing_is_written(source: Source, tmp_path: Path) -> None:
@@ -123,12 +123,12 @@ def test_a_restore_interrupted_in_its_final_steps_counts_as_complete(
     """Otherwise two of three members would run, and the third would ask to have them all removed."""
     recovered = recovered_state(source)
     wanted = directories(tmp_path)
-    left = removed
+    remaining = removed
 
     def finish_some(directory: Path) -> None:
-        nonlocal left
-        left -= 1
-        if left < 0:
+        nonlocal remaining
+        remaining -= 1
+        if remaining < 0:
             raise OSError("cut")
         end_restore(directory)
 
@@ -146,17 +146,17 @@ class Killed(BaseException):
 
 
 class Killer:
-    """Simulates a process that dies at its `at`th disk operation and performs no more."""
+    """Simulates a process that dies at its `position`th disk operation and performs no more."""
 
-    def __init__(self, at: int) -> None:
-        self._left = at
+    def __init__(self, position: int) -> None:
+        self._remaining = position
 
-    def wrap(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any, **named: Any) -> Any:
-            self._left -= 1
-            if self._left <= 0:
+    def wrap(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            self._remaining -= 1
+            if self._remaining <= 0:
                 raise Killed
-            return real(*arguments, **named)
+            return original(*arguments, **options)
 
         return call
 
@@ -166,9 +166,9 @@ def test_a_kill_at_any_disk_operation_leaves_all_members_or_none(
 ) -> None:
     recovered = recovered_state(source)
     outcomes = []
-    for at in range(1, 1000):
-        wanted = directories(tmp_path / str(at))
-        killer = Killer(at)
+    for position in range(1, 1000):
+        wanted = directories(tmp_path / str(position))
+        killer = Killer(position)
         with monkeypatch.context() as patch:
             for name in ("fsync", "fdatasync", "rename", "replace", "unlink", "mkdir"):
                 patch.setattr(os, name, killer.wrap(getattr(os, name)))

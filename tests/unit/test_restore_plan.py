@@ -71,21 +71,21 @@ def test_two_disks_cannot_claim_the_same_member_concurrently(
 ) -> None:
     write_journal = restore._write_journal
 
-    def overtaken(*arguments: object) -> None:
+    def race_with_other_disk(*arguments: object) -> None:
         monkeypatch.undo()
         restore_one(source, "n1", tmp_path / "quicker")
         write_journal(*arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(restore, "_write_journal", overtaken)
+    monkeypatch.setattr(restore, "_write_journal", race_with_other_disk)
     with pytest.raises(MemberExists):
         restore_one(source, "n1", tmp_path / "slower")
     assert (tmp_path / "slower" / UNFINISHED).exists()
     assert load_or_create(tmp_path / "quicker", "n1").identity.cluster == NEW
 
 
-@pytest.mark.parametrize("cut", ["write_snapshot", "_write_journal", "adopt", "end_restore"])
+@pytest.mark.parametrize("failing_step", ["write_snapshot", "_write_journal", "adopt", "end_restore"])
 def test_an_interrupted_restore_resumes_on_the_same_disk(
-    source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cut: str
+    source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
 ) -> None:
     """This holds even if the member was already claimed."""
 
@@ -93,7 +93,7 @@ def test_an_interrupted_restore_resumes_on_the_same_disk(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(restore, cut, fail)
+        patch.setattr(restore, failing_step, fail)
         with pytest.raises(KeyboardInterrupt):
             restore_one(source, "n1", tmp_path / "n1")
     restore_one(source, "n1", tmp_path / "n1")

@@ -16,8 +16,10 @@ from cluster.local import find_base_port, ports_of
 from raftkv.server.main import listening_urls
 
 
-@pytest.mark.parametrize(("flag", "form"), [("--api", "text"), ("--raft", "json"), ("--ops-listen", "text")])
-def test_a_port_in_use_is_reported_with_its_flag(flag: str, form: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("flag", "log_format"), [("--api", "text"), ("--raft", "json"), ("--ops-listen", "text")]
+)
+def test_a_port_in_use_is_reported_with_its_flag(flag: str, log_format: str, tmp_path: Path) -> None:
     port, *free = ports_of(find_base_port(2), 2)
     with socket.create_server(("127.0.0.1", port)):
         ports = {"--api": free[0], "--raft": free[1], flag: port}
@@ -25,7 +27,7 @@ def test_a_port_in_use_is_reported_with_its_flag(flag: str, form: str, tmp_path:
         started = subprocess.run(
             [
                 *(sys.executable, "-m", "raftkv", "serve", "--name", "n1", "--data-dir", str(tmp_path)),
-                *("--member", "n1=127.0.0.1:1,http://127.0.0.1:2", "--log-format", form),
+                *("--member", "n1=127.0.0.1:1,http://127.0.0.1:2", "--log-format", log_format),
                 *(word for pair in addresses.items() for word in pair),
             ],
             env={**os.environ, "RAFTKV_SECRET": "0123456789abcdef"},
@@ -35,11 +37,11 @@ def test_a_port_in_use_is_reported_with_its_flag(flag: str, form: str, tmp_path:
     assert started.returncode == 2
     assert f"{flag} 127.0.0.1:{port}: can't listen there: Address already in use" in started.stderr
     assert "Traceback" not in started.stderr
-    if form == "json":
+    if log_format == "json":
         assert [json.loads(line)["node"] for line in started.stderr.splitlines()][-1] == "n1"
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another C library decides by itself")
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc's allocator")
 def test_large_buffers_reuse_memory_pages() -> None:
     """Otherwise each transaction of 4 MiB costs thousands of page faults."""
     program = """
@@ -55,11 +57,11 @@ def faults():
 allocator.configure()
 print([faults() for _ in range(5)][-1])
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert int(done.stdout) < 100
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert int(result.stdout) < 100
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another C library decides by itself")
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc's allocator")
 @pytest.mark.parametrize(
     ("megabytes", "memory_is_low", "returned"), [(100, False, True), (20, True, True), (20, False, False)]
 )
@@ -76,8 +78,8 @@ before = memory_resident()
 trimmer.trim_if_due()
 print((before - memory_resident()) // 10**6)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert (int(done.stdout) > 0.8 * megabytes) == returned
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert (int(result.stdout) > 0.8 * megabytes) == returned
 
 
 @pytest.mark.parametrize(
@@ -113,5 +115,5 @@ async def main():
 asyncio.run(main())
 """
     with open("/dev/full", "w") as full:
-        done = subprocess.run([sys.executable, "-c", program], stdout=full, stderr=full, timeout=60)
-    assert done.returncode == 1
+        result = subprocess.run([sys.executable, "-c", program], stdout=full, stderr=full, timeout=60)
+    assert result.returncode == 1

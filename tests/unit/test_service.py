@@ -50,12 +50,12 @@ from tests.unit.test_budget import BUSY
 PUT = Put(b"a", b"1")
 
 
-def make(**bounds: Any) -> tuple[LocalConsensus, KVService]:
+def make_service(**bounds: Any) -> tuple[LocalConsensus, KVService]:
     consensus = LocalConsensus()
     return consensus, KVService(consensus, name="n1", **bounds)
 
 
-async def started(service: KVService, command: Command, size: int = 0) -> asyncio.Task[Applied]:
+async def start_write(service: KVService, command: Command, size: int = 0) -> asyncio.Task[Applied]:
     before = service.writes.in_flight
     task = asyncio.create_task(service.write(command, timeout_s=5, size_bytes=size))
     while service.writes.in_flight == before and not task.done():  # noqa: ASYNC110  # until it has begun
@@ -64,7 +64,7 @@ async def started(service: KVService, command: Command, size: int = 0) -> asynci
 
 
 async def test_writes_from_one_caller_are_proposed_in_order() -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     commands = [Put(b"a", b"%d" % number) for number in range(50)]
     async with asyncio.TaskGroup() as group:
         for command in commands:
@@ -73,9 +73,9 @@ async def test_writes_from_one_caller_are_proposed_in_order() -> None:
 
 
 async def test_in_flight_bytes_are_bounded() -> None:
-    consensus, service = make(write_bytes_in_flight_max=100)
+    consensus, service = make_service(write_bytes_in_flight_max=100)
     consensus.hold()
-    first = await started(service, PUT, 90)
+    first = await start_write(service, PUT, 90)
     with pytest.raises(Overloaded, match="--write-bytes-in-flight-max"):
         await service.write(PUT, timeout_s=5, size_bytes=20)
     consensus.release()
@@ -85,10 +85,10 @@ async def test_in_flight_bytes_are_bounded() -> None:
 
 
 async def test_an_idempotency_key_has_at_most_one_write_in_flight() -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.hold()
     command = keyed(PUT, b"k")
-    first = await started(service, command)
+    first = await start_write(service, command)
     with pytest.raises(InFlight):
         await service.write(command, timeout_s=5)
     other = await service.write(keyed(Put(b"a", b"2"), b"k"), timeout_s=5)
@@ -112,7 +112,7 @@ FULL: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("full", FULL)
 async def test_a_known_idempotency_key_is_replayed_despite_any_limit(full: str) -> None:
     """Otherwise the retry would be rejected as not applied until the key expired, and then applied twice."""
-    consensus, service = make(**FULL[full])
+    consensus, service = make_service(**FULL[full])
     commands: list[Command] = [
         keyed(Put(b"a", b"1"), b"plain"),
         keyed(Increment(b"n", 1), b"client/1"),
@@ -120,13 +120,13 @@ async def test_a_known_idempotency_key_is_replayed_despite_any_limit(full: str) 
     ]
     first = [consensus.machine.apply(n, 0, command) for n, command in enumerate(commands, 1)]
     consensus.hold()
-    waiting = await started(service, PUT, 1)
+    waiting = await start_write(service, PUT, 1)
     if not FULL[full]:
         service.drain()
     for command, applied in zip(commands, first, strict=True):
-        again = await service.write(command, timeout_s=5, size_bytes=9)
-        assert (again.result, again.replayed) == (applied.result, True)
-        assert write_all(service, [command, PUT]) == (1, [(again,)])  # The rest is submitted separately.
+        replayed = await service.write(command, timeout_s=5, size_bytes=9)
+        assert (replayed.result, replayed.replayed) == (applied.result, True)
+        assert write_all(service, [command, PUT]) == (1, [(replayed,)])  # The rest is submitted separately.
     other = await service.write(keyed(PUT, b"client/2"), timeout_s=5, size_bytes=9)
     assert other.result == IdempotencyMismatch()
     with pytest.raises((Overloaded, QuotaExceeded, Draining)) as refused:
@@ -138,12 +138,12 @@ async def test_a_known_idempotency_key_is_replayed_despite_any_limit(full: str) 
 
 
 async def test_a_rejection_does_not_claim_not_applied_while_an_earlier_attempt_may_commit() -> None:
-    consensus, service = make(writes_in_flight_max=1)
+    consensus, service = make_service(writes_in_flight_max=1)
     command = keyed(PUT, b"k")
     consensus.hold()
     with pytest.raises(CommitTimeout):
         await service.write(command, timeout_s=0)
-    waiting = await started(service, PUT)
+    waiting = await start_write(service, PUT)
     with pytest.raises(InFlight, match=r"may still be committed.*--writes-in-flight-max 1"):
         await service.write(command, timeout_s=5)
     with pytest.raises(InFlight):
@@ -153,7 +153,7 @@ async def test_a_rejection_does_not_claim_not_applied_while_an_earlier_attempt_m
     consensus.release()
     await waiting  # The earlier entries are now applied too.
     consensus.hold()
-    waiting = await started(service, PUT)
+    waiting = await start_write(service, PUT)
     with pytest.raises(Overloaded):
         await service.write(command, timeout_s=5)
     consensus.release()
@@ -161,7 +161,7 @@ async def test_a_rejection_does_not_claim_not_applied_while_an_earlier_attempt_m
 
 
 async def test_a_new_leader_does_not_claim_not_applied_while_inherited_entries_may_commit() -> None:
-    consensus, service = make(idempotency_records_max=-1)
+    consensus, service = make_service(idempotency_records_max=-1)
     consensus.inherited_index = 1
     with pytest.raises(InFlight):
         await service.write(keyed(PUT, b"k"), timeout_s=5)
@@ -171,7 +171,7 @@ async def test_a_new_leader_does_not_claim_not_applied_while_inherited_entries_m
 
 
 async def test_a_rejection_by_consensus_does_not_claim_not_applied_for_an_earlier_attempt() -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     command = keyed(PUT, b"k")
     consensus.hold()
     with pytest.raises(CommitTimeout):
@@ -188,7 +188,7 @@ async def test_a_rejection_by_consensus_does_not_claim_not_applied_for_an_earlie
 
 @pytest.mark.parametrize("error", [CommitTimeout("x"), NotReady("x"), ZeroDivisionError()])
 async def test_an_idempotency_key_is_released_however_its_write_ends(error: Exception) -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.propose_error = error
     for _ in range(2):
         with pytest.raises(type(error)):
@@ -198,9 +198,9 @@ async def test_an_idempotency_key_is_released_however_its_write_ends(error: Exce
 
 async def test_a_cancelled_write_keeps_its_slot_until_it_completes() -> None:
     """The write may still commit, so its key is not released."""
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.hold()
-    task = await started(service, keyed(PUT, b"k"), 10)
+    task = await start_write(service, keyed(PUT, b"k"), 10)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -220,14 +220,14 @@ def write_all(service: KVService, commands: Sequence[Command]) -> tuple[int, lis
     return service.write_soon(commands, outcomes.append, timeout_s=5, size_bytes=size), outcomes
 
 
-async def until_there(outcomes: list[object]) -> None:
+async def wait_for_outcomes(outcomes: list[object]) -> None:
     async with asyncio.timeout(20):
         while not outcomes:  # noqa: ASYNC110  # it comes by callback
             await asyncio.sleep(0)
 
 
 async def test_a_batch_is_admitted_and_released_together() -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     commands = [keyed(Put(b"a", b"%d" % number), b"k%d" % number) for number in range(3)] + [PUT]
     consensus.hold()
     accepted, outcomes = write_all(service, commands)
@@ -235,7 +235,7 @@ async def test_a_batch_is_admitted_and_released_together() -> None:
     with pytest.raises(InFlight):
         await service.write(commands[1], timeout_s=5)
     consensus.release()
-    await until_there(outcomes)
+    await wait_for_outcomes(outcomes)
     assert outcomes == [[Applied(1, Written(1 + n, created=n == 0)) for n in range(4)]]
     assert consensus.proposed == commands
     assert (service.writes.in_flight, service.writes.bytes_in_flight) == (0, 0)
@@ -243,22 +243,23 @@ async def test_a_batch_is_admitted_and_released_together() -> None:
 
 
 async def test_a_batch_is_admitted_up_to_the_available_capacity() -> None:
-    consensus, service = make(writes_in_flight_max=3)
+    consensus, service = make_service(writes_in_flight_max=3)
     consensus.hold()
     accepted, outcomes = write_all(service, [PUT] * 5)
     assert accepted == 3
     with pytest.raises(Overloaded, match="--writes-in-flight-max"):
         write_all(service, [PUT] * 2)
     consensus.release()
-    await until_there(outcomes)
+    await wait_for_outcomes(outcomes)
     assert service.writes.in_flight == 0
 
 
 async def test_a_large_batch_is_split_into_several_entries() -> None:
-    """A thousand clients may write in one iteration of a worker's loop. One entry with all their writes would
-    not fit in a peer message.
+    """A thousand clients may write in one iteration of a worker's loop.
+
+    One entry with all their writes would not fit in a peer message.
     """
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.hold()
     small, large = Put(b"a", bytes(300 << 10)), Put(b"a", bytes(TOGETHER_BYTES_MAX))
     assert write_all(service, [small] * 1000)[0] == 3
@@ -269,7 +270,7 @@ async def test_a_large_batch_is_split_into_several_entries() -> None:
 
 
 async def test_an_in_flight_key_blocks_the_rest_of_a_batch() -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.hold()
     first, second = keyed(PUT, b"k"), keyed(PUT, b"l")
     assert write_all(service, [first, second, first, PUT])[0] == 2
@@ -278,13 +279,15 @@ async def test_an_in_flight_key_blocks_the_rest_of_a_batch() -> None:
     assert service.writes.in_flight == 2
     before, third = service.writes.bytes_in_flight, keyed(PUT, b"m")
     assert write_all(service, [third, first, Put(b"a", bytes(TOGETHER_BYTES_MAX))])[0] == 1
-    assert service.writes.bytes_in_flight == before + third.size_bytes, "what follows counts when it goes"
+    assert service.writes.bytes_in_flight == before + third.size_bytes, (
+        "later writes count only once they are submitted"
+    )
     consensus.release()
 
 
 @pytest.mark.parametrize("error", [CommitTimeout("x"), NotReady("x"), ZeroDivisionError()])
 async def test_a_rejected_batch_leaks_nothing(error: Exception) -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.propose_error = error
     for _ in range(2):
         with pytest.raises(type(error)):
@@ -293,7 +296,7 @@ async def test_a_rejected_batch_leaks_nothing(error: Exception) -> None:
 
 
 async def test_only_the_leader_accepts_writes() -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.follow("n2", "http://n2")
     with pytest.raises(NotLeader) as caught:
         await service.write(PUT, timeout_s=5)
@@ -305,7 +308,7 @@ async def test_only_the_leader_accepts_writes() -> None:
 
 
 async def test_a_draining_leader_rejects_writes_and_serves_reads() -> None:
-    consensus, service = make()
+    consensus, service = make_service()
     service.drain()
     assert consensus.drained
     with pytest.raises(Draining):
@@ -316,7 +319,7 @@ async def test_a_draining_leader_rejects_writes_and_serves_reads() -> None:
 
 
 async def test_a_node_that_requires_a_token_is_ready_once_one_exists() -> None:
-    _, service = make(requires_token=True)
+    _, service = make_service(requires_token=True)
     with pytest.raises(NotReady, match=r"no token yet.*--bootstrap-token-file"):
         await service.check_ready(timeout_s=5)
     token = Token("ab", "bootstrap", (Grant("admin", b""),), b"salt", b"hash", COST, 0)
@@ -324,8 +327,8 @@ async def test_a_node_that_requires_a_token_is_ready_once_one_exists() -> None:
     await service.check_ready(timeout_s=5)
 
 
-async def test_freshness() -> None:
-    consensus, service = make(reads_in_flight_max=1)
+async def test_reads_respect_their_freshness_requirements() -> None:
+    consensus, service = make_service(reads_in_flight_max=1)
     await service.read_barrier(Freshness("stale"), timeout_s=5)
     consensus.staleness = 100
     await service.read_barrier(Freshness("stale", None, 100), timeout_s=5)
@@ -342,23 +345,23 @@ async def test_freshness() -> None:
 
 
 def test_the_fingerprint_depends_only_on_request_semantics() -> None:
-    def mark(command: Put | Append | Delete, extra: bytes = b"") -> bytes:
+    def fingerprint(command: Put | Append | Delete, extra: bytes = b"") -> bytes:
         idempotency = keyed(command, b"k", extra).idempotency
         assert idempotency is not None
         assert len(idempotency.fingerprint) == 16
         return idempotency.fingerprint
 
     different = [
-        mark(Put(b"a", b"1")),
-        mark(Put(b"a", b"2")),
-        mark(Put(b"b", b"1")),
-        mark(Put(b"a", b"1", "x/y")),
-        mark(Put(b"a", b"1", condition=Condition(5))),
-        mark(Put(b"a", b"1", condition=Condition(None, True))),
-        mark(Put(b"a", b"1", return_previous=True)),
-        mark(Put(b"a", b"1"), b"(5, 6)"),
-        mark(Append(b"a", b"1", 100)),
-        mark(Delete(b"a")),
+        fingerprint(Put(b"a", b"1")),
+        fingerprint(Put(b"a", b"2")),
+        fingerprint(Put(b"b", b"1")),
+        fingerprint(Put(b"a", b"1", "x/y")),
+        fingerprint(Put(b"a", b"1", condition=Condition(5))),
+        fingerprint(Put(b"a", b"1", condition=Condition(None, True))),
+        fingerprint(Put(b"a", b"1", return_previous=True)),
+        fingerprint(Put(b"a", b"1"), b"(5, 6)"),
+        fingerprint(Append(b"a", b"1", 100)),
+        fingerprint(Delete(b"a")),
     ]
     assert len(set(different)) == len(different)
 
@@ -366,7 +369,7 @@ def test_the_fingerprint_depends_only_on_request_semantics() -> None:
 def test_the_fingerprint_is_independent_of_node_settings() -> None:
     """Otherwise a retry on a node with different settings would count as a different request."""
 
-    def at(value_bytes_max: int) -> list[bytes]:
+    def fingerprints_with(value_bytes_max: int) -> list[bytes]:
         append = Append(b"a", b"1", value_bytes_max)
         commands: list[Command] = [
             append,
@@ -375,8 +378,8 @@ def test_the_fingerprint_is_independent_of_node_settings() -> None:
         ]
         return [meaning(command) for command in commands]
 
-    assert at(100) == at(200)
-    assert len(set(at(100))) == 3
+    assert fingerprints_with(100) == fingerprints_with(200)
+    assert len(set(fingerprints_with(100))) == 3
 
 
 def test_fingerprints_match_the_previous_release() -> None:
@@ -397,7 +400,7 @@ def test_fingerprints_match_the_previous_release() -> None:
 
 
 async def test_an_export_is_closed_on_context_exit() -> None:
-    _consensus, service = make(exports_max=1)
+    _consensus, service = make_service(exports_max=1)
     await service.write(PUT, timeout_s=5)
     with service.exports.image(b"", "", BUSY) as image:
         with pytest.raises(Overloaded), service.exports.image(b"", "", BUSY):
@@ -415,7 +418,7 @@ async def test_a_node_without_a_cluster_serves_no_reads(
     consistency: Literal["linearizable", "stale"],
 ) -> None:
     """Its state is empty only because it has no data yet, so a 404 could be wrong."""
-    consensus, service = make()
+    consensus, service = make_service()
     consensus.formed = False
     with pytest.raises(NotReady, match="not formed"):
         await service.read_barrier(Freshness(consistency), timeout_s=1)

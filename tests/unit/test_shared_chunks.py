@@ -55,7 +55,9 @@ def published(local: DirectoryStore) -> list[Manifest]:
         return [publish(local, a_machine(1, keys)) for keys in range(60, 68)]
 
 
-def a_store(local: DirectoryStore, published: Iterable[Manifest]) -> tuple[MemoryBucket, PublishedSnapshots]:
+def make_store(
+    local: DirectoryStore, published: Iterable[Manifest]
+) -> tuple[MemoryBucket, PublishedSnapshots]:
     bucket = MemoryBucket()
     store = opened(bucket, lambda: NOW_S)
     for manifest in published:
@@ -80,13 +82,13 @@ def check_all(bucket: MemoryBucket) -> None:
     assert set(bucket.objects) == needed | {"store", f"{CLUSTER}.catalogue"}
 
 
-# --- what is sent ----------------------------------------------------------------------------------------
+# --- Uploads ---------------------------------------------------------------------------------------------
 
 
 def test_a_chunk_is_uploaded_with_two_snapshots_and_then_shared(
     local: DirectoryStore, published: list[Manifest]
 ) -> None:
-    bucket, store = a_store(local, published)
+    bucket, store = make_store(local, published)
     uploads = store.catalogue().snapshots
     assert [len(upload.own_chunks()) == upload.chunks for upload in uploads[:3]] == [True, True, False]
     for before, after in itertools.pairwise(uploads):
@@ -105,7 +107,7 @@ def test_sharing_is_limited_to_the_uploads_with_the_most_chunks(
     local: DirectoryStore, published: list[Manifest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "SHARED_UPLOADS_MAX", 1)
-    bucket, store = a_store(local, published)
+    bucket, store = make_store(local, published)
     first, *_, last = store.catalogue().snapshots[1::2]
     assert list(last.shared) == [first.name]
     check_all(bucket)
@@ -114,7 +116,7 @@ def test_sharing_is_limited_to_the_uploads_with_the_most_chunks(
 def test_one_lost_object_leaves_the_previous_snapshot_intact(
     local: DirectoryStore, published: list[Manifest]
 ) -> None:
-    bucket, store = a_store(local, published)
+    bucket, store = make_store(local, published)
     newest = store.catalogue().snapshots[-1]
     del bucket.objects[newest.chunk_objects(0)[0]]
     assert store.verify(newest.snapshot)
@@ -122,7 +124,7 @@ def test_one_lost_object_leaves_the_previous_snapshot_intact(
 
 
 def test_nothing_is_shared_with_a_damaged_snapshot(local: DirectoryStore, published: list[Manifest]) -> None:
-    bucket, store = a_store(local, published[:6])
+    bucket, store = make_store(local, published[:6])
     shared = store.catalogue().snapshots[-2]
     bucket.objects[shared.chunk_objects(0)[0]] = b"rot"
     assert store.verify(shared.snapshot)
@@ -134,7 +136,7 @@ def test_nothing_is_shared_with_a_damaged_snapshot(local: DirectoryStore, publis
 def test_deleting_a_snapshot_keeps_only_its_shared_chunks(
     local: DirectoryStore, published: list[Manifest]
 ) -> None:
-    bucket, store = a_store(local, published)
+    bucket, store = make_store(local, published)
     while rest := store.catalogue().snapshots:
         store.delete(rest[0].snapshot)
         check_all(bucket)
@@ -142,7 +144,7 @@ def test_deleting_a_snapshot_keeps_only_its_shared_chunks(
 
 
 def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, published: list[Manifest]) -> None:
-    bucket, store = a_store(local, published)
+    bucket, store = make_store(local, published)
     store.prune(Newest(3), term=3)
     before = store.catalogue().snapshots
     del bucket.objects[f"{CLUSTER}.catalogue"]
@@ -153,29 +155,29 @@ def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, publi
 
 
 def test_concurrently_deleted_chunks_are_not_shared(local: DirectoryStore, published: list[Manifest]) -> None:
-    _, store = a_store(local, published[:3])
+    _, store = make_store(local, published[:3])
     before = store.catalogue()
     other = to_share_with(before)
     assert other is not None
     shared = {other.name: (Run(0, 1, 0),)}
     upload = replace(before.snapshots[-1], name="new", state="uploading", shared=shared)
 
-    def claimed(known: Catalogue) -> Upload:
-        return next(other for other in claim(known, upload, 0).uploads if other.name == "new")
+    def claimed(catalogue: Catalogue) -> Upload:
+        return next(other for other in claim(catalogue, upload, 0).uploads if other.name == "new")
 
     assert claimed(before).shared == shared
     store.delete(other.snapshot)
     assert claimed(store.catalogue()).shared == {}
 
 
-# --- several at work -------------------------------------------------------------------------------------
+# --- Concurrent processes --------------------------------------------------------------------------------
 
 
 class Killed(BaseException):
     """The simulated process was killed."""
 
 
-class Turns:
+class Interleaver:
     """Runs one thread at a time, chosen by `rng`, until its next store operation."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -190,9 +192,9 @@ class Turns:
         self._stopped.release()
         own.acquire()
 
-    def run(self, works: Sequence[Callable[[], object]]) -> None:
-        for number, work in enumerate(works):
-            threading.Thread(target=self._run, args=(work,), name=str(number), daemon=True).start()
+    def run(self, jobs: Sequence[Callable[[], object]]) -> None:
+        for number, job in enumerate(jobs):
+            threading.Thread(target=self._run, args=(job,), name=str(number), daemon=True).start()
             self._stopped.acquire()
         last = ""
         while self._waiting:
@@ -201,36 +203,36 @@ class Turns:
             self._waiting.pop(last).release()
             self._stopped.acquire()
 
-    def _run(self, work: Callable[[], object]) -> None:
+    def _run(self, job: Callable[[], object]) -> None:
         self.wait()
         with contextlib.suppress(RaftkvError, Killed):
-            work()
+            job()
         self._stopped.release()
 
 
-class Shared(MemoryBucket):
+class ProcessBucket(MemoryBucket):
     """One process's connection to the store. An operation may kill the process or get no response.
 
     A full store rejects register writes until something is removed.
     """
 
-    def __init__(self, inner: MemoryBucket, turns: Turns, full: list[bool]) -> None:
+    def __init__(self, inner: MemoryBucket, interleaver: Interleaver, full: list[bool]) -> None:
         super().__init__(inner.url)
         self.objects = inner.objects
-        self._turns = turns
+        self._interleaver = interleaver
         self._full = full
-        self._dies_in = turns.rng.choice((turns.rng.randrange(60), 10_000))
-        self._no_response_rate = turns.rng.choice((0.0, 0.0, 0.05))
+        self._dies_in = interleaver.rng.choice((interleaver.rng.randrange(60), 10_000))
+        self._no_response_rate = interleaver.rng.choice((0.0, 0.0, 0.05))
 
-    def _step(self, do: Callable[[], T]) -> T:
-        self._turns.wait()
+    def _step(self, operation: Callable[[], T]) -> T:
+        self._interleaver.wait()
         self._dies_in -= 1
         if self._dies_in < 0:
             raise Killed
-        if self._turns.rng.random() >= self._no_response_rate:
-            return do()
-        if self._turns.rng.random() < 0.5:
-            do()
+        if self._interleaver.rng.random() >= self._no_response_rate:
+            return operation()
+        if self._interleaver.rng.random() < 0.5:
+            operation()
         raise StoreUnavailable("no answer", reason="timed_out")
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
@@ -267,22 +269,24 @@ def simulate(
     rng = random.Random(seed)
     bucket = MemoryBucket()
     bucket.objects = dict(objects)
-    turns, full, deleted = Turns(rng), [rng.random() < 0.3], set[str]()
+    interleaver, full, deleted = Interleaver(rng), [rng.random() < 0.3], set[str]()
 
     def leader(term: int) -> None:
-        store = opened(Shared(bucket, turns, full), lambda: NOW_S)
+        store = opened(ProcessBucket(bucket, interleaver, full), lambda: NOW_S)
         for manifest in published[term + 1 : term + 3]:
             store.publish(local, manifest.id, term=term, publisher=f"n{term}")
             if rng.random() < 0.5:
                 store.prune(Newest(rng.choice((1, 2, 9))), term=term)
 
-    def person() -> None:
-        store = opened(Shared(bucket, turns, full), lambda: NOW_S)
+    def operator() -> None:
+        store = opened(ProcessBucket(bucket, interleaver, full), lambda: NOW_S)
         for manifest in rng.sample(published[:4], 2):
             deleted.add(manifest.id)
             store.delete(manifest.id)
 
-    turns.run([lambda: leader(3), *rng.sample([lambda: leader(4), person, person], rng.choice((1, 2)))])
+    interleaver.run(
+        [lambda: leader(3), *rng.sample([lambda: leader(4), operator, operator], rng.choice((1, 2)))]
+    )
     store = opened(bucket, lambda: NOW_S)
     for upload in store.catalogue().snapshots:
         # The snapshot is still listed if the process died and a full store could not record the deletion.
@@ -294,7 +298,7 @@ def simulate(
 
 
 def simulate_all(local: DirectoryStore, published: list[Manifest], seeds: Iterable[int]) -> None:
-    bucket, _ = a_store(local, published[:4])
+    bucket, _ = make_store(local, published[:4])
     for seed in seeds:
         simulate(bucket.objects, local, published, seed)
 

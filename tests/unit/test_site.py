@@ -41,8 +41,8 @@ def test_generated_pages_match_the_code(name: str) -> None:
 
 
 def test_the_site_builds_and_fetches_nothing(tmp_path: Path) -> None:
-    done = build(ROOT / "mkdocs.yml", tmp_path)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = build(ROOT / "mkdocs.yml", tmp_path)
+    assert result.returncode == 0, result.stdout + result.stderr
     names = {path.stem for path in (ROOT / "docs").glob("*.md")}
     assert {path.stem for path in tmp_path.glob("*.html")} == names | {"404"}
     for path in [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]:
@@ -51,20 +51,20 @@ def test_the_site_builds_and_fetches_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("planted", ["[gone](gone.md)", "[nowhere](index.md#nowhere)"])
-def test_a_planted_dead_link_is_found(planted: str, tmp_path: Path) -> None:
+def test_a_planted_dead_link_is_detected(planted: str, tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
     (tmp_path / "docs" / "index.md").write_text(f"# Here\n\n{planted}\n")
     config = re.sub(r"^nav:\n.*", "", (ROOT / "mkdocs.yml").read_text(), flags=re.MULTILINE | re.DOTALL)
     (tmp_path / "mkdocs.yml").write_text(config)
-    done = build(tmp_path / "mkdocs.yml", tmp_path / "site")
-    assert done.returncode != 0
-    assert "index.md" in done.stdout + done.stderr
+    result = build(tmp_path / "mkdocs.yml", tmp_path / "site")
+    assert result.returncode != 0
+    assert "index.md" in result.stdout + result.stderr
 
 
-def test_a_page_outside_the_navigation_is_found(tmp_path: Path) -> None:
+def test_a_page_outside_the_navigation_is_detected(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs", tmp_path / "docs")
     shutil.copy(ROOT / "mkdocs.yml", tmp_path)
     (tmp_path / "docs" / "lost.md").write_text("# Lost\n")
-    done = build(tmp_path / "mkdocs.yml", tmp_path / "site")
-    assert done.returncode != 0
-    assert "lost.md" in done.stdout + done.stderr
+    result = build(tmp_path / "mkdocs.yml", tmp_path / "site")
+    assert result.returncode != 0
+    assert "lost.md" in result.stdout + result.stderr

@@ -104,7 +104,7 @@ def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, published:
 
 
 @pytest.mark.parametrize(
-    ("store", "code", "word"),
+    ("store", "code", "message"),
     [
         ("http://x", 2, "must be file:///"),
         ("rados://", 2, "rados://POOL"),
@@ -114,9 +114,9 @@ def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, published:
         ("file:///proc/raftkv/nothing", 3, "no snapshot"),
     ],
 )
-def test_each_failure_has_an_exit_code_and_a_reason(store: str, code: int, word: str) -> None:
+def test_each_failure_has_an_exit_code_and_a_reason(store: str, code: int, message: str) -> None:
     result = run("snapshot", "inspect", "latest", "--from", store)
-    assert (result.exit_code, word in result.stderr) == (code, True), result.stderr
+    assert (result.exit_code, message in result.stderr) == (code, True), result.stderr
 
 
 def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
@@ -124,10 +124,10 @@ def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
     listed = Reply(200, json.dumps({"snapshots": [entry]}).encode())
     operation = {"id": "verify-1", "kind": "verify", "state": "running"}
     started = Reply(202, json.dumps(operation).encode(), {"Location": "/v1/operations/verify-1"})
-    ended = Reply(
+    finished = Reply(
         200, json.dumps(operation | {"state": "done", "result": entry | {"verified": True}}).encode()
     )
-    with node(listed, started, ended) as fake:
+    with node(listed, started, finished) as fake:
         result = on(fake, "snapshot", "verify", "latest")
     assert (result.exit_code, "s9: sound: 4 keys" in result.stdout) == (0, True)
     assert [request.target for request in fake.requests] == [
@@ -140,8 +140,8 @@ def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
 def verdict(name: str, state: str) -> tuple[Reply, Reply]:
     operation = {"id": "v", "kind": "verify", "state": "running"}
     started = Reply(202, json.dumps(operation).encode(), {"Location": "/v1/operations/v"})
-    ended = operation | {"state": state, "result": {"id": name}, "detail": "chunk 1 is gone"}
-    return started, Reply(200, json.dumps(ended).encode())
+    finished = operation | {"state": state, "result": {"id": name}, "detail": "chunk 1 is gone"}
+    return started, Reply(200, json.dumps(finished).encode())
 
 
 def listed(*names: str) -> Reply:
@@ -189,23 +189,23 @@ def test_remote_prune_keeps_pinned_snapshots() -> None:
 
 
 @pytest.fixture
-def kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manifest:
+def snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manifest:
     """Returns a snapshot of several chunks, stored in `local` as a node would store it."""
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
     return publish(DirectoryStore.open(tmp_path / "local"), a_machine(1))
 
 
-def serving(local: Path, kept: Manifest) -> Callable[[Request], Word]:
+def serving(local: Path, snapshot: Manifest) -> Callable[[Request], Word]:
     """Returns a handler that responds like a node that has the snapshot."""
 
     def respond(request: Request) -> Word:
         match request.target.removeprefix("/v1/snapshots").split("/")[1:]:
             case []:
-                return Reply(200, json.dumps({"snapshots": [{"id": kept.id}]}).encode())
-            case [kept.id, "manifest"]:
-                return Reply(200, (local / f"{kept.id}.manifest").read_bytes())
-            case [kept.id, "chunks", number]:
-                return Reply(200, (local / kept.chunks[int(number)].name).read_bytes())
+                return Reply(200, json.dumps({"snapshots": [{"id": snapshot.id}]}).encode())
+            case [snapshot.id, "manifest"]:
+                return Reply(200, (local / f"{snapshot.id}.manifest").read_bytes())
+            case [snapshot.id, "chunks", number]:
+                return Reply(200, (local / snapshot.chunks[int(number)].name).read_bytes())
         return problem(404, "snapshot_missing")
 
     return respond
@@ -217,42 +217,42 @@ def names_in(copy: Path) -> list[str]:
     return sorted(".".join(part[:3] + part[4:]) for part in parts)
 
 
-def test_a_download_through_a_node_equals_one_from_the_store(kept: Manifest, tmp_path: Path) -> None:
-    with node(serving(tmp_path / "local", kept)) as fake:
+def test_a_download_through_a_node_equals_one_from_the_store(snapshot: Manifest, tmp_path: Path) -> None:
+    with node(serving(tmp_path / "local", snapshot)) as fake:
         result = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr
-    assert f"{kept.id}: {kept.bytes} bytes, now in {(tmp_path / 'copy').as_uri()}" in result.stdout
-    assert f"what was written up to {text_of(time_of(kept.id))}" in result.stdout
+    assert f"{snapshot.id}: {snapshot.bytes} bytes, now in {(tmp_path / 'copy').as_uri()}" in result.stdout
+    assert f"what was written up to {text_of(time_of(snapshot.id))}" in result.stdout
     copy = (tmp_path / "copy").as_uri()
-    assert manifests(opened(open_bucket(copy, {}))) == [kept]
-    assert run("snapshot", "verify", kept.id, "--from", copy).exit_code == 0
-    again = run("snapshot", "download", kept.id, str(tmp_path / "again"), "--from", copy)
-    assert again.exit_code == 0
+    assert manifests(opened(open_bucket(copy, {}))) == [snapshot]
+    assert run("snapshot", "verify", snapshot.id, "--from", copy).exit_code == 0
+    second = run("snapshot", "download", snapshot.id, str(tmp_path / "again"), "--from", copy)
+    assert second.exit_code == 0
     assert names_in(tmp_path / "again") == names_in(tmp_path / "copy")
 
 
 def test_a_chunk_larger_than_an_object_is_fetched_once(
-    kept: Manifest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    snapshot: Manifest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
     monkeypatch.setattr(backup_store, "OBJECT_BYTES_MAX", 300)
-    with node(serving(tmp_path / "local", kept)) as fake:
-        result = on(fake, "snapshot", "download", kept.id, str(tmp_path / "copy"))
+    with node(serving(tmp_path / "local", snapshot)) as fake:
+        result = on(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr
-    asked = [request.target for request in fake.requests if "/chunks/" in request.target]
-    assert len(asked) == len(set(asked)) == len(kept.chunks)
-    assert len(names_in(tmp_path / "copy")) > len(kept.chunks) + 1
+    fetched = [request.target for request in fake.requests if "/chunks/" in request.target]
+    assert len(fetched) == len(set(fetched)) == len(snapshot.chunks)
+    assert len(names_in(tmp_path / "copy")) > len(snapshot.chunks) + 1
 
 
-def bent(reply: Reply) -> Word:
+def corrupted(reply: Reply) -> Word:
     return Reply(200, reply.body[:-1] + b"?")
 
 
 @pytest.mark.parametrize(
-    ("part", "word", "code", "says"),
+    ("part", "respond_with", "code", "says"),
     [
-        ("manifest", bent, 1, "doesn't match the checksum"),
-        ("chunks/1", bent, 1, "doesn't match its manifest"),
+        ("manifest", corrupted, 1, "doesn't match the checksum"),
+        ("chunks/1", corrupted, 1, "doesn't match its manifest"),
         ("chunks/1", lambda reply: Reply(200, reply.body[:-1]), 1, "doesn't match its manifest"),
         ("chunks/1", lambda reply: problem(404, "snapshot_missing"), 3, "said so"),
         ("chunks/1", lambda reply: problem(500, "snapshot_damaged"), 1, "said so"),
@@ -261,14 +261,14 @@ def bent(reply: Reply) -> Word:
     ],
 )
 def test_a_failed_download_reports_the_cause_and_leaves_no_files(
-    kept: Manifest, tmp_path: Path, part: str, word: Callable[[Reply], Word], code: int, says: str
+    snapshot: Manifest, tmp_path: Path, part: str, respond_with: Callable[[Reply], Word], code: int, says: str
 ) -> None:
-    healthy = serving(tmp_path / "local", kept)
+    healthy = serving(tmp_path / "local", snapshot)
 
     def respond(request: Request) -> Word:
         reply = healthy(request)
         assert isinstance(reply, Reply)
-        return word(reply) if request.target.endswith(part) else reply
+        return respond_with(reply) if request.target.endswith(part) else reply
 
     with node(respond) as fake:
         result = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
@@ -278,10 +278,10 @@ def test_a_failed_download_reports_the_cause_and_leaves_no_files(
 
 
 def test_download_and_prune_stay_on_the_node_that_listed_the_snapshots(
-    kept: Manifest, tmp_path: Path
+    snapshot: Manifest, tmp_path: Path
 ) -> None:
     """Without a shared store, another node returns 404, so a delete there would appear to succeed."""
-    healthy = serving(tmp_path / "local", kept)
+    healthy = serving(tmp_path / "local", snapshot)
     dropped: set[str] = set()
 
     def respond(request: Request) -> Word:
@@ -302,11 +302,11 @@ def test_download_and_prune_stay_on_the_node_that_listed_the_snapshots(
         assert not other.requests
 
 
-def test_the_manifest_of_a_different_snapshot_is_rejected(kept: Manifest, tmp_path: Path) -> None:
+def test_the_manifest_of_a_different_snapshot_is_rejected(snapshot: Manifest, tmp_path: Path) -> None:
     other = publish(DirectoryStore.open(tmp_path / "other"), a_machine(2))
     manifest = Reply(200, (tmp_path / "other" / f"{other.id}.manifest").read_bytes())
     with node(listed(), manifest) as fake:
-        result = on(fake, "snapshot", "download", kept.id, str(tmp_path / "copy"))
+        result = on(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert (result.exit_code, f"the manifest of {other.id}" in result.stderr) == (1, True), result.stderr
 
 
@@ -419,12 +419,13 @@ def test_key_rotation_covers_objects_missing_from_the_listing(
     assert not any(map(renewed.rekey, bucket.names("")))
 
 
-# --- clusters that have ended ----------------------------------------------------------------------------
+# --- Retired clusters ------------------------------------------------------------------------------------
 
 
 def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Everything is removed, even if the listing is incomplete or the first attempt is interrupted. Other
-    clusters in the store are unaffected.
+    """Everything is removed, even if the listing is incomplete or the first attempt is interrupted.
+
+    Other clusters in the store are unaffected.
     """
     bucket = DirectoryBucket(tmp_path / "store")
     source = Source(tmp_path / "source", bucket=bucket)
@@ -434,14 +435,14 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
     source.archive(*range(3, 26))
     snapshot = source.publish(8).id
 
-    def fails(*_: object) -> None:
+    def fail(*_: object) -> None:
         raise StoreUnavailable("it is away", reason="timed_out")
 
     def remove(name: str = CLUSTER) -> tuple[int, str]:
         result = run("backup", "remove-cluster", name, "--from", bucket.url)
         return result.exit_code, result.stderr
 
-    there = bucket.names("")
+    names_before = bucket.names("")
     assert remove("")[0] == 2
     with monkeypatch.context() as patch:
         patch.setattr(backup, "ENDED_MS", 10**15)
@@ -450,11 +451,11 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
     code, output = remove()
     assert (code, f"raftkv backup unpin {snapshot}" in output) == (2, True)
     source.snapshots.pin(snapshot, "")
-    assert bucket.names("") == there
+    assert bucket.names("") == names_before
 
     with monkeypatch.context() as patch:
         patch.setattr(DirectoryBucket, "names", lambda *_: [])
-        patch.setattr(BackupStore, "_list", fails)
+        patch.setattr(BackupStore, "_list", fail)
         assert remove()[0] == 5
     assert source.store.clusters() == [CLUSTER, other]
     assert remove() == (0, "")
@@ -470,11 +471,11 @@ def test_removing_a_cluster_without_an_archived_log_requires_confirmation(
     monkeypatch.setattr(backup, "ENDED_MS", 0)
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
     source.publish(8)
-    asked = ("backup", "remove-cluster", CLUSTER, "--from", source.bucket.url)
-    refused = run(*asked)
+    command = ("backup", "remove-cluster", CLUSTER, "--from", source.bucket.url)
+    refused = run(*command)
     assert (refused.exit_code, "--yes" in refused.stderr) == (2, True)
     assert source.store.clusters() == [CLUSTER]
-    assert run(*asked, "--yes").exit_code == 0
+    assert run(*command, "--yes").exit_code == 0
     assert source.store.clusters() == []
 
 

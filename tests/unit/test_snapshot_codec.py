@@ -34,13 +34,13 @@ from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP
 ID = snapshot_id(index=4711, term=3, revision=4502, time_ms=1_767_323_045_678, cluster=CLUSTER)
 
 
-def a_chunk(number: int, raw: bytes) -> tuple[Chunk, bytes]:
+def make_chunk(number: int, raw: bytes) -> tuple[Chunk, bytes]:
     data = compress(raw)
     return Chunk(chunk_name(ID, number), len(data), len(raw), hashlib.sha256(data).hexdigest()), data
 
 
-def a_manifest() -> Manifest:
-    chunks = (a_chunk(0, b"one")[0], a_chunk(1, b"two")[0])
+def make_manifest() -> Manifest:
+    chunks = (make_chunk(0, b"one")[0], make_chunk(1, b"two")[0])
     return Manifest(
         id=ID,
         cluster=CLUSTER,
@@ -61,7 +61,7 @@ def a_manifest() -> Manifest:
     )
 
 
-def signed(text: bytes) -> bytes:
+def with_checksum(text: bytes) -> bytes:
     return text + b"\n" + hashlib.sha256(text).hexdigest().encode() + b"\n"
 
 
@@ -105,14 +105,14 @@ def test_ids_sort_by_index(indexes: list[int]) -> None:
 
 
 def test_manifest_round_trip() -> None:
-    assert decode_manifest(encode_manifest(a_manifest())) == a_manifest()
+    assert decode_manifest(encode_manifest(make_manifest())) == make_manifest()
 
 
 def test_a_manifest_with_any_bit_flip_or_truncation_is_rejected() -> None:
-    data = encode_manifest(a_manifest())
-    for at in range(len(data)):
-        turned = data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :]
-        for bad in (turned, data[:at]):
+    data = encode_manifest(make_manifest())
+    for offset in range(len(data)):
+        flipped = data[:offset] + bytes((data[offset] ^ 1,)) + data[offset + 1 :]
+        for bad in (flipped, data[:offset]):
             with pytest.raises(SnapshotDamaged):
                 decode_manifest(bad)
 
@@ -129,14 +129,14 @@ def test_a_manifest_with_any_bit_flip_or_truncation_is_rejected() -> None:
     ],
 )
 def test_an_invalid_manifest_is_rejected_with_a_specific_error(change: dict[str, object], words: str) -> None:
-    fields = json.loads(encode_manifest(a_manifest()).partition(b"\n")[0]) | change
+    fields = json.loads(encode_manifest(make_manifest()).partition(b"\n")[0]) | change
     with pytest.raises(SnapshotDamaged, match=words):
-        decode_manifest(signed(json.dumps(fields).encode()))
+        decode_manifest(with_checksum(json.dumps(fields).encode()))
 
 
 def test_a_newer_manifest_may_have_extra_fields() -> None:
-    fields = json.loads(encode_manifest(a_manifest()).partition(b"\n")[0]) | {"laters_word": "ff"}
-    assert decode_manifest(signed(msgspec.json.encode(fields))) == a_manifest()
+    fields = json.loads(encode_manifest(make_manifest()).partition(b"\n")[0]) | {"laters_word": "ff"}
+    assert decode_manifest(with_checksum(msgspec.json.encode(fields))) == make_manifest()
 
 
 Pairs = st.dictionaries(st.binary(max_size=9), st.binary(min_size=1, max_size=30), min_size=1, max_size=9)
@@ -166,11 +166,15 @@ def test_random_bytes_decode_or_raise_value_error(raw: bytes) -> None:
     assert b"".join(map(encode_page, pages)) == raw
 
 
-def test_a_chunk_with_any_byte_changed_is_refused() -> None:
-    chunk, data = a_chunk(0, b"some raw bytes " * 9)
+def test_a_chunk_with_any_byte_changed_is_rejected() -> None:
+    chunk, data = make_chunk(0, b"some raw bytes " * 9)
     assert decompress(chunk, data) == b"some raw bytes " * 9
-    for at in range(len(data)):
-        for bad in (data[:at] + bytes((data[at] ^ 0x40,)) + data[at + 1 :], data[:at], data + b"x"):
+    for offset in range(len(data)):
+        for bad in (
+            data[:offset] + bytes((data[offset] ^ 0x40,)) + data[offset + 1 :],
+            data[:offset],
+            data + b"x",
+        ):
             with pytest.raises(SnapshotDamaged, match=chunk.name):
                 decompress(chunk, bad)
             with pytest.raises(SnapshotDamaged, match=chunk.name):

@@ -78,8 +78,10 @@ def log_of(opened: Opened) -> list[tuple[int, int]]:
 def test_log_that_contains_the_snapshot_entry_is_kept(
     disks: Disks, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Row 3: a crash between renaming the snapshot and trimming the log. Stock PySyncObj clears its journal
-    because the first two entries are not the snapshot's, and loses acknowledged writes after the snapshot.
+    """Row 3: a crash between renaming the snapshot and trimming the log.
+
+    Stock PySyncObj clears its journal because the first two entries are not the snapshot's, and loses
+    acknowledged writes after the snapshot.
     """
     dump = tmp_path / "dump"
     dump.touch()
@@ -119,7 +121,7 @@ def test_log_that_conflicts_with_the_snapshot_is_discarded(disks: Disks) -> None
     assert log_of(disks.open()) == [(4, 3)]
 
 
-def test_gap_between_snapshot_and_log_is_refused(disks: Disks) -> None:
+def test_gap_between_snapshot_and_log_is_rejected(disks: Disks) -> None:
     disks.write_log(*[1] * 20)
     disks.compact(10, 1)
     disks.write_snapshot(5, 1)
@@ -127,14 +129,14 @@ def test_gap_between_snapshot_and_log_is_refused(disks: Disks) -> None:
         disks.open()
 
 
-def test_compacted_log_without_its_snapshot_is_refused(disks: Disks) -> None:
+def test_compacted_log_without_its_snapshot_is_rejected(disks: Disks) -> None:
     disks.write_log(*[1] * 20)
     disks.compact(10, 1)
     with pytest.raises(JournalDamaged, match="no snapshot of what came before"):
         disks.open()
 
 
-def test_snapshot_without_any_journal_is_refused(disks: Disks) -> None:
+def test_snapshot_without_any_journal_is_rejected(disks: Disks) -> None:
     """The votes were lost with the journal, so the node could vote twice in one term."""
     disks.write_snapshot(5, 1)
     with pytest.raises(JournalDamaged, match=r"no journal.*re-admit"):

@@ -33,11 +33,11 @@ def random_entries(seed: int, count: int = 300) -> list[Entry]:
     entries: list[Entry] = []
     for index in range(2, count + 2):
         log_time_ms += rng.choice((0, 1, 20_000))  # Large steps make outcomes expire.
-        entries.append((index, log_time_ms, [a_command(rng) for _ in range(rng.randrange(4))]))
+        entries.append((index, log_time_ms, [random_command(rng) for _ in range(rng.randrange(4))]))
     return entries
 
 
-def a_command(rng: random.Random) -> Command:
+def random_command(rng: random.Random) -> Command:
     key = b"k%d" % rng.randrange(1_000)
     name = rng.choice((None, b"client/%d" % rng.randrange(1, 50), rng.randbytes(4)))
     keyed = None if name is None else Idempotency(name, b"f" * 16)
@@ -81,39 +81,39 @@ def test_equal_histories_have_equal_hashes_however_often_the_hash_is_read(seed: 
     assert polled.state_hash == run(unpolled, entries).state_hash != GENESIS
 
 
-@pytest.mark.parametrize("at", [1, 40, 150, 299])
-def test_loading_a_snapshot_preserves_the_hash(tmp_path: Path, at: int) -> None:
+@pytest.mark.parametrize("position", [1, 40, 150, 299])
+def test_loading_a_snapshot_preserves_the_hash(tmp_path: Path, position: int) -> None:
     """This holds even if loading puts the keys into different blocks."""
     entries = random_entries(9)
-    maker = run(Machine(), entries[:at])
+    original = run(Machine(), entries[:position])
     store = DirectoryStore.open(tmp_path / "snapshots")
-    manifest = publish(store, maker)
+    manifest = publish(store, original)
     loaded = load_machine(store, manifest.id)
-    assert manifest.state_hash == maker.state_hash.hex()
-    assert loaded.state() == maker.state()
-    assert run(loaded, entries[at:]).state_hash == run(maker, entries[at:]).state_hash
+    assert manifest.state_hash == original.state_hash.hex()
+    assert loaded.state() == original.state()
+    assert run(loaded, entries[position:]).state_hash == run(original, entries[position:]).state_hash
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_one_different_byte_in_one_command_changes_every_later_hash(seed: int) -> None:
     entries = random_entries(3)
     rng = random.Random(seed)
-    at = rng.randrange(len(entries))
-    index, log_time_ms, commands = entries[at]
-    changed: list[Entry] = [*entries[:at], (index, log_time_ms, [*commands, Put(b"k1", b"x")])]
-    changed += entries[at + 1 :]
+    position = rng.randrange(len(entries))
+    index, log_time_ms, commands = entries[position]
+    changed: list[Entry] = [*entries[:position], (index, log_time_ms, [*commands, Put(b"k1", b"x")])]
+    changed += entries[position + 1 :]
     assert run(Machine(), changed).state_hash != run(Machine(), entries).state_hash
 
 
 def test_a_record_lost_by_one_replica_is_detected_on_its_next_write() -> None:
-    one, other = Machine(), Machine()
-    for machine in (one, other):
+    first, second = Machine(), Machine()
+    for machine in (first, second):
         machine.apply(2, 0, Put(b"a", b"1"))
-    assert one.state_hash == other.state_hash
-    del other.items.locate(b"a")[b"a"]
-    for machine in (one, other):
+    assert first.state_hash == second.state_hash
+    del second.items.locate(b"a")[b"a"]
+    for machine in (first, second):
         machine.apply(3, 0, Put(b"a", b"2"))
-    assert one.state_hash != other.state_hash
+    assert first.state_hash != second.state_hash
 
 
 def test_no_op_commands_do_not_change_the_hash() -> None:

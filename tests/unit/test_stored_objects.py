@@ -1,4 +1,6 @@
-"""References in the state machine: no result depends on where a value is, and objects are accounted for."""
+"""Value references in the state machine: results do not depend on a value's location, and objects are
+tracked.
+"""
 
 import hashlib
 import random
@@ -53,7 +55,7 @@ from tests.seeds import seeds
 
 KEYS = [b"k%d" % number for number in range(6)]
 VALUE = b"v" * 2000
-ONCE = Idempotency(b"once", bytes(16))
+IDEMPOTENCY = Idempotency(b"once", bytes(16))
 
 
 def digest(value):
@@ -82,12 +84,12 @@ class Log:
         values = tuple((need.digest, self.values[need.digest]) for need in command.needs(self.machine))
         return self(WithValues(command, values, command.idempotency))
 
-    def resolved(self, found):
-        if isinstance(found, Item) and found.reference is not None:
-            return replace(found, value=self.values[found.reference.digest], reference=None)
-        if isinstance(found, Result):
-            return type(found)(*map(self.resolved, msgspec.structs.astuple(found)))
-        return tuple(map(self.resolved, found)) if isinstance(found, tuple) else found
+    def resolved(self, result):
+        if isinstance(result, Item) and result.reference is not None:
+            return replace(result, value=self.values[result.reference.digest], reference=None)
+        if isinstance(result, Result):
+            return type(result)(*map(self.resolved, msgspec.structs.astuple(result)))
+        return tuple(map(self.resolved, result)) if isinstance(result, tuple) else result
 
     def moves(self, *keys):
         moves, size = [], 0
@@ -98,7 +100,7 @@ class Log:
         return MoveValues(self(ReserveObject(size, 1000)).object, size, tuple(moves))
 
     def cold(self, *keys):
-        """Writes the keys, and moves them into one pack. Returns its number."""
+        """Writes the keys, moves their values into one pack, and returns the pack's number."""
         for key in keys:
             self(Put(key, VALUE))
         self(TrimHistory(self.machine.revision))
@@ -115,8 +117,8 @@ class Log:
         self.machine = Machine.load(image.state, list(iter(lambda: image.next_page() or None, None)))
 
     def state(self, number):
-        found = self.machine.objects.get(number)
-        return found and found.state
+        record = self.machine.objects.get(number)
+        return record and record.state
 
 
 @pytest.fixture
@@ -188,21 +190,21 @@ def test_a_move_skips_values_that_have_changed_or_are_in_the_history(log):
     assert log.machine.objects.garbage_bytes == 2 * len(VALUE)
 
 
-def test_cold_has_no_effect_and_is_not_remembered(log):
+def test_a_cold_result_has_no_effect_and_is_not_stored(log):
     log.cold(b"a")
-    append = Append(b"a", b"!", 1 << 20, idempotency=ONCE)
+    append = Append(b"a", b"!", 1 << 20, idempotency=IDEMPOTENCY)
 
     assert log(append) == Cold()
-    assert log.machine.outcome(ONCE) is None
+    assert log.machine.outcome(IDEMPOTENCY) is None
     assert log.with_values(append) == log(append) == Appended(3, len(VALUE) + 1)
 
 
 def test_a_stored_outcome_keeps_its_reference(log):
     log.cold(b"a")
-    result = log(Put(b"a", b"", return_previous=True, idempotency=ONCE))
+    result = log(Put(b"a", b"", return_previous=True, idempotency=IDEMPOTENCY))
 
     assert result.previous.reference.length == len(VALUE)
-    assert log.machine.outcome(ONCE).result == decode_outcome(encode_outcome(result)) == result
+    assert log.machine.outcome(IDEMPOTENCY).result == decode_outcome(encode_outcome(result)) == result
 
 
 def test_a_large_value_counts_against_neither_memory_nor_pages(log):
@@ -215,11 +217,11 @@ def test_a_large_value_counts_against_neither_memory_nor_pages(log):
 
 
 def test_an_expired_reservation_is_rejected_and_the_retry_is_not(log):
-    late = log.upload(b"a", idempotency=ONCE)
+    late = log.upload(b"a", idempotency=IDEMPOTENCY)
     log.now_ms += 1000
 
     assert log(late) == log(ExtendReservation(late.reference.object, 1, 1000)) == ReservationLost()
-    assert log(log.upload(b"a", idempotency=ONCE)).created
+    assert log(log.upload(b"a", idempotency=IDEMPOTENCY)).created
 
 
 def test_a_reserved_object_can_be_used_only_once(log):

@@ -119,20 +119,23 @@ def test_slow_dns_for_dead_members_does_not_block_other_peers(
     loop: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There are more dead members than the loop has resolver threads."""
-    there, system = threading.Event(), socket.getaddrinfo
+    unblocked, getaddrinfo = threading.Event(), socket.getaddrinfo
 
-    def lookup(host: str, *arguments: Any, **more: Any) -> Any:
+    def lookup(host: str, *arguments: Any, **options: Any) -> Any:
         if host != "localhost":
-            there.wait(60)
+            unblocked.wait(60)
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return system(host, *arguments, **more)
+        return getaddrinfo(host, *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
 
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
             port = n2.transport.address[1]
-            dead = [Member(f"gone{at}", f"gone{at}.test:1", f"http://gone{at}") for at in range(40)]
+            dead = [
+                Member(f"gone{number}", f"gone{number}.test:1", f"http://gone{number}")
+                for number in range(40)
+            ]
             members = [n1.member, *dead, Member("n2", f"localhost:{port}", "http://n2")]
             introduce(n1, n2, dial=False)
             n1.transport.set_members(members)
@@ -141,7 +144,7 @@ def test_slow_dns_for_dead_members_does_not_block_other_peers(
     try:
         run(loop, main())
     finally:
-        there.set()
+        unblocked.set()
 
 
 def test_an_inbound_connection_wakes_the_dialer(loop: str) -> None:
@@ -299,12 +302,12 @@ def test_frames_use_the_newest_format_that_both_ends_support(loop: str) -> None:
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
             introduce(n1, n2, dial=False)
-            for form in range(1, FORM + 1):
-                peer = await (await BarePeer.call(n1)).shake_hands("n2", n1, frame_form=form)
-                peer.writer.write(peer.frame(b"\x01" + _echo(form)))
-                await until(lambda count=form: len(n1.messages) == count)
+            for frame_form in range(1, FORM + 1):
+                peer = await (await BarePeer.call(n1)).shake_hands("n2", n1, frame_form=frame_form)
+                peer.writer.write(peer.frame(b"\x01" + _echo(frame_form)))
+                await until(lambda count=frame_form: len(n1.messages) == count)
                 peer.close()
-            assert n1.messages == [("n2", Echo(1, form)) for form in range(1, FORM + 1)]
+            assert n1.messages == [("n2", Echo(1, frame_form)) for frame_form in range(1, FORM + 1)]
 
     run(loop, main())
 
@@ -438,11 +441,11 @@ def test_an_exception_in_the_with_block_propagates_unchanged(loop: str) -> None:
     ("address", "endpoint"),
     [("h:1", ("h", 1)), ("[::1]:8401", ("::1", 8401)), ("10.0.0.1:65535", ("10.0.0.1", 65535))],
 )
-def test_split_address(loop: str, address: str, endpoint: tuple[str, int]) -> None:
+def test_addresses_are_split_into_host_and_port(loop: str, address: str, endpoint: tuple[str, int]) -> None:
     assert split_address(address) == endpoint
-    for broken in ("h", ":1", "h:", "h:x", "h:65536", "h:-1", ""):
+    for malformed in ("h", ":1", "h:", "h:x", "h:65536", "h:-1", ""):
         with pytest.raises(ConfigError, match="HOST:PORT"):
-            split_address(broken)
+            split_address(malformed)
 
 
 def test_three_ports_form_one_cluster(loop: str) -> None:

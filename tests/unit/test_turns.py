@@ -10,7 +10,7 @@ from raftkv.api.scheduler import ROUND_S, Scheduler
 
 
 @dataclass
-class World:
+class SimulatedLoop:
     """A simulated loop with the clock `now`. Scheduled callbacks run in `run_until_idle`.
 
     `busy_caller` sends short requests continuously.
@@ -20,11 +20,11 @@ class World:
     shared: bool = True
     busy_caller: str | None = None
     due: list[tuple[float, Callable[[], None]]] = field(default_factory=list)
-    done: list[tuple[str, float]] = field(default_factory=list)
+    finished: list[tuple[str, float]] = field(default_factory=list)
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.turns = Scheduler(
+        self.scheduler = Scheduler(
             lambda: self.shared,
             lambda: self.busy_caller,
             clock=lambda: self.now,
@@ -32,11 +32,11 @@ class World:
             later=lambda seconds, callback: self.due.append((self.now + seconds, callback)),
         )
 
-    def submit(self, caller: str, takes_s: float) -> asyncio.Task[None]:
+    def submit(self, caller: str, duration_s: float) -> asyncio.Task[None]:
         async def work() -> None:
-            await self.turns.take(caller)
-            self.done.append((caller, self.now))
-            self.now += takes_s
+            await self.scheduler.take(caller)
+            self.finished.append((caller, self.now))
+            self.now += duration_s
 
         self.tasks.append(asyncio.get_running_loop().create_task(work()))
         return self.tasks[-1]
@@ -48,62 +48,64 @@ class World:
             if not self.due:
                 return
             self.due.sort(key=lambda entry: entry[0])
-            at, callback = self.due.pop(0)
-            self.now = max(self.now, at)
+            time_s, callback = self.due.pop(0)
+            self.now = max(self.now, time_s)
             callback()
 
 
 async def test_long_requests_leave_half_of_the_time_to_others() -> None:
-    world = World()
+    loop = SimulatedLoop()
     for _ in range(5):
-        world.submit("a", 0.02)
-    await world.run_until_idle()
-    assert [round(at, 3) for _, at in world.done] == [round(n * 0.04, 3) for n in range(5)]
+        loop.submit("a", 0.02)
+    await loop.run_until_idle()
+    assert [round(time_s, 3) for _, time_s in loop.finished] == [round(n * 0.04, 3) for n in range(5)]
 
 
 async def test_a_single_caller_is_not_throttled() -> None:
-    world = World(shared=False)
+    loop = SimulatedLoop(shared=False)
     for _ in range(5):
-        world.submit("a", 0.02)
-    await world.run_until_idle()
-    assert [round(at, 3) for _, at in world.done] == [round(n * 0.02, 3) for n in range(5)]
+        loop.submit("a", 0.02)
+    await loop.run_until_idle()
+    assert [round(time_s, 3) for _, time_s in loop.finished] == [round(n * 0.02, 3) for n in range(5)]
 
 
 async def test_back_to_back_requests_leave_time_for_others() -> None:
     """The caller pauses for three times its run time, even though nothing is queued in between."""
     for busy_caller, pause in (("b", 0.06), ("a", 0.0), (None, 0.0)):
-        world = World(busy_caller=busy_caller)
+        loop = SimulatedLoop(busy_caller=busy_caller)
         for _ in range(3):
-            world.submit("a", 0.02)
-            await world.run_until_idle()
-        assert [round(at, 3) for _, at in world.done] == [round(n * (0.02 + pause), 3) for n in range(3)]
+            loop.submit("a", 0.02)
+            await loop.run_until_idle()
+        assert [round(time_s, 3) for _, time_s in loop.finished] == [
+            round(n * (0.02 + pause), 3) for n in range(3)
+        ]
 
 
 async def test_a_write_is_charged_for_its_apply_time() -> None:
-    world = World(busy_caller="b")
-    world.turns.spent("a", 0.01)
-    world.submit("a", 0)
-    world.submit("c", 0)
-    await world.run_until_idle()
-    assert [(caller, round(at, 3)) for caller, at in world.done] == [("c", 0), ("a", 0.03)]
+    loop = SimulatedLoop(busy_caller="b")
+    loop.scheduler.spent("a", 0.01)
+    loop.submit("a", 0)
+    loop.submit("c", 0)
+    await loop.run_until_idle()
+    assert [(caller, round(time_s, 3)) for caller, time_s in loop.finished] == [("c", 0), ("a", 0.03)]
 
 
 async def test_short_requests_run_in_one_round() -> None:
-    world = World()
+    loop = SimulatedLoop()
     for number in range(10):
-        world.submit(f"{number}", ROUND_S / 20)
+        loop.submit(f"{number}", ROUND_S / 20)
     await asyncio.sleep(0)
-    assert len(world.done) == 10
+    assert len(loop.finished) == 10
 
 
 async def test_callers_take_turns() -> None:
-    world = World()
+    loop = SimulatedLoop()
     for _ in range(4):
-        world.submit("greedy", 0.02)
+        loop.submit("greedy", 0.02)
     for _ in range(2):
-        world.submit("modest", 0.02)
-    await world.run_until_idle()
-    assert [caller for caller, _ in world.done] == [
+        loop.submit("modest", 0.02)
+    await loop.run_until_idle()
+    assert [caller for caller, _ in loop.finished] == [
         "greedy",
         "greedy",
         "modest",
@@ -114,36 +116,36 @@ async def test_callers_take_turns() -> None:
 
 
 async def test_a_cancelled_caller_does_not_block_others() -> None:
-    world = World()
-    _, second, third = (world.submit("a", 0.02) for _ in range(3))
+    loop = SimulatedLoop()
+    _, second, third = (loop.submit("a", 0.02) for _ in range(3))
     await asyncio.sleep(0)
     for _ in range(2):  # The first caller's turn ends and the second's begins.
-        world.due.pop(0)[1]()
+        loop.due.pop(0)[1]()
     second.cancel()
-    await world.run_until_idle()
+    await loop.run_until_idle()
     assert second.cancelled()
     assert third.done()
 
 
 async def test_writes_that_are_expensive_to_apply_run_one_at_a_time() -> None:
     """These writes are cheap to submit, but expensive once they are in the log."""
-    world = World(shared=False)
+    loop = SimulatedLoop(shared=False)
 
     async def write(caller: str) -> None:
-        await world.turns.take(caller)
-        world.turns.keep(0.01)
-        world.done.append((caller, world.now))
+        await loop.scheduler.take(caller)
+        loop.scheduler.keep(0.01)
+        loop.finished.append((caller, loop.now))
 
     for caller in ("a", "a", "a", "b"):
-        world.tasks.append(asyncio.get_running_loop().create_task(write(caller)))
-    await world.run_until_idle()
-    assert [(caller, round(at, 3)) for caller, at in world.done] == [
+        loop.tasks.append(asyncio.get_running_loop().create_task(write(caller)))
+    await loop.run_until_idle()
+    assert [(caller, round(time_s, 3)) for caller, time_s in loop.finished] == [
         ("a", 0.0),
         ("a", 0.02),
         ("b", 0.04),
         ("a", 0.06),
     ]
-    world.now = 0.07  # No caller is waiting, so no turn is scheduled.
-    world.submit("c", 0.0)
-    await world.run_until_idle()
-    assert world.done[-1] == ("c", 0.08)
+    loop.now = 0.07  # No caller is waiting, so no turn is scheduled.
+    loop.submit("c", 0.0)
+    await loop.run_until_idle()
+    assert loop.finished[-1] == ("c", 0.08)

@@ -32,7 +32,7 @@ from raftkv.wire.parsing import (
 )
 from raftkv.wire.responses import Response, fields_of
 
-LIMITS_IN_FORCE = Limits()
+DEFAULT_LIMITS = Limits()
 keys = st.text(min_size=1, max_size=200).filter(lambda key: not any("\ud800" <= c <= "\udfff" for c in key))
 
 
@@ -40,17 +40,17 @@ keys = st.text(min_size=1, max_size=200).filter(lambda key: not any("\ud800" <= 
 def test_every_key_round_trips_through_a_path(key: str, slashes_encoded: bool) -> None:
     raw = quote(key, safe="" if slashes_encoded else "/").encode()
     path, query = split_target(b"/v1/kv/" + raw + b"?format=json")
-    found = match("GET", path, [])
+    matched = match("GET", path, [])
     assert (path, query) == (KEY_PREFIX + raw, b"format=json")
-    assert found.rest is not None
-    assert decoded(found.rest, "path") == key.encode()
+    assert matched.rest is not None
+    assert decoded(matched.rest, "path") == key.encode()
 
 
 @given(keys)
 def test_every_key_round_trips_through_a_query(key: str) -> None:
     allowed = {"key": Parameter("key", "key", "")}
     for encoded in (quote(key, safe=""), quote(key, safe="").replace("%20", "+")):
-        assert parse_query(b"key=" + encoded.encode(), allowed, LIMITS_IN_FORCE) == {"key": key.encode()}
+        assert parse_query(b"key=" + encoded.encode(), allowed, DEFAULT_LIMITS) == {"key": key.encode()}
 
 
 @given(st.binary(max_size=60))
@@ -66,27 +66,27 @@ def test_decoding_accepts_only_utf_8(raw: bytes) -> None:
 
 
 @given(st.binary(max_size=80))
-def test_a_target_of_any_bytes_is_parsed_or_refused(target: bytes) -> None:
+def test_a_target_of_any_bytes_is_parsed_or_rejected(target: bytes) -> None:
     try:
         path, query = split_target(target)
         match("GET", path, [])
         decoded(path, "path")
-        parse_query(query, {}, LIMITS_IN_FORCE)
+        parse_query(query, {}, DEFAULT_LIMITS)
     except RaftkvError:
         pass
 
 
 @given(st.binary(max_size=120))
-def test_a_line_or_a_transaction_of_any_bytes_is_parsed_or_refused(body: bytes) -> None:
+def test_a_line_or_a_transaction_of_any_bytes_is_parsed_or_rejected(body: bytes) -> None:
     for parse in (parse_line, parse_transaction):
         with contextlib.suppress(RaftkvError):
-            parse(body, LIMITS_IN_FORCE)
+            parse(body, DEFAULT_LIMITS)
 
 
 @given(
     st.lists(st.tuples(st.sampled_from(["if-match", "ACCEPT", "X-Other", "Expect"]), st.binary(max_size=20)))
 )
-def test_headers_of_any_bytes_are_parsed_or_refused(pairs: list[tuple[str, bytes]]) -> None:
+def test_headers_of_any_bytes_are_parsed_or_rejected(pairs: list[tuple[str, bytes]]) -> None:
     try:
         headers = collect_headers([(name.encode(), value) for name, value in pairs])
         write_conditions(headers, {})
@@ -109,7 +109,7 @@ def test_a_plus_is_a_space_in_a_query_only() -> None:
         ('""', [(False, "")]),
     ],
 )
-def test_entity_tags(value: str, tags: list[tuple[bool, str]]) -> None:
+def test_entity_tags_are_parsed(value: str, tags: list[tuple[bool, str]]) -> None:
     assert entity_tags("If-Match", value) == tags
 
 
@@ -133,24 +133,24 @@ def test_a_malformed_entity_tag_list_is_rejected(value: str) -> None:
         ({"If-Match": '"5", "6", "5"'}, {}, Condition(None, None), (5, 6)),
     ],
 )
-def test_write_conditions(
+def test_write_conditions_are_parsed(
     headers: dict[str, str], query: dict[str, int], condition: Condition | None, revisions: tuple[int, ...]
 ) -> None:
-    found = write_conditions(headers, query)
-    assert (found.condition, found.revisions) == (condition, revisions)
+    conditions = write_conditions(headers, query)
+    assert (conditions.condition, conditions.revisions) == (condition, revisions)
 
 
 @pytest.mark.parametrize(
     "sent", [None, "application/x-www-form-urlencoded", "Application/X-WWW-Form-URLEncoded; a=b"]
 )
 def test_curls_default_form_content_type_is_ignored(sent: str | None) -> None:
-    assert stored_content_type(sent, "header", LIMITS_IN_FORCE) == "application/octet-stream"
+    assert stored_content_type(sent, "header", DEFAULT_LIMITS) == "application/octet-stream"
 
 
 @pytest.mark.parametrize("sent", ["a", "a/", "/b", "a/b\r\nX: y", "a b/c", "a/b; c=é", "a/b\0"])
 def test_an_invalid_content_type_is_never_stored(sent: str) -> None:
     with pytest.raises(BadRequest):
-        stored_content_type(sent, "header", LIMITS_IN_FORCE)
+        stored_content_type(sent, "header", DEFAULT_LIMITS)
 
 
 def test_response_headers() -> None:
@@ -166,7 +166,7 @@ def test_response_headers() -> None:
 
 
 def test_a_json_document_is_stored_verbatim() -> None:
-    line = parse_line(b'{"key": "a", "json": {"x":  [1.50, 2]}}', LIMITS_IN_FORCE)
+    line = parse_line(b'{"key": "a", "json": {"x":  [1.50, 2]}}', DEFAULT_LIMITS)
     assert line.operation == Put(b"a", b'{"x":  [1.50, 2]}', "application/json")
 
 
@@ -178,19 +178,19 @@ def test_lines_are_the_same_however_the_body_is_split(parts: list[bytes], cuts: 
     body = b"\n".join(parts)
     bounds = [0, *sorted(min(cut, len(body)) for cut in cuts), len(body)]
 
-    async def pieces() -> AsyncIterator[bytes]:
+    async def chunks() -> AsyncIterator[bytes]:
         for start, end in itertools.pairwise(bounds):
             yield body[start:end]
 
-    async def found() -> list[bytes | None]:
+    async def collect_lines() -> list[bytes | None]:
         return [
             None if isinstance(line, TooLongLine) else line
-            async for lines in lines_of(pieces(), 4)
+            async for lines in lines_of(chunks(), 4)
             for line in lines
         ]
 
     expected = [None if len(part) > 4 else part for part in parts if part.strip() or len(part) > 4]
-    assert asyncio.run(found()) == expected
+    assert asyncio.run(collect_lines()) == expected
 
 
 @given(st.lists(st.integers(0, 400_000), max_size=20), st.integers(1, 4))
@@ -215,7 +215,7 @@ _members = st.sampled_from(
 )  # fmt: skip
 _one_line = st.one_of(
     st.just(_PUT),
-    st.lists(_members, min_size=1, max_size=4, unique=True).map(lambda them: b"{" + b", ".join(them) + b"}"),
+    st.lists(_members, min_size=1, max_size=4, unique=True).map(lambda m: b"{" + b", ".join(m) + b"}"),
     st.sampled_from(
         [
             b"{", b"}", b"{}", b"[]", b"1", b"null", b'{"key": "a"', b'"value": "b"}', _PUT + _PUT,
@@ -229,22 +229,22 @@ _one_line = st.one_of(
 
 @given(st.lists(_one_line, min_size=1, max_size=6))
 def test_parsing_lines_in_bulk_equals_parsing_them_individually(lines: list[bytes]) -> None:
-    def alone(line: bytes) -> object:
+    def parse_one(line: bytes) -> object:
         try:
-            return parse_line(line, LIMITS_IN_FORCE)
+            return parse_line(line, DEFAULT_LIMITS)
         except RaftkvError as error:
             return (type(error), str(error))
 
-    together = [
+    in_bulk = [
         (type(line), str(line)) if isinstance(line, RaftkvError) else line
-        for line in parse_lines(lines, LIMITS_IN_FORCE)
+        for line in parse_lines(lines, DEFAULT_LIMITS)
     ]
-    assert together == [alone(line) for line in lines]
+    assert in_bulk == [parse_one(line) for line in lines]
 
 
 def test_plain_puts_are_decoded_in_one_call(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.rest.bodies.parse_line", None)
-    assert parse_lines([_PUT] * 3, LIMITS_IN_FORCE) == [Line(Put(b"a", b"1"))] * 3
+    assert parse_lines([_PUT] * 3, DEFAULT_LIMITS) == [Line(Put(b"a", b"1"))] * 3
 
 
 def test_the_limits_table_and_the_defaults_agree() -> None:
