@@ -431,7 +431,7 @@ class Connection(ClientSocket):
         return 0
 
     def _add_request(self, line: re.Match[bytes], head: Head) -> Request:
-        """Adds a call whose route is not known yet."""
+        """Adds a request whose route is not known yet."""
         server = self.server
         request_id = head.request_id or server.new_request_id()
         pipeline = self._pipeline
@@ -512,7 +512,7 @@ class Connection(ClientSocket):
     def responded(self, request: Request) -> None:
         requests = self.unanswered
         if self.state is TAKING or self._flushing or not requests or requests[0].response is None:
-            return  # earlier calls come first, or the caller will flush
+            return  # earlier requests come first, or the caller will flush
         if len(requests) == 1:
             self.flush()
         else:
@@ -567,7 +567,8 @@ class Connection(ClientSocket):
         return self.server.closing or (self._client_ended and not self._unparsed)
 
     def _run_deferred(self, request: Request) -> Response | None:
-        """Runs the step that was deferred until this call is first in line. Returns the response, if any."""
+        """Runs the step that was deferred until this request is first in line. Returns the response, if
+        any."""
         step, request.deferred = request.deferred, None
         if step is not None:
             self._flushing = True
@@ -619,8 +620,8 @@ class Connection(ClientSocket):
                 self.abort()
         finally:
             body.release()
-            # An error's traceback refers to the call, and the garbage collector skips calls. If the call kept
-            # its error as well, both would stay in memory.
+            # An error's traceback refers to the request, which the garbage collector skips. If the request
+            # kept its error as well, both would stay in memory.
             request.stream = request.head.refusal = self._task = None
 
     async def _stream(self, request: Request, response: Streamed, *, chunked: bool) -> None:

@@ -142,7 +142,7 @@ class OsDisk:
         self._path = directory
         self._kernel_sync = kernel_sync
         self._created: dict[str, os.stat_result] = {}  # the files that `lost_files` checks
-        _make_durably(directory)
+        _create_directory(directory)
         self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
 
     @property
@@ -218,10 +218,10 @@ def sync_data(descriptor: int) -> None:
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # type: ignore[attr-defined, unused-ignore]  # macOS only
 
 
-def _make_durably(directory: Path) -> None:
+def _create_directory(directory: Path) -> None:
     if directory.is_dir():
         return
-    _make_durably(directory.parent)
+    _create_directory(directory.parent)
     directory.mkdir(exist_ok=True)
     descriptor = os.open(directory.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -1,7 +1,7 @@
-"""Shows what is in a journal, and what a start would do with it. Changes nothing.
+"""Reports what a journal contains, and what recovery would do with it. Changes nothing.
 
-It uses the code of a start (`recovery.py`). It shows the sizes of values, never the values, so that you can
-send the result to others.
+It runs the same code as startup (`recovery.py`). It reports only the sizes of values, so the result is safe
+to share.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """fdatasync without a thread: the kernel syncs a file, and tells the event loop when that is done.
 
-A thread that waits for the disk must be woken, and then wakes the loop. For one client alone that is an
-eighth of a PUT. Linux's native AIO (`io_submit(2)` with IOCB_CMD_FDSYNC) does without. It reports the same
+A thread that waits for the disk must be woken, and then wakes the loop. With a single client, that is an
+eighth of a PUT. Linux's native AIO (`io_submit(2)` with IOCB_CMD_FDSYNC) needs no thread. It reports the same
 errors for an open file as fdatasync, and each of them once. io_uring could do this too, but many container
 runtimes forbid it.
 
-The kernel's own workers sync, at the priority of ordinary programs. So a node with a higher one gains nothing
-here while others keep all cores busy.
+Kernel threads do the sync, at normal priority. So a higher priority for the node does not speed it up when
+all cores are busy.
 
     struct iocb, 64 bytes            struct io_event, 32 bytes
       16  u16  opcode                   16  s64  0, or an errno below zero

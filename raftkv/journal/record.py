@@ -1,44 +1,45 @@
-"""How the journal looks on disk: segments, frames, records. PURE: bytes in, values out, and back.
+"""The journal's format on disk: segments, frames and records. PURE.
 
 All numbers are little endian; all checksums are CRC-32 (zlib's). A journal is a directory of segments,
-`NNNNNNNNNNNNNNNN.journal`, numbered in decimal without a gap. A segment is a header, then frames one behind
-the other, then the zeros it was preallocated with.
+`NNNNNNNNNNNNNNNN.journal`, numbered in decimal without a gap. A segment is a header, then consecutive
+frames, then the zeros it was preallocated with.
 
     segment header, 64 bytes
      0  8  magic               b"raftkvJ\\n"
      8  4  version             1
     12  4  flags               bit 0 ANEW: the journal starts here, older segments are superseded
-                               bit 1 ENCRYPTED: the header goes on, and the bodies of its frames are encrypted
-    16 16  journal id          drawn once for a directory; another id is a foreign segment
+                               bit 1 ENCRYPTED: the header is longer, and the bodies of its frames are
+                               encrypted
+    16 16  journal id          random, once per directory; it reveals a foreign segment
     32  8  segment number      the one in the file's name
-    40  8  first sequence      of the first frame in here
+    40  8  first sequence      of the first frame in this segment
     48  8  settled sequence    frames up to this one were on disk before the file got its name
     56  4  preallocated        in units of 512 bytes; the file is never shorter. 0: it grows as written
     60  4  checksum            of bytes 0..59. Later versions keep this layout up to here.
 
-    of an encrypted segment, 32 bytes more
+    an encrypted segment has 32 more bytes
     64  8  key's id            of the key from the settings
-    72 16  salt                drawn for this segment
+    72 16  salt                random, for each segment
     88  4  reserved            0
     92  4  checksum            of bytes 0..91
 
-    encrypted body: as `raftkv/encryption.py` draws it
+    encrypted body: in the format of `raftkv/encryption.py`
      The context is the whole header, the number is the frame's sequence. The pieces also authenticate the
-     record count u32 and the size of the records u32. A start never writes to an older segment, and a failed
+     record count u32 and the size of the records u32. Startup never writes to an older segment, and a failed
      write is never repeated, so each number is used once. Everything around the body is as in other segments,
-     and checksums are of what lies on disk: so torn frames are told from damage in the same way.
+     and checksums cover the ciphertext, so torn frames are distinguished from damage in the same way.
 
     frame: one group commit
      0  4  magic               b"RKVF"
      4  2  version             1, or 2: the body is spaced
      6  2  reserved            0
      8  8  sequence            one more than the frame before, across segments
-    16  4  body length         n, as it lies on disk
+    16  4  body length         n, as stored
     20  4  record count
     24  4  body checksum       seeded with the head's first 24 bytes, the journal id and segment number
     28  4  head checksum       of bytes 0..27, seeded with the journal id and the segment number
     32  n  body                records
-  32+n  4  end mark            b"\\nRKV": its last byte is not zero, so a write that stopped short shows
+  32+n  4  end mark            b"\\nRKV": its last byte is not zero, which reveals a truncated write
 
     spaced body: after each 255 bytes of the records one byte 0xff, but not at the end
      A sector that was never written reads as zeros. So a frame that may be torn must have none that looks
@@ -48,7 +49,7 @@ the other, then the zeros it was preallocated with.
     record: kind u8 | length u32 (of what follows) | fields
      1 ENTRY      index u64 | term u64 | payload
      2 HARD_STATE term u64 | voted u8 (0: for nobody) | candidate's name, UTF-8
-     3 TRUNCATE   index u64                          drops the entries at and behind it
+     3 TRUNCATE   index u64                          drops the entries from this index on
      4 COMMIT     index u64                          a hint: known to be committed when this was written
      5 COMPACT    index u64 | term u64 | payload     drops the entries before this one, which stays
      6 RESET      index u64 | term u64 | payload     the log is this one entry
@@ -72,7 +73,7 @@ from dataclasses import dataclass
 from raftkv.encryption import Cipher, decrypted_bytes, pieces_in
 
 VERSION = 1
-SPACED_VERSION = 2  # of a frame
+SPACED_VERSION = 2  # the version of a frame with a spaced body
 SEGMENT_MAGIC = b"raftkvJ\n"
 FRAME_MAGIC = b"RKVF"
 FRAME_END = b"\nRKV"
@@ -466,7 +467,7 @@ def decode_body(body: memoryview, record_count: int) -> Iterator[Record]:
 
 def _decode_record(kind: int, fields: memoryview) -> Record:
     try:
-        match kind:  # as drawn above
+        match kind:  # see the module docstring
             case 1:
                 return Entry(*_decode_log_entry(fields))
             case 2:

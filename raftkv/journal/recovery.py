@@ -1,10 +1,10 @@
-"""Decides what a start makes of the segments on the disk. PURE: names and bytes in, a decision out.
+"""Recovers the log from the segments on disk, at startup. PURE: it is given their names and bytes.
 
-A crash may leave a last write that is incomplete. Nobody was told that it is durable, so it can be removed.
-Any other damage may concern acknowledged writes, so it is refused. Three facts tell the two apart:
+A crash may leave a last write that is incomplete. It was never acknowledged, so it can be removed.
+Any other damage may concern acknowledged writes, so it is an error. Three facts distinguish the two:
 
 - Each frame is synced before the next one is written. So only the last frame of the last segment can be
-  incomplete, with nothing but zeros behind it.
+  incomplete, with nothing but zeros after it.
 - A disk writes a sector of 512 bytes completely or not at all, and frames go into preallocated zeros. So an
   incomplete frame lacks whole sectors or its end. A complete frame with a wrong checksum was changed later.
   (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) "Spaced body" in
@@ -12,7 +12,7 @@ Any other damage may concern acknowledged writes, so it is refused. Three facts 
 - A segment gets its name once its first frames are synced. So its header and these frames are always
   complete.
 
-A segment with the flag ANEW replaces all older ones. Every start writes one, so nothing is ever appended
+A segment with the flag ANEW replaces all older ones. Every startup writes one, so nothing is ever appended
 after what a crash left.
 """
 
@@ -59,8 +59,8 @@ _ENTRY_OVERHEAD_BYTES = 128  # the memory that an entry takes beyond its payload
 class What(Enum):
     """What is found where the next frame should begin."""
 
-    FRAME = "a whole frame with the expected sequence"
-    JUMP = "a whole frame with another sequence"
+    FRAME = "an intact frame with the expected sequence"
+    JUMP = "an intact frame with another sequence"
     NOTHING = "zeros to the end of the file"
     TORN = "a frame of which whole sectors, or its end, were never written"
     DAMAGE = "bytes that no interrupted write leaves behind"
@@ -68,12 +68,12 @@ class What(Enum):
 
 class Where(Enum):
     SETTLED = "among the frames that were on disk before the segment got its name"
-    SEALED = "behind those, in a segment that has a successor"
-    TAIL = "behind those, in the last segment"
+    SEALED = "after those, in a segment that has a successor"
+    TAIL = "after those, in the last segment"
 
 
 class Action(Enum):
-    TAKE = "take the frame and look behind it"
+    TAKE = "take the frame and continue after it"
     END = "the segment ends here"
     CUT = "leave the torn frame out: it was never acknowledged"
     REFUSE = "stop: something that may have been acknowledged can't be read"
@@ -212,7 +212,7 @@ def damaged(name: str, offset: int, reason: str, *, newer: bool = False) -> Jour
     return JournalDamaged(f"the journal is damaged: {name} at byte {offset}: {reason}. {advice}")
 
 
-# --- which segments count ------------------------------------------------------------------------------
+# --- the live segments ---------------------------------------------------------------------------------
 
 
 def _chain(numbers: Sequence[int], read: Callable[[str, int], bytes]) -> list[SegmentHeader]:
@@ -338,7 +338,7 @@ def classify(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple
         return What.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
     if end > len(data) or used < end or _has_blank_sector(data, at, end):
         return What.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head
-    return What.DAMAGE, f"frame {expected} is all there and does not match its checksum", head
+    return What.DAMAGE, f"frame {expected} is complete, but does not match its checksum", head
 
 
 def _classify_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[What, str]:
@@ -376,7 +376,7 @@ def _find_frame(data: bytes, start: int, seed: int) -> int | None:
 
 
 class Replay:
-    """The log and the hard state as the records make them, in order.
+    """The log and the hard state that result from applying the records in order.
 
     Compaction deletes whole old segments, so the oldest one left may open (CARRY) after entries that are
     gone. `_present_from` is the first index whose entry was read. Later records must compact, truncate or
@@ -400,9 +400,7 @@ class Replay:
         for number, record in enumerate(frame_info.records):
             try:
                 if isinstance(record, Carry) != (opens and number == 0):
-                    raise Unreadable(
-                        "a state to carry over stands where none belongs, or lacks where one does"
-                    )
+                    raise Unreadable("a state to carry over is missing or misplaced")
                 self.apply(record)
             except Unreadable as error:
                 raise damaged(frame_info.segment, frame_info.offset, f"record {number}: {error}") from error
@@ -529,7 +527,7 @@ class Replay:
                 carry.base and carry.next_index,
             )
             if ours != theirs:
-                raise Unreadable(f"the segments before end with {ours}, this one goes on from {theirs}")
+                raise Unreadable(f"the segments before end with {ours}, this one continues from {theirs}")
             return
         self.term, self.voted_for, self.commit_index = carry.term, carry.voted_for, carry.commit_index
         self._base = carry.base

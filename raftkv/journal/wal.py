@@ -1,23 +1,23 @@
-"""The write-ahead log: Raft's log, term and vote in memory, and their way to the disk.
+"""The write-ahead log: holds Raft's log, term and vote in memory, and makes them durable.
 
 Everything in `Wal` runs on the event loop, except `write`. Records that arrive while a batch is being written
 form the next batch:
 
-    staged on the loop ──cut()──> Batch ──write() on a worker──> disk ──synced() on the loop──> durable
+    staged on the loop ──cut()──> Batch ──write() in a thread──> disk ──synced() on the loop──> durable
 
 `begin_write` does the work of `write` for most batches: it leaves the waiting to the kernel.
 
 Invariants:
 - Durability is counted in *positions*, which grow by one with each record. Raft's indexes can't be used for
-  it, because they are used again after a truncation.
+  it, because they are reused after a truncation.
 - One batch is written at a time, as one frame.
 - After a crash, everything that `synced` reported is there. Of the rest, there may be a prefix of whole
   batches.
 - After a failed `write` nothing more is written.
 
-A start can't trust what it reads: after a failed sync, the page cache may differ from the disk. So every
-start writes its log again into a new segment and syncs it. A mark for a clean stop could avoid this, but it
-would add a second way to start. Only the end of a long log is copied; the rest becomes a snapshot
+Startup can't trust what it reads: after a failed sync, the page cache may differ from the disk. So every
+startup rewrites the log into a new segment and syncs it. A clean-shutdown marker could avoid this, but it
+would add a second recovery path. Only the end of a long log is copied; the rest becomes a snapshot
 (`recovery.Overflow`).
 
 The log in memory can be shorter than the one on disk: `evict` forgets applied entries that no snapshot covers
@@ -60,9 +60,9 @@ from raftkv.journal.writer import Group, Writer, journal_failure
 
 SEGMENT_BYTES_MAX = 16 * 1024 * 1024
 IMAGE_FRAME_BYTES = 1024 * 1024  # the frame size when startup rewrites the log; fast to encode
-AT_ONCE_BYTES_MAX = 64 * 1024  # the largest frame written on the loop, in about 50 µs
+INLINE_BYTES_MAX = 64 * 1024  # the largest frame written on the loop, in about 50 µs
 _PLACEHOLDER = b"\x01"  # a no-op; the first entry of a compacted log stands for its index and term only
-RELEASED_AT_ONCE = 1000  # entries freed before yielding to other threads: about 50 µs
+RELEASED_PER_STEP = 1000  # entries freed before yielding to other threads: about 50 µs
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class Batch:
     cut_below: int | None  # the lowest index at which this batch truncates the log
     last_index: int  # of this batch's entries, or 0 if it has none
     first_index: int  # where the log starts once this is durable
-    released: list[list[LogEntry]]  # dropped from memory; freed on the worker, a few at a time
+    released: list[list[LogEntry]]  # dropped from memory; freed in the thread, a few at a time
 
 
 class Wal:
@@ -250,7 +250,7 @@ class Wal:
         self._evicted_base = self._evicted_base or self.entries[0]
         self._record_terms(at)
         self._bytes_before = self._ends[at - 1]
-        # Copy the entries that stay. They are far fewer than the dropped ones, which the worker frees.
+        # Copy the entries that stay. They are far fewer than the dropped ones, which the thread frees.
         self._released.append(self.entries)
         self.entries, self._positions, self._ends = self.entries[at:], self._positions[at:], self._ends[at:]
 
@@ -353,7 +353,7 @@ class Wal:
         return batch
 
     def write(self, batch: Batch) -> None:
-        """Runs on a worker thread. The batch is on disk when this returns. After JournalFailed or DiskFull
+        """Runs on an executor thread. The batch is on disk when this returns. After JournalFailed or DiskFull
         the process must stop, because this journal accepts nothing more."""
         writer = self._writer
         if writer.can_delete(self._durable_first_index):
@@ -363,14 +363,14 @@ class Wal:
         self._note_written(batch)
         for entries in batch.released:
             while entries:
-                del entries[-RELEASED_AT_ONCE:]
+                del entries[-RELEASED_PER_STEP:]
 
     def begin_write(self, batch: Batch, done: Callable[[JournalFailed | None], None]) -> bool:
         """Starts writing a small batch on the loop, without blocking. `done` is called with None once the
         batch is durable, or with the error. Returns False if the caller must use `write` instead."""
         if (
             batch.group is None
-            or batch.group.frame_bytes > AT_ONCE_BYTES_MAX
+            or batch.group.frame_bytes > INLINE_BYTES_MAX
             or batch.released
             or self._writer.can_delete(self._durable_first_index)
         ):
@@ -430,7 +430,7 @@ class Wal:
         self._writer.close()
         self._disk.close()
 
-    # --- inside --------------------------------------------------------------------------------------------
+    # --- bookkeeping ---------------------------------------------------------------------------------------
 
     @property
     def _base(self) -> LogEntry | None:
@@ -474,7 +474,7 @@ class Wal:
         return Group(self._parts, self._record_count)
 
     def _copy_statistics(self) -> None:
-        """Copies the worker's statistics for the loop. The worker must be idle."""
+        """Copies the writer's statistics for the loop. The writer must be idle."""
         writer = self._writer
         self._deletable = writer.can_delete(self._durable_first_index)
         self.segments = len(writer.segments)

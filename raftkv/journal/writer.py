@@ -1,6 +1,6 @@
-"""The journal's way to the disk: writes segments. It blocks, on a worker thread, except for `begin_append`.
+"""Writes the journal's segments. Except for `begin_append`, it blocks, and runs on an executor thread.
 
-The order makes it safe:
+The order of operations makes it crash-safe:
 - A new segment has an unfinished name at first. It is filled with its first frames, synced and renamed, and
   the directory is synced. Only then does anything in it count.
 - Each frame is synced before the next one is written.

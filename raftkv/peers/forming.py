@@ -5,7 +5,7 @@ a late starter could then found a second cluster beside the first. The member wi
 coordinates:
 
     coordinator                                              every other member, while it is empty
-      once connected to the peer:  Ask(round)          ─►
+      once connected to the peer:  Probe(round)        ─►
                                                        ◄─    Ready(round)
       with a Ready from every member, each for its
       current connection: picks a cluster ID, Persist
@@ -59,7 +59,7 @@ class Probe(_Control, frozen=True, tag="a"):
 
 
 class Ready(_Control, frozen=True, tag="r"):
-    """The response to Ask from a member that is empty. It repeats the `round`."""
+    """The response to Probe from a member that is empty. It repeats the `round`."""
 
     round: str
 
@@ -279,7 +279,7 @@ class Forming:
         return self._send_ready()
 
     def _send_ready(self) -> tuple[Action, ...]:
-        """Responds only while this node is empty and is connected to the same instance that asked."""
+        """Responds only while this node is empty and is connected to the same instance that probed it."""
         connected = self._connected.get(self.coordinator)
         if self._membership is not None or self._pending_probe is None or connected is None:
             return ()
@@ -334,7 +334,7 @@ class Forming:
         if name not in self._connected:
             return f"{name}: {problem(name) or 'not connected'}"
         if name in self._formed_peers:
-            return f"{name}: has formed a cluster already, and should name this node's place in it"
+            return f"{name}: has formed a cluster already, and should send this node its membership"
         if self.coordinator == self._identity.name and name not in self._ready:
             return f"{name}: has not connected back to this node yet"
         return ""

@@ -191,7 +191,7 @@ class Engine:
             return
         try:
             act()
-        except Exception as error:  # noqa: BLE001 an engine that has raised must not continue
+        except Exception as error:  # noqa: BLE001 (an engine that has raised must not continue)
             self.fail(error)
         else:
             self._advance()
@@ -368,7 +368,7 @@ class Engine:
             elif core.commit_due:
                 core.broadcast_commit()
             self._start_sync()
-        except Exception as error:  # noqa: BLE001 as in `handle`
+        except Exception as error:  # noqa: BLE001 (as in `handle`)
             self.fail(error)
 
     def _on_tick(self) -> None:

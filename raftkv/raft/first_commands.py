@@ -2,8 +2,8 @@
 
 The first one sets the history's window, the leader's clock and the cluster's level. If the state was restored
 from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/history.py`), and every lease
-that holds a lock or waits for one is revoked. The restore may have taken back the release of that lock, and a
-former holder must not get it back. No linearizable read is served until the adoption is applied.
+that holds a lock or waits for one is revoked. The restore may have rolled back the release of that lock, and
+a former holder must not get it back. No linearizable read is served until the adoption is applied.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
 from raftkv.raft.protocol import WITH_LOGGED_LEASES
 
-REVOKED_AT_ONCE: Final = 100_000  # leases in one entry, which then has 2 MB
+REVOKED_PER_ENTRY: Final = 100_000  # leases in one entry, which then has 2 MB
 
 
 class FirstCommands:
@@ -49,8 +49,8 @@ class FirstCommands:
         adopt = Adopt(self._cluster, machine.history.adoption_ms(machine.revision, time_ms))
         leases = filter(None, map(machine.leases.get, self._locked_leases))
         commands: list[Command] = [adopt, *(EndLease(lease.id, granted=lease.granted) for lease in leases)]
-        for at in range(0, len(commands), REVOKED_AT_ONCE):
-            yield commands[at : at + REVOKED_AT_ONCE]
+        for at in range(0, len(commands), REVOKED_PER_ENTRY):
+            yield commands[at : at + REVOKED_PER_ENTRY]
 
     def _is_restored(self) -> bool:
         return self._machine().open_history.cluster not in ("", self._cluster)

@@ -3,7 +3,7 @@
 The leader sends no results back. It puts a `Forwarded` marker in front of the commands in its log entry, and
 the follower finds the results when it applies that entry itself. So the log decides the fate of every write:
 
-    the follower applies its marker                 applied; the result is right behind the marker
+    the follower applies its marker                 applied; the result follows the marker
     the leader rejects it                           not applied
     the follower applies an entry of a later term   not applied, because terms in a log never decrease
     its deadline passes, or a snapshot skips ahead  unknown

@@ -23,7 +23,7 @@ def verified_commit_index(message: AppendEntries, verified_index: int) -> int:
 
 
 def matching_commit_index(raft: PySyncObjAdapter, message: Commit) -> int:
-    """Returns the leader's commit index if our log has that very entry, and otherwise 0."""
+    """Returns the leader's commit index if our log has exactly that entry, and otherwise 0."""
     return message.index if raft.term_at(message.index) == message.index_term else 0
 
 

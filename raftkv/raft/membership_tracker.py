@@ -46,7 +46,7 @@ class MembershipTracker(PySyncObjAdapter):
     def membership_at(self, index: int) -> Membership:
         """Returns the membership that was in effect at `index`, which must not precede `last_applied`."""
         newest_at, newest = self.configurations[-1]
-        if newest_at <= index:  # every forwarded write asks
+        if newest_at <= index:  # the common case, once per forwarded write
             return newest
         return next(membership for at, membership in reversed(self.configurations) if at <= index)
 

@@ -93,8 +93,9 @@ class AppendReply(_Message, frozen=True, tag="ar"):
 class Commit(_Message, frozen=True, tag="co"):
     """The leader's log is committed up to `index`, whose entry has `index_term`.
 
-    A follower with that very entry has the leader's log up to it (Log Matching, Raft §5.3) and commits; any
-    other ignores the message. There is no response, because the next AppendEntries repeats the commit index.
+    A follower with exactly that entry has the leader's log up to it (Log Matching, Raft §5.3) and commits;
+    any other ignores the message. There is no response, because the next AppendEntries repeats the commit
+    index.
     """
 
     term: Number
