@@ -589,8 +589,8 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
 async def test_a_long_list_is_built_as_the_client_reads(node: Node) -> None:
     """An unread list uses no CPU time, and all the data that it retains is accounted for."""
     keys = [f"{number}" for number in range(8)]
-    for number, header_case in enumerate(keys):
-        node.consensus.machine.apply(number + 1, 0, Put(header_case.encode(), b"v" * 1_000_000))
+    for number, key in enumerate(keys):
+        node.consensus.machine.apply(number + 1, 0, Put(key.encode(), b"v" * 1_000_000))
     with socket.socket() as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
         client.setblocking(False)

@@ -21,12 +21,12 @@ from tests.contract.plain import Http, request
 from tests.unit.snapshot_samples import a_machine, publish
 
 
-async def made(node: Node) -> str:
+async def create_snapshot(node: Node) -> str:
     await node.consensus.snapshots.create()
     return (await node.consensus.snapshots.listed())[-1].manifest.id
 
 
-async def ended(http: Http, location: str) -> dict[str, object]:
+async def wait_for_operation(http: Http, location: str) -> dict[str, object]:
     async with asyncio.timeout(60):
         while (operation := (await http("GET", location)).json)["state"] == "running":
             pass
@@ -34,7 +34,7 @@ async def ended(http: Http, location: str) -> dict[str, object]:
 
 
 async def test_getting_a_snapshot_returns_its_manifest(node: Node) -> None:
-    name = await made(node)
+    name = await create_snapshot(node)
     body = (await node.http("GET", f"/v1/snapshots/{name}")).json
     assert (body["id"], body["chunks"], body["members"]) == (name, 0, [])
     assert {"cluster", "index", "term", "revision", "time", "bytes", "sha256", "raw_bytes"} <= body.keys()
@@ -47,25 +47,25 @@ async def test_a_missing_snapshot_returns_404_immediately(node: Node) -> None:
 
 
 async def test_a_deleted_snapshot_is_gone(node: Node) -> None:
-    name = await made(node)
+    name = await create_snapshot(node)
     assert (await node.http("DELETE", f"/v1/snapshots/{name}")).json == {"deleted": name}
     assert (await node.http("GET", "/v1/snapshots")).json == {"snapshots": []}
 
 
 async def test_verification_is_an_operation(node: Node) -> None:
-    name = await made(node)
+    name = await create_snapshot(node)
     started = await node.http("POST", f"/v1/snapshots/{name}/verify")
     assert started.status == 202
-    operation = await ended(node.http, started.headers["location"])
+    operation = await wait_for_operation(node.http, started.headers["location"])
     assert operation["state"] == "done"
     assert operation["result"]["verified"]  # type: ignore[index]
 
-    async def rotten(name: str) -> None:
+    async def raise_damaged(name: str) -> None:
         raise SnapshotDamaged("chunk 2 is rotten")
 
-    node.consensus.snapshots.verify = rotten  # type: ignore[method-assign, assignment]
+    node.consensus.snapshots.verify = raise_damaged  # type: ignore[method-assign, assignment]
     started = await node.http("POST", f"/v1/snapshots/{name}/verify")
-    operation = await ended(node.http, started.headers["location"])
+    operation = await wait_for_operation(node.http, started.headers["location"])
     assert (operation["state"], operation["detail"]) == ("failed", "chunk 2 is rotten")
 
 
@@ -78,29 +78,29 @@ async def test_with_a_shared_store_a_follower_forwards_snapshot_requests(node: N
     assert (await node.http("POST", "/v1/snapshots")).json["code"] == "no_leader"
 
 
-async def test_with_a_shared_store_the_operation_is_found_on_the_leader_by_its_url(node: Node) -> None:
+async def test_with_a_shared_store_the_operation_url_points_to_the_leader(node: Node) -> None:
     node.consensus.snapshots.publishes = True
     started = await node.http("POST", "/v1/snapshots")
     assert started.headers["location"].startswith("http://127.0.0.1:8400/v1/operations/snapshot-")
 
 
 async def test_an_unavailable_store_returns_503_with_the_cause(node: Node) -> None:
-    async def away() -> None:
+    async def raise_unavailable() -> None:
         raise StoreUnavailable("pool raftkv is full: make room", reason="full")
 
-    node.consensus.snapshots.listed = away  # type: ignore[method-assign, assignment]
+    node.consensus.snapshots.listed = raise_unavailable  # type: ignore[method-assign, assignment]
     response = await node.http("GET", "/v1/snapshots")
     assert (response.status, response.json["code"]) == (503, "store_unavailable")
     assert response.json["detail"] == "pool raftkv is full: make room"
     assert response.json["retryable"]
 
 
-# --- its bytes -------------------------------------------------------------------------------------------
+# --- Downloads -------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def stored(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manifest:
-    """A snapshot of several chunks, its files in `tmp_path`."""
+    """Provides a snapshot of several chunks, stored in `tmp_path`."""
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
     store = DirectoryStore.open(tmp_path)
     node.consensus.snapshots.reader = store
@@ -122,10 +122,10 @@ async def test_a_download_matches_the_stored_snapshot(node: Node, stored: Manife
 
 @pytest.mark.parametrize("part", ["manifest", "chunks/0"])
 async def test_head_on_a_download_returns_its_etag(node: Node, stored: Manifest, part: str) -> None:
-    whole = await node.http("GET", f"/v1/snapshots/{stored.id}/{part}")
+    response = await node.http("GET", f"/v1/snapshots/{stored.id}/{part}")
     for _ in range(CHUNKS_SENT_MAX + 1):
         head = await node.http("HEAD", f"/v1/snapshots/{stored.id}/{part}")
-        assert (head.status, head.headers["etag"], head.body) == (200, whole.headers["etag"], b"")
+        assert (head.status, head.headers["etag"], head.body) == (200, response.headers["etag"], b"")
 
 
 async def test_a_missing_download_returns_404(node: Node, stored: Manifest) -> None:
@@ -145,12 +145,12 @@ async def test_downloads_are_read_only(node: Node, stored: Manifest) -> None:
 
 
 async def test_a_corrupt_chunk_is_not_served(node: Node, stored: Manifest, tmp_path: Path) -> None:
-    rotten = tmp_path / stored.chunks[1].name
-    rotten.write_bytes(rotten.read_bytes()[:-1] + b"?")
+    raise_damaged = tmp_path / stored.chunks[1].name
+    raise_damaged.write_bytes(raise_damaged.read_bytes()[:-1] + b"?")
     response = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/1")
     assert (response.status, response.json["code"]) == (500, "snapshot_damaged")
-    assert rotten.name in response.json["detail"]
-    rotten.unlink()
+    assert raise_damaged.name in response.json["detail"]
+    raise_damaged.unlink()
     response = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/1")
     assert (response.status, response.json["code"]) == (500, "snapshot_damaged")
     assert "chunk 1 is gone" in response.json["detail"]

@@ -212,16 +212,16 @@ async def test_stalled_readers_share_the_response_memory_limit() -> None:
     limits = Limits(value_bytes_max=4 << 20, buffered_body_bytes_max=limit)
     node = await start_node(limits, away_s=math.inf)
     node.consensus.keep_history(1 << 30)
-    watch_streams, memory = node.api.followers, node.api.memory
+    streams, memory = node.api.followers, node.api.memory
     with ExitStack() as stack:
         for number in range(8):
             stalled = stack.enter_context(socket.socket())
             stalled.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             stalled.connect(("127.0.0.1", node.api.port))
             stalled.sendall(request("GET", f"/v1/watch?start=a&end=b{number}"))
-        await until(lambda: len(watch_streams) == 8)
+        await until(lambda: len(streams) == 8)
         await node.http("PUT", "/v1/kv/a", b"x" * (4 << 20))
-        await until(lambda: len(watch_streams) <= limit // (4 << 20))
+        await until(lambda: len(streams) <= limit // (4 << 20))
         assert 0 < memory.taken <= limit
     await until(lambda: not memory.taken)
     await node.api.close()

@@ -37,7 +37,7 @@ def store(reopen: Reopen) -> DirectoryStore:
     return reopen()
 
 
-def chunks_of(store: DirectoryStore, manifest: Manifest) -> list[bytes]:
+def read_chunks(store: DirectoryStore, manifest: Manifest) -> list[bytes]:
     return [store.read_chunk(manifest.id, number) for number in range(len(manifest.chunks))]
 
 
@@ -112,13 +112,13 @@ def test_list_is_oldest_first_and_retain_keeps_the_newest(store: DirectoryStore)
 
 
 def test_delete_removes_the_entire_snapshot(store: DirectoryStore, tmp_path: Path) -> None:
-    kept, gone = publish(store, a_machine(1, 5)), publish(store, a_machine(1, 9))
-    store.delete(gone.id)
+    kept, deleted = publish(store, a_machine(1, 5)), publish(store, a_machine(1, 9))
+    store.delete(deleted.id)
     for method in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
-        with pytest.raises(SnapshotMissing, match=gone.id):
-            method(gone.id)
+        with pytest.raises(SnapshotMissing, match=deleted.id):
+            method(deleted.id)
     assert store.list() == [kept]
-    assert not [path for path in (tmp_path / "snapshots").iterdir() if path.name.startswith(gone.id)]
+    assert not [path for path in (tmp_path / "snapshots").iterdir() if path.name.startswith(deleted.id)]
 
 
 @pytest.mark.parametrize("name", ["", "..", "../secret", "x", "0000000000000001-00000001-r1"])
@@ -132,11 +132,11 @@ def test_an_untrusted_id_never_becomes_a_path(store: DirectoryStore, tmp_path: P
 
 def test_a_chunk_is_read_in_parts(store: DirectoryStore) -> None:
     manifest = publish(store, a_machine(1))
-    whole = store.read_chunk(manifest.id, 1)
-    assert len(whole) == manifest.chunks[1].bytes
-    parts = [store.read_chunk(manifest.id, 1, offset, 100) for offset in range(0, len(whole), 100)]
-    assert b"".join(parts) == whole
-    assert store.read_chunk(manifest.id, 1, len(whole), 100) == b""
+    chunk = store.read_chunk(manifest.id, 1)
+    assert len(chunk) == manifest.chunks[1].bytes
+    parts = [store.read_chunk(manifest.id, 1, offset, 100) for offset in range(0, len(chunk), 100)]
+    assert b"".join(parts) == chunk
+    assert store.read_chunk(manifest.id, 1, len(chunk), 100) == b""
     with pytest.raises(SnapshotMissing):
         store.read_chunk(manifest.id, len(manifest.chunks))
 
@@ -144,19 +144,21 @@ def test_a_chunk_is_read_in_parts(store: DirectoryStore) -> None:
 def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
     store: DirectoryStore, reopen: Reopen, tmp_path: Path
 ) -> None:
-    done = publish(store, a_machine(1, 5))
-    unfinished = store.begin(done.id.replace("0006-", "0009-", 1))
+    finished = publish(store, a_machine(1, 5))
+    unfinished = store.begin(finished.id.replace("0006-", "0009-", 1))
     unfinished.write_chunk(0, b"half")
     foreign = {
         tmp_path / "snapshots" / name: name.encode() for name in ("notes.txt", "x.chunk", "a.manifest")
     }
     for path, content in foreign.items():
         path.write_bytes(content)
-    assert store.list() == [done]
-    again = reopen()
-    assert again.list() == [done]
+    assert store.list() == [finished]
+    reopened = reopen()
+    assert reopened.list() == [finished]
     names = {path.name for path in (tmp_path / "snapshots").iterdir()}
-    assert names - {path.name for path in foreign} == {manifest_name(done.id)} | {c.name for c in done.chunks}
+    assert names - {path.name for path in foreign} == {manifest_name(finished.id)} | {
+        c.name for c in finished.chunks
+    }
     assert all(path.read_bytes() == content for path, content in foreign.items())
 
 
@@ -178,18 +180,23 @@ def test_a_snapshot_is_never_overwritten(store: DirectoryStore) -> None:
 # --- damage --------------------------------------------------------------------------------------------
 
 
-def test_damage_anywhere_is_found_and_named(store: DirectoryStore, tmp_path: Path) -> None:
+def test_damage_at_any_offset_is_detected_and_names_the_file(store: DirectoryStore, tmp_path: Path) -> None:
     manifest = publish(store, a_machine(1))
     rng = random.Random(7)
     for path in sorted((tmp_path / "snapshots").iterdir()):
-        good = path.read_bytes()
-        at = rng.randrange(len(good))
-        for bad in (good[:at], good[:at] + bytes((good[at] ^ 0x10,)) + good[at + 1 :], b"", good + b"\0"):
-            path.write_bytes(bad)
+        intact = path.read_bytes()
+        offset = rng.randrange(len(intact))
+        for corrupt in (
+            intact[:offset],
+            intact[:offset] + bytes((intact[offset] ^ 0x10,)) + intact[offset + 1 :],
+            b"",
+            intact + b"\0",
+        ):
+            path.write_bytes(corrupt)
             with pytest.raises(SnapshotDamaged, match="move the snapshot's files away") as caught:
                 verify(store, manifest.id)
             assert str(path) in str(caught.value)
-        path.write_bytes(good)
+        path.write_bytes(intact)
     verify(store, manifest.id)
 
 
@@ -200,7 +207,7 @@ def test_a_missing_chunk_is_damage(store: DirectoryStore, tmp_path: Path) -> Non
         load_machine(store, manifest.id)
 
 
-def test_an_unreadable_manifest_is_never_a_shorter_list(store: DirectoryStore, tmp_path: Path) -> None:
+def test_an_unreadable_manifest_is_reported_instead_of_omitted(store: DirectoryStore, tmp_path: Path) -> None:
     publish(store, a_machine(1, 5))
     newest = publish(store, a_machine(1, 9))
     (tmp_path / "snapshots" / manifest_name(newest.id)).write_bytes(b"{}")
@@ -208,7 +215,7 @@ def test_an_unreadable_manifest_is_never_a_shorter_list(store: DirectoryStore, t
         store.list()
 
 
-def test_an_unreadable_snapshot_stops_neither_new_ones_nor_retention(
+def test_an_unreadable_snapshot_does_not_block_publishing_or_retention(
     store: DirectoryStore, tmp_path: Path
 ) -> None:
     old = publish(store, a_machine(1, 5))
@@ -218,7 +225,7 @@ def test_an_unreadable_snapshot_stops_neither_new_ones_nor_retention(
     assert store.list() == newer[1:]
 
 
-def test_a_manifest_under_another_name_is_refused(store: DirectoryStore, tmp_path: Path) -> None:
+def test_a_renamed_manifest_is_rejected(store: DirectoryStore, tmp_path: Path) -> None:
     manifest = publish(store, a_machine(1, 5))
     other = manifest.id.replace("0006-", "0009-", 1)
     files = tmp_path / "snapshots"
@@ -234,7 +241,7 @@ def test_a_manifest_under_another_name_is_refused(store: DirectoryStore, tmp_pat
 def sent(tmp_path: Path) -> tuple[Manifest, list[bytes]]:
     leader = DirectoryStore.open(tmp_path / "leader")
     manifest = publish(leader, a_machine(5))
-    return manifest, chunks_of(leader, manifest)
+    return manifest, read_chunks(leader, manifest)
 
 
 def test_a_snapshot_is_received_chunk_by_chunk(
@@ -260,8 +267,8 @@ def test_a_bad_chunk_is_rejected_and_can_be_resent(
     manifest, chunks = sent
     receiver = store.receive(manifest)
     for number in range(len(chunks)):
-        bad = chunks[number][:-1] + bytes((chunks[number][-1] ^ 1,))
-        for data in (bad, b"", chunks[number - 1]):
+        corrupt = chunks[number][:-1] + bytes((chunks[number][-1] ^ 1,))
+        for data in (corrupt, b"", chunks[number - 1]):
             with pytest.raises(SnapshotDamaged):
                 receiver.write_chunk(number, data)
         assert number in receiver.missing()
@@ -280,7 +287,7 @@ def test_an_interrupted_transfer_resumes(
     first = store.receive(manifest)
     first.write_chunk(0, chunks[0])
     first.write_chunk(2, chunks[2])
-    # A write that failed half way leaves a file that nobody synced.
+    # A partial write leaves an unsynced file.
     (tmp_path / "snapshots" / chunk_name(manifest.id, 1)).write_bytes(chunks[1])
     second = store.receive(manifest)
     assert list(second.missing()) == [1, *range(3, len(chunks))]
@@ -293,7 +300,7 @@ def test_an_interrupted_transfer_resumes(
 def test_a_new_transfer_discards_a_partial_one(
     store: DirectoryStore, sent: tuple[Manifest, list[bytes]], tmp_path: Path
 ) -> None:
-    """The leader may have deleted the first one half way. On a full disk there is no room for both."""
+    """The leader may have deleted the first snapshot in mid-transfer, and a full disk cannot hold both."""
     manifest, chunks = sent
     receiver = store.receive(manifest)
     receiver.write_chunk(0, chunks[0])
@@ -301,7 +308,7 @@ def test_a_new_transfer_discards_a_partial_one(
     newer = publish(leader, a_machine(6, 50))
     receiver = store.receive(newer)
     assert not list((tmp_path / "snapshots").glob(f"{manifest.id}*"))
-    for number, data in enumerate(chunks_of(leader, newer)):
+    for number, data in enumerate(read_chunks(leader, newer)):
         receiver.write_chunk(number, data)
     receiver.commit()
     store.receive(manifest)
@@ -326,9 +333,9 @@ def test_a_damaged_copy_is_received_again(
         receiver.write_chunk(number, data)
     receiver.commit()
     (tmp_path / "snapshots" / chunk_name(manifest.id, 1)).write_bytes(b"rotten")
-    again = store.receive(manifest)
-    assert list(again.missing()) == list(range(len(chunks)))
+    retry = store.receive(manifest)
+    assert list(retry.missing()) == list(range(len(chunks)))
     for number, data in enumerate(chunks):
-        again.write_chunk(number, data)
-    again.commit()
+        retry.write_chunk(number, data)
+    retry.commit()
     assert verify(store, manifest.id) == manifest

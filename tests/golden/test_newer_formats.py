@@ -50,15 +50,15 @@ def raise_if_refused(refused: handshake.Refusal | None) -> None:
 
 def newer_hello(_: Path, **fields: int) -> None:
     state = admission_state("n2")
-    newer_hello = msgspec.structs.replace(admission_state("n1").hello(target="n2", release="0.9"), **fields)
-    raise_if_refused(admit(newer_hello, state.identity, None, state.initial_members))
+    hello = msgspec.structs.replace(admission_state("n1").hello(target="n2", release="0.9"), **fields)
+    raise_if_refused(admit(hello, state.identity, None, state.initial_members))
 
 
 def hello_below_level(_: Path) -> None:
     state = admission_state("n2", formed=True)
-    newer_hello = admission_state("n1", formed=True).hello(target="n2", release="0.9")
+    hello = admission_state("n1", formed=True).hello(target="n2", release="0.9")
     raise_if_refused(
-        admit(newer_hello, state.identity, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1), ())
+        admit(hello, state.identity, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1), ())
     )
 
 

@@ -23,7 +23,7 @@ LAST = 31
 ENOUGH_BYTES = 1 << 30
 
 
-def a_backup(directory: Path) -> tuple[Source, Manifest]:
+def make_backup(directory: Path) -> tuple[Source, Manifest]:
     """Returns a store with a snapshot and the log after it, and a follower's state at the log's end."""
     source = Source(directory, bucket=DirectoryBucket(directory / "store"))
     source.publish(20)
@@ -31,32 +31,32 @@ def a_backup(directory: Path) -> tuple[Source, Manifest]:
     return source, publish(source.local, source.machine(LAST))
 
 
-def never(_: float) -> None:
-    raise AssertionError("it waits for what is there")
+def fail_on_wait(_: float) -> None:
+    raise AssertionError("the drill waited although the log is complete")
 
 
 def test_intact_backup_passes(tmp_path: Path) -> None:
-    source, expected = a_backup(tmp_path)
-    assert problem_of(source.store, expected, never) == ""
+    source, expected = make_backup(tmp_path)
+    assert problem_of(source.store, expected, fail_on_wait) == ""
 
 
 def test_state_mismatch_is_reported(tmp_path: Path) -> None:
-    source, expected = a_backup(tmp_path)
+    source, expected = make_backup(tmp_path)
     other = msgspec.structs.replace(expected, sha256="0" * 64)
-    assert "a restore gives sha256" in problem_of(source.store, other, never)
+    assert "a restore gives sha256" in problem_of(source.store, other, fail_on_wait)
 
 
 def test_corruption_is_reported_even_if_the_log_covers_it(tmp_path: Path) -> None:
-    source, expected = a_backup(tmp_path)
+    source, expected = make_backup(tmp_path)
     (upload,) = source.snapshots.catalogue().snapshots
     source.bucket.write([(upload.chunk_objects(0)[0], b"rot")])
-    problem = problem_of(source.store, expected, never)
+    problem = problem_of(source.store, expected, fail_on_wait)
     assert "a restore still gives the right state" in problem
     assert upload.chunk_objects(0)[0] in problem
 
 
 def test_log_that_ends_early_is_reported(tmp_path: Path) -> None:
-    source, _ = a_backup(tmp_path)
+    source, _ = make_backup(tmp_path)
     waited: list[float] = []
     source.log[LAST + 1] = source.log[LAST]
     with pytest.raises(RaftkvError, match=f"log entry {LAST + 1} can't be restored"):
@@ -105,21 +105,21 @@ async def test_drill_that_times_out_says_so(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_process_prints_one_result_line(tmp_path: Path) -> None:
-    source, expected = a_backup(tmp_path)
+    source, expected = make_backup(tmp_path)
     assert read_result(Request(source.store.url, expected, ENOUGH_BYTES)) == b"\n"
     other = msgspec.structs.replace(expected, keys=7)
     assert b"this node has 7" in read_result(Request(source.store.url, other, ENOUGH_BYTES))
 
 
 def test_process_respects_its_memory_limit(tmp_path: Path) -> None:
-    source, expected = a_backup(tmp_path)
+    source, expected = make_backup(tmp_path)
     assert b"MiB of memory, and may have 100 MiB" in read_result(
         Request(source.store.url, expected, 100 << 20)
     )
 
 
 def test_process_runs_at_low_priority_and_exits_with_the_node(tmp_path: Path) -> None:
-    source, expected = a_backup(tmp_path)
+    source, expected = make_backup(tmp_path)
     later = msgspec.structs.replace(expected, index=LAST + 1)  # never reached
     with start(Request(source.store.url, later, ENOUGH_BYTES)) as process:
         stat = Path(f"/proc/{process.pid}/stat")

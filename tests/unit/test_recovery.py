@@ -164,11 +164,9 @@ def test_an_empty_store_and_an_unknown_cluster_are_reported(source: Source) -> N
 def test_a_store_with_several_clusters_requires_a_cluster_id(source: Source) -> None:
     source.publish(8)
     source.store.change("e" * 32, lambda catalogue: catalogue)
-    with pytest.raises(BadRequest) as expect_not_restorable:
+    with pytest.raises(BadRequest) as caught:
         source.recover()
-    assert f"2 clusters: {CLUSTER} (until 2023-11-14T22:13:28.000Z), {'e' * 32} (empty)" in str(
-        expect_not_restorable.value
-    )
+    assert f"2 clusters: {CLUSTER} (until 2023-11-14T22:13:28.000Z), {'e' * 32} (empty)" in str(caught.value)
     assert same(source.recover(Target(cluster=CLUSTER[:4])).machine, source.machine(8))
 
 
