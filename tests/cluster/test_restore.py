@@ -27,8 +27,8 @@ from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns import backup_restore, packages
 from tests.ceph import Ceph
 from tests.s3 import S3Server
-from tests.unit.backup_samples import opened
-from tests.unit.snapshot_samples import a_machine, publish
+from tests.unit.backup_samples import open_snapshots
+from tests.unit.snapshot_samples import publish, random_machine
 
 RECORDS = 1000
 
@@ -88,12 +88,12 @@ def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) 
 @pytest.fixture
 def store(tmp_path: Path) -> str:
     """Returns a store with a published snapshot of a few keys."""
-    return published(a_machine(1), tmp_path)
+    return published(random_machine(1), tmp_path)
 
 
 def published(machine: Machine, tmp_path: Path) -> str:
     local = DirectoryStore.open(tmp_path / "local")
-    remote = opened(DirectoryBucket(tmp_path / "store"))
+    remote = open_snapshots(DirectoryBucket(tmp_path / "store"))
     remote.publish(local, publish(local, machine, page_records=500).id, term=3, publisher="n1")
     return (tmp_path / "store").as_uri()
 
@@ -111,9 +111,9 @@ def test_up_restores_before_starting_when_requested(tmp_path: Path, store: str) 
         try:
             url = f"http://127.0.0.1:{base_port}"
             wait(lambda: get(url + "/readyz")[0] == 200, "a ready node")
-            assert json.loads(get(url + "/v1/status")[1])["keys"] == a_machine(1).keys
+            assert json.loads(get(url + "/v1/status")[1])["keys"] == random_machine(1).keys
             with SyncClient(url) as client:
-                assert client.put("after", b"it").revision == a_machine(1).revision + 1
+                assert client.put("after", b"it").revision == random_machine(1).revision + 1
         finally:
             up.terminate()
             up.wait(30)
@@ -126,7 +126,7 @@ def test_drill_confirms_that_a_backup_is_restorable(tmp_path: Path, monkeypatch:
     """The drill passes although the restored nodes' first entry expires old outcomes and a lock expires soon.
     It ignores the settings of a node on the same machine.
     """
-    machine = a_machine(1)
+    machine = random_machine(1)
     for command in (
         KeepHistory(1000, 1 << 20, 60_000, 0),
         GrantLease(500, 7),
@@ -169,7 +169,7 @@ def test_members_for_several_machines_are_restored_one_by_one(tmp_path: Path, st
         cluster.wait_ready()
         statuses = cluster.statuses().values()
         assert {status["cluster_id"] for status in statuses if status} == {"ab" * 16}
-        assert {status["keys"] for status in statuses if status} == {a_machine(1).keys}
+        assert {status["keys"] for status in statuses if status} == {random_machine(1).keys}
 
 
 def test_revoked_token_stays_revoked_after_a_restore(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from raftkv.snapshot.codec import Chunk, Manifest, decode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from tests.contract.conftest import Node
 from tests.contract.plain import Http, request
-from tests.unit.snapshot_samples import a_machine, publish
+from tests.unit.snapshot_samples import publish, random_machine
 
 
 async def create_snapshot(node: Node) -> str:
@@ -104,7 +104,7 @@ def stored(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manif
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
     store = DirectoryStore.open(tmp_path)
     node.consensus.snapshots.reader = store
-    return publish(store, a_machine(1))
+    return publish(store, random_machine(1))
 
 
 async def test_a_download_matches_the_stored_snapshot(node: Node, stored: Manifest, tmp_path: Path) -> None:

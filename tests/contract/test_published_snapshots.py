@@ -27,8 +27,8 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, load_machine, verify
 from tests.ceph import Ceph
 from tests.contract.places import Backend, DirectoryBackend, RadosBackend, S3Backend
-from tests.unit.backup_samples import manifests, opened
-from tests.unit.snapshot_samples import CLUSTER, a_machine, dump, publish
+from tests.unit.backup_samples import manifests, open_snapshots
+from tests.unit.snapshot_samples import CLUSTER, dump, publish, random_machine
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +56,7 @@ def local(tmp_path: Path) -> DirectoryStore:
 
 @pytest.fixture
 def remote(backend: Backend, clock: Clock) -> PublishedSnapshots:
-    return opened(backend.bucket(), clock)
+    return open_snapshots(backend.bucket(), clock)
 
 
 def expected_objects(backend: Backend) -> set[str]:
@@ -72,11 +72,11 @@ def expected_objects(backend: Backend) -> set[str]:
 def test_a_published_snapshot_restores_the_original_machine(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    machine = a_machine(1)
+    machine = random_machine(1)
     manifest = publish(local, machine)
     assert len(manifest.chunks) > 3
     assert remote.publish(local, manifest.id, term=3, publisher="n1").snapshot == manifest.id
-    for store in (remote, opened(backend.bucket())):
+    for store in (remote, open_snapshots(backend.bucket())):
         assert manifests(store) == [manifest]
         assert encode_manifest(store.manifest(manifest.id)) == encode_manifest(manifest)
         assert dump(load_machine(store, manifest.id)) == dump(machine)
@@ -94,7 +94,7 @@ def test_an_empty_machine_is_published_too(remote: PublishedSnapshots, local: Di
 def test_publishing_is_idempotent(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    manifest = publish(local, a_machine(1, 5))
+    manifest = publish(local, random_machine(1, 5))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     before = remote.catalogue()
     remote.publish(local, manifest.id, term=4, publisher="n2")
@@ -103,7 +103,7 @@ def test_publishing_is_idempotent(
 
 def test_list_is_oldest_first(remote: PublishedSnapshots, local: DirectoryStore) -> None:
     assert remote.list() == []
-    published = [publish(local, a_machine(1, keys)) for keys in (7, 30, 3)]
+    published = [publish(local, random_machine(1, keys)) for keys in (7, 30, 3)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == sorted(published, key=lambda manifest: manifest.index)
@@ -114,7 +114,7 @@ def test_a_chunk_is_read_in_parts_in_any_storage_format(
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
     monkeypatch.setattr(backup_store, "OBJECT_BYTES_MAX", 300)
-    machine = a_machine(1)
+    machine = random_machine(1)
     manifest = publish(local, machine)
     assert max(chunk.bytes for chunk in manifest.chunks) > 600
     remote.publish(local, manifest.id, term=3, publisher="n1")
@@ -139,7 +139,7 @@ def test_an_untrusted_id_cannot_name_other_objects(remote: PublishedSnapshots, n
 def test_local_corruption_is_never_published(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, tmp_path: Path
 ) -> None:
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     path = tmp_path / "local" / manifest.chunks[2].name
     intact = path.read_bytes()
     for corrupt in (intact[:-1], intact[:40] + bytes((intact[40] ^ 4,)) + intact[41:], intact + b"x"):
@@ -155,7 +155,7 @@ def test_local_corruption_is_never_published(
 def test_a_local_read_error_is_not_blamed_on_the_store(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, tmp_path: Path
 ) -> None:
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     path = tmp_path / "local" / manifest.chunks[1].name
     path.unlink()
     path.mkdir()  # reading it raises an OSError, even for root
@@ -170,7 +170,7 @@ def test_a_local_read_error_is_not_blamed_on_the_store(
 def test_delete_removes_the_entire_snapshot(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    kept, deleted = publish(local, a_machine(1, 5)), publish(local, a_machine(1, 9))
+    kept, deleted = publish(local, random_machine(1, 5)), publish(local, random_machine(1, 9))
     for manifest in (kept, deleted):
         remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.delete(deleted.id)
@@ -186,7 +186,7 @@ def test_delete_removes_the_entire_snapshot(
 
 
 def snapshot_at(local: DirectoryStore, log_time_s: float, keys: int) -> Manifest:
-    machine = a_machine(1, keys)
+    machine = random_machine(1, keys)
     machine.log_time_ms = int(log_time_s * 1000)
     return publish(local, machine)
 
@@ -194,7 +194,7 @@ def snapshot_at(local: DirectoryStore, log_time_s: float, keys: int) -> Manifest
 def test_retention_keeps_the_newest_snapshots(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    published = [publish(local, a_machine(1, keys)) for keys in range(3, 10)]
+    published = [publish(local, random_machine(1, keys)) for keys in range(3, 10)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     deleted = remote.prune(Newest(5), term=3)
@@ -221,7 +221,7 @@ def test_retention_uses_log_time_not_wall_clocks(
 def test_a_pinned_snapshot_is_not_pruned(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    published = [publish(local, a_machine(1, keys)) for keys in (3, 4, 5)]
+    published = [publish(local, random_machine(1, keys)) for keys in (3, 4, 5)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "before the move")
@@ -238,7 +238,7 @@ def test_a_pinned_snapshot_is_not_pruned(
 def test_a_damaged_snapshot_does_not_justify_pruning_others(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    published = [publish(local, a_machine(1, keys)) for keys in (20, 30, 40, 50)]
+    published = [publish(local, random_machine(1, keys)) for keys in (20, 30, 40, 50)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     for upload in remote.catalogue().snapshots[2:]:
@@ -249,7 +249,7 @@ def test_a_damaged_snapshot_does_not_justify_pruning_others(
     assert [bool(entry.damage) for entry in listed] == [False, True, True]
     verify(remote, published[1].id)
     # The next intact snapshot allows all of them to be pruned.
-    newest = publish(local, a_machine(1, 60))
+    newest = publish(local, random_machine(1, 60))
     remote.publish(local, newest.id, term=3, publisher="n1")
     remote.prune(Newest(1))
     assert manifests(remote) == [newest]
@@ -258,7 +258,7 @@ def test_a_damaged_snapshot_does_not_justify_pruning_others(
 def test_clusters_in_one_store_are_isolated(
     remote: PublishedSnapshots, local: DirectoryStore, clock: Clock
 ) -> None:
-    manifest = publish(local, a_machine(1, 5))
+    manifest = publish(local, random_machine(1, 5))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     other = PublishedSnapshots(BackupStore(remote._bucket, clock), "ab" * 16)
     assert other.list() == []
@@ -299,8 +299,8 @@ class HookedStore:
 def test_a_deposed_leader_cannot_publish_or_prune(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    old, new = publish(local, a_machine(1, 30)), publish(local, a_machine(1, 40), term=4)
-    successor = opened(backend.bucket())
+    old, new = publish(local, random_machine(1, 30)), publish(local, random_machine(1, 40), term=4)
+    successor = open_snapshots(backend.bucket())
     source = HookedStore(local, 3, lambda: successor.publish(local, new.id, term=4, publisher="n2"))
     with pytest.raises(StoreFenced):
         remote.publish(source, old.id, term=3, publisher="n1")
@@ -317,7 +317,7 @@ def test_a_deposed_leader_cannot_publish_or_prune(
 def test_an_aborted_publication_leaves_nothing(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     keep_going = [True, True, True, False]
     with pytest.raises(StoreFenced, match="was interrupted"):
         remote.publish(local, manifest.id, term=3, publisher="n1", should_continue=lambda: keep_going.pop(0))
@@ -402,7 +402,7 @@ def unavailable() -> StoreUnavailable:
 
 def workload(bucket: Bucket, local: DirectoryStore, snapshots: list[Manifest], clock: Clock) -> None:
     """Acts as a leader: publishes, prunes down to two snapshots, and deletes."""
-    store = opened(bucket, clock)
+    store = open_snapshots(bucket, clock)
     for manifest in snapshots:
         store.publish(local, manifest.id, term=3, publisher="n1")
         store.prune(Newest(2), term=3)
@@ -418,11 +418,13 @@ def test_a_failure_at_any_operation_leaves_no_partial_snapshot_or_lasting_orphan
     after: bool,
 ) -> None:
     local = DirectoryStore.open(tmp_path / "local")
-    published = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
+    published = [
+        publish(local, random_machine(1, keys)) for keys in (40, 41, 42)
+    ]  # the last one shares chunks
     counting = FaultyBucket(DirectoryBucket(tmp_path / "count"), 0, False, error)
     workload(counting, local, published, clock)
     assert counting.operations >= 30
-    assert any(upload.lent for upload in opened(counting.inner, clock).catalogue().uploads)
+    assert any(upload.lent for upload in open_snapshots(counting.inner, clock).catalogue().uploads)
     for position in range(1, counting.operations + 1):
         _check_failure_at(
             DirectoryBackend(tmp_path / f"at{position}"), local, published, clock, position, after, error
@@ -434,7 +436,9 @@ def test_a_failure_at_any_operation_is_safe_on_real_ceph(
     ceph: Ceph, tmp_path: Path, clock: Clock, error: Callable[[], BaseException]
 ) -> None:
     local = DirectoryStore.open(tmp_path / "local")
-    published = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
+    published = [
+        publish(local, random_machine(1, keys)) for keys in (40, 41, 42)
+    ]  # the last one shares chunks
     counting = FaultyBucket(DirectoryBucket(tmp_path / "count"), 0, False, error)
     workload(counting, local, published, clock)
     for position in range(1, counting.operations + 1, 2):
@@ -457,7 +461,7 @@ def _check_failure_at(
         workload(faulty, local, snapshots, clock)
     assert faulty.operations >= position
     # The next term's leader lists, prunes and publishes.
-    successor = opened(backend.bucket(), clock)
+    successor = open_snapshots(backend.bucket(), clock)
     listed = manifests(successor)
     for entry in listed:
         assert verify(successor, entry.id) == entry
@@ -479,10 +483,10 @@ def _check_failure_at(
 def test_a_late_write_of_an_abandoned_attempt_is_swept(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, clock: Clock
 ) -> None:
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     late = FaultyBucket(backend.bucket(), 4, False, unavailable)
     with pytest.raises(StoreUnavailable):
-        opened(late, clock).publish(local, manifest.id, term=3, publisher="n1")
+        open_snapshots(late, clock).publish(local, manifest.id, term=3, publisher="n1")
     remote.prune(term=3)
     assert backend.names() == expected_objects(backend)
     (attempt,) = remote.catalogue().uploads
@@ -496,15 +500,15 @@ def test_a_late_write_of_an_abandoned_attempt_is_swept(
 def test_a_manual_prune_keeps_a_possibly_live_attempt(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, clock: Clock
 ) -> None:
-    manifest = publish(local, a_machine(1))
-    bystander = opened(backend.bucket(), clock)
+    manifest = publish(local, random_machine(1))
+    bystander = open_snapshots(backend.bucket(), clock)
     source = HookedStore(local, 3, lambda: bystander.prune(Newest(1)))
     remote.publish(source, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == [manifest]
     killed = FaultyBucket(backend.bucket(), 4, False, Killed)
-    other = publish(local, a_machine(1, 50))
+    other = publish(local, random_machine(1, 50))
     with pytest.raises(Killed):
-        opened(killed, clock).publish(local, other.id, term=3, publisher="n1")
+        open_snapshots(killed, clock).publish(local, other.id, term=3, publisher="n1")
     assert bystander.prune().unfinished == ()
     clock.now_s += ABANDONED_MS / 1000 + 1
     assert len(bystander.prune().unfinished) == 1
@@ -528,7 +532,7 @@ def corrupt_randomly(rng: random.Random, intact: bytes) -> bytes:
 def test_every_flip_and_truncation_is_found_before_data_is_served(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     rounds = 1_000 if isinstance(backend, DirectoryBackend) else 30 if isinstance(backend, S3Backend) else 150
     rng = random.Random(11)
@@ -538,7 +542,7 @@ def test_every_flip_and_truncation_is_found_before_data_is_served(
         name = names[0] if number % 4 == 0 else rng.choice(names)
         intact = backend.bucket().read(name)
         backend.overwrite(name, corrupt_randomly(rng, intact))
-        fresh = opened(backend.bucket())
+        fresh = open_snapshots(backend.bucket())
         with pytest.raises(SnapshotDamaged):
             load_machine(fresh, manifest.id)
         with pytest.raises(SnapshotDamaged):
@@ -547,14 +551,14 @@ def test_every_flip_and_truncation_is_found_before_data_is_served(
             (listed,) = fresh.list()
             assert (listed.manifest.id, bool(listed.damage)) == (manifest.id, True)
         backend.overwrite(name, intact)
-    verify(opened(backend.bucket()), manifest.id)
+    verify(open_snapshots(backend.bucket()), manifest.id)
 
 
 def test_a_swapped_manifest_is_reported_as_damage(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     """The replacement is self-consistent, and has the same id and number of chunks."""
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     (attempt,) = remote.catalogue().snapshots
     backend.overwrite(
@@ -568,7 +572,7 @@ def test_a_swapped_manifest_is_reported_as_damage(
 def test_a_lost_object_is_reported_as_damage_instead_of_omitted(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     (attempt,) = remote.catalogue().snapshots
     backend.bucket().remove(attempt.chunk_objects(1))
@@ -585,13 +589,15 @@ def test_a_lost_object_is_reported_as_damage_instead_of_omitted(
 def test_a_lost_or_damaged_catalogue_is_rebuilt(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend, clock: Clock
 ) -> None:
-    published = [publish(local, a_machine(1, keys)) for keys in (20, 30)]
+    published = [publish(local, random_machine(1, keys)) for keys in (20, 30)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "a reason")
     killed = FaultyBucket(backend.bucket(), 4, False, Killed)
     with pytest.raises(Killed):
-        opened(killed, clock).publish(local, publish(local, a_machine(1, 40)).id, term=3, publisher="n1")
+        open_snapshots(killed, clock).publish(
+            local, publish(local, random_machine(1, 40)).id, term=3, publisher="n1"
+        )
     name = f"{CLUSTER}.catalogue"
     for damage in (lambda: backend.bucket().remove([name]), lambda: backend.overwrite(name, b"rot")):
         damage()
@@ -611,7 +617,7 @@ def test_a_lost_record_is_rebuilt_and_another_store_is_rejected(
     store = BackupStore(backend.bucket())
     identity = store.identify(CLUSTER, None)
     assert store.identify(CLUSTER, identity) == identity
-    manifest = publish(local, a_machine(1, 5))
+    manifest = publish(local, random_machine(1, 5))
     remote.publish(local, manifest.id, term=3, publisher="n1")
     backend.bucket().remove(["store"])
     assert store.clusters() == [CLUSTER]

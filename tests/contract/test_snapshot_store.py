@@ -16,7 +16,7 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, chunk_name, manifest_name
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
-from tests.unit.snapshot_samples import a_machine, dump, publish
+from tests.unit.snapshot_samples import dump, publish, random_machine
 
 Reopen = Callable[[], DirectoryStore]
 
@@ -42,7 +42,7 @@ def read_chunks(store: DirectoryStore, manifest: Manifest) -> list[bytes]:
 
 
 def test_a_snapshot_restores_the_original_machine(store: DirectoryStore, reopen: Reopen) -> None:
-    machine = a_machine(1)
+    machine = random_machine(1)
     manifest = publish(store, machine)
     assert len(manifest.chunks) > 3
     assert (manifest.keys, manifest.index, manifest.revision) == (41, 41, machine.revision)
@@ -63,7 +63,7 @@ def test_an_empty_machine_has_a_snapshot_too(store: DirectoryStore) -> None:
 
 
 def test_equal_machines_make_equal_chunks(store: DirectoryStore) -> None:
-    first = publish(store, a_machine(1))
+    first = publish(store, random_machine(1))
     second = publish(store, load_machine(store, first.id))
     assert first.id != second.id
     assert (first.sha256, [c.sha256 for c in first.chunks]) == (
@@ -100,7 +100,7 @@ def test_values_of_all_sizes_are_chunked_within_bounds(store: DirectoryStore) ->
 
 
 def test_list_is_oldest_first_and_retain_keeps_the_newest(store: DirectoryStore) -> None:
-    manifests = [publish(store, a_machine(1, keys)) for keys in (7, 30, 3, 12)]
+    manifests = [publish(store, random_machine(1, keys)) for keys in (7, 30, 3, 12)]
     by_index = sorted(manifests, key=lambda manifest: manifest.index)
     assert store.list() == by_index
     store.retain(9)
@@ -112,7 +112,7 @@ def test_list_is_oldest_first_and_retain_keeps_the_newest(store: DirectoryStore)
 
 
 def test_delete_removes_the_entire_snapshot(store: DirectoryStore, tmp_path: Path) -> None:
-    kept, deleted = publish(store, a_machine(1, 5)), publish(store, a_machine(1, 9))
+    kept, deleted = publish(store, random_machine(1, 5)), publish(store, random_machine(1, 9))
     store.delete(deleted.id)
     for method in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing, match=deleted.id):
@@ -131,7 +131,7 @@ def test_an_untrusted_id_never_becomes_a_path(store: DirectoryStore, tmp_path: P
 
 
 def test_a_chunk_is_read_in_parts(store: DirectoryStore) -> None:
-    manifest = publish(store, a_machine(1))
+    manifest = publish(store, random_machine(1))
     chunk = store.read_chunk(manifest.id, 1)
     assert len(chunk) == manifest.chunks[1].bytes
     parts = [store.read_chunk(manifest.id, 1, offset, 100) for offset in range(0, len(chunk), 100)]
@@ -144,7 +144,7 @@ def test_a_chunk_is_read_in_parts(store: DirectoryStore) -> None:
 def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
     store: DirectoryStore, reopen: Reopen, tmp_path: Path
 ) -> None:
-    finished = publish(store, a_machine(1, 5))
+    finished = publish(store, random_machine(1, 5))
     unfinished = store.begin(finished.id.replace("0006-", "0009-", 1))
     unfinished.write_chunk(0, b"half")
     foreign = {
@@ -163,7 +163,7 @@ def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
 
 
 def test_an_aborted_publication_leaves_nothing(store: DirectoryStore, tmp_path: Path) -> None:
-    publication = store.begin(publish(store, a_machine(1, 5)).id.replace("0006-", "0009-", 1))
+    publication = store.begin(publish(store, random_machine(1, 5)).id.replace("0006-", "0009-", 1))
     publication.write_chunk(0, b"half")
     publication.abort()
     publication.abort()
@@ -171,7 +171,7 @@ def test_an_aborted_publication_leaves_nothing(store: DirectoryStore, tmp_path: 
 
 
 def test_a_snapshot_is_never_overwritten(store: DirectoryStore) -> None:
-    manifest = publish(store, a_machine(1, 5))
+    manifest = publish(store, random_machine(1, 5))
     with pytest.raises(FileExistsError):
         store.begin(manifest.id)
     assert verify(store, manifest.id) == manifest
@@ -181,7 +181,7 @@ def test_a_snapshot_is_never_overwritten(store: DirectoryStore) -> None:
 
 
 def test_damage_at_any_offset_is_detected_and_names_the_file(store: DirectoryStore, tmp_path: Path) -> None:
-    manifest = publish(store, a_machine(1))
+    manifest = publish(store, random_machine(1))
     rng = random.Random(7)
     for path in sorted((tmp_path / "snapshots").iterdir()):
         intact = path.read_bytes()
@@ -201,15 +201,15 @@ def test_damage_at_any_offset_is_detected_and_names_the_file(store: DirectorySto
 
 
 def test_a_missing_chunk_is_damage(store: DirectoryStore, tmp_path: Path) -> None:
-    manifest = publish(store, a_machine(1))
+    manifest = publish(store, random_machine(1))
     (tmp_path / "snapshots" / chunk_name(manifest.id, 2)).unlink()
     with pytest.raises(SnapshotDamaged, match="chunk 2 is gone"):
         load_machine(store, manifest.id)
 
 
 def test_an_unreadable_manifest_is_reported_instead_of_omitted(store: DirectoryStore, tmp_path: Path) -> None:
-    publish(store, a_machine(1, 5))
-    newest = publish(store, a_machine(1, 9))
+    publish(store, random_machine(1, 5))
+    newest = publish(store, random_machine(1, 9))
     (tmp_path / "snapshots" / manifest_name(newest.id)).write_bytes(b"{}")
     with pytest.raises(SnapshotDamaged, match=newest.id):
         store.list()
@@ -218,15 +218,15 @@ def test_an_unreadable_manifest_is_reported_instead_of_omitted(store: DirectoryS
 def test_an_unreadable_snapshot_does_not_block_publishing_or_retention(
     store: DirectoryStore, tmp_path: Path
 ) -> None:
-    old = publish(store, a_machine(1, 5))
+    old = publish(store, random_machine(1, 5))
     (tmp_path / "snapshots" / manifest_name(old.id)).write_bytes(b"{}")
-    newer = [publish(store, a_machine(1, keys)) for keys in (7, 7, 9)]
+    newer = [publish(store, random_machine(1, keys)) for keys in (7, 7, 9)]
     store.retain(2)
     assert store.list() == newer[1:]
 
 
 def test_a_renamed_manifest_is_rejected(store: DirectoryStore, tmp_path: Path) -> None:
-    manifest = publish(store, a_machine(1, 5))
+    manifest = publish(store, random_machine(1, 5))
     other = manifest.id.replace("0006-", "0009-", 1)
     files = tmp_path / "snapshots"
     (files / manifest_name(other)).write_bytes((files / manifest_name(manifest.id)).read_bytes())
@@ -240,7 +240,7 @@ def test_a_renamed_manifest_is_rejected(store: DirectoryStore, tmp_path: Path) -
 @pytest.fixture
 def sent(tmp_path: Path) -> tuple[Manifest, list[bytes]]:
     leader = DirectoryStore.open(tmp_path / "leader")
-    manifest = publish(leader, a_machine(5))
+    manifest = publish(leader, random_machine(5))
     return manifest, read_chunks(leader, manifest)
 
 
@@ -258,7 +258,7 @@ def test_a_snapshot_is_received_chunk_by_chunk(
     receiver.commit()
     receiver.commit()
     assert store.list() == [manifest]
-    assert dump(load_machine(store, manifest.id)) == dump(a_machine(5))
+    assert dump(load_machine(store, manifest.id)) == dump(random_machine(5))
 
 
 def test_a_bad_chunk_is_rejected_and_can_be_resent(
@@ -305,7 +305,7 @@ def test_a_new_transfer_discards_a_partial_one(
     receiver = store.receive(manifest)
     receiver.write_chunk(0, chunks[0])
     leader = DirectoryStore.open(tmp_path / "leader")
-    newer = publish(leader, a_machine(6, 50))
+    newer = publish(leader, random_machine(6, 50))
     receiver = store.receive(newer)
     assert not list((tmp_path / "snapshots").glob(f"{manifest.id}*"))
     for number, data in enumerate(read_chunks(leader, newer)):

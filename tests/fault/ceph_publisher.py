@@ -12,11 +12,11 @@ from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.catalogue import Newest
 from raftkv.errors import StoreFenced
 from raftkv.snapshot.directory import DirectoryStore
-from tests.unit.backup_samples import opened
+from tests.unit.backup_samples import open_snapshots
 
 
 def main(url: str, directory: str, term: int) -> None:
-    local, store = DirectoryStore.open(Path(directory)), opened(open_bucket(url, {}))
+    local, store = DirectoryStore.open(Path(directory)), open_snapshots(open_bucket(url, {}))
     snapshots = [manifest.id for manifest in local.list()]
     print("ready", flush=True)
     for _ in range(1_000):  # more than the test waits for

@@ -34,8 +34,8 @@ from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
 from tests.ceph import Ceph
-from tests.unit.backup_samples import manifests, opened
-from tests.unit.snapshot_samples import CLUSTER, a_machine, publish
+from tests.unit.backup_samples import manifests, open_snapshots
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 OSD_TIMEOUT_S = 4
 
@@ -63,7 +63,7 @@ def location(ceph: Ceph) -> Iterator[Location]:
 @pytest.fixture
 def store(location: Location) -> Iterator[PublishedSnapshots]:
     bucket = RadosBucket(location)
-    yield opened(bucket)
+    yield open_snapshots(bucket)
     bucket.close()
 
 
@@ -97,7 +97,7 @@ class FaultOnRead:
 def assert_intact(ceph: Ceph, location: Location, listed: list[Manifest]) -> None:
     """Checks that all listed snapshots are complete, and that the next leader's prune leaves nothing else."""
     bucket = RadosBucket(location)
-    successor = opened(bucket)
+    successor = open_snapshots(bucket)
     assert manifests(successor) == listed
     for manifest in listed:
         verify(successor, manifest.id)
@@ -115,7 +115,7 @@ def test_an_osd_restart_only_delays_publication(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     """It costs a retry if the restart takes longer than the call's timeout."""
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
 
     def restart_osd() -> None:
         ceph.run("kill-osd")
@@ -131,7 +131,7 @@ def test_an_osd_restart_only_delays_publication(
 def test_an_osd_outage_times_out_and_the_next_attempt_succeeds(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     with pytest.raises(StoreUnavailable, match="are its monitors and OSDs up") as caught:
         store.publish(
             FaultOnRead(local, 4, lambda: ceph.run("kill-osd")), manifest.id, term=1, publisher="n1"
@@ -147,7 +147,7 @@ def test_a_late_write_from_a_paused_osd_is_harmless(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     """A write or an index update that timed out is applied when the OSD resumes."""
-    manifest = publish(local, a_machine(1))
+    manifest = publish(local, random_machine(1))
     for at in (1, len(manifest.chunks)):
         with pytest.raises(StoreUnavailable) as caught:
             store.publish(
@@ -163,9 +163,9 @@ def test_a_late_write_from_a_paused_osd_is_harmless(
 def test_a_commit_that_timed_out_and_happened_is_found_by_the_next_attempt(
     ceph: Ceph, location: Location, local: DirectoryStore
 ) -> None:
-    manifest = publish(local, a_machine(1, 5))
+    manifest = publish(local, random_machine(1, 5))
     bucket = RadosBucket(location)
-    store = opened(bucket)
+    store = open_snapshots(bucket)
     swap = bucket.swap
 
     def paused_at_commit(name: str, data: bytes, version: str | None) -> str | None:
@@ -177,7 +177,7 @@ def test_a_commit_that_timed_out_and_happened_is_found_by_the_next_attempt(
     with pytest.raises(StoreUnavailable):
         store.publish(local, manifest.id, term=1, publisher="n1")
     ceph.resume_osd()
-    store = opened(RadosBucket(location))
+    store = open_snapshots(RadosBucket(location))
     store.publish(local, manifest.id, term=1, publisher="n1")
     assert_intact(ceph, location, [manifest])
 
@@ -185,7 +185,7 @@ def test_a_commit_that_timed_out_and_happened_is_found_by_the_next_attempt(
 def test_with_the_monitor_down_an_open_handle_works_and_a_new_one_is_refused_in_time(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    manifest = publish(local, a_machine(1, 5))
+    manifest = publish(local, random_machine(1, 5))
     assert manifests(store) == []
     ceph.run("kill-mon")
     store.publish(local, manifest.id, term=1, publisher="n1")
@@ -215,7 +215,7 @@ def test_a_failure_among_concurrent_writes_is_not_missed(location: Location) -> 
 
 def refusal(location: Location) -> StoreUnavailable:
     with pytest.raises(StoreUnavailable) as caught:
-        opened(RadosBucket(location))
+        open_snapshots(RadosBucket(location))
     return caught.value
 
 
@@ -243,7 +243,7 @@ def test_each_error_names_its_cause(ceph: Ceph, location: Location, tmp_path: Pa
 def test_a_permission_error_names_the_required_caps(
     ceph: Ceph, location: Location, local: DirectoryStore
 ) -> None:
-    manifest = publish(local, a_machine(1, 5))
+    manifest = publish(local, random_machine(1, 5))
     capless = ceph.user("capless", "allow rwx pool=another")
     error = refusal(replace(location, keyring=str(capless), user="capless"))
     assert error.reason == "no_caps"
@@ -251,7 +251,7 @@ def test_a_permission_error_names_the_required_caps(
     reader = ceph.user("reader", "allow r pool=raftkv")
     bucket = RadosBucket(replace(location, keyring=str(reader), user="reader"))
     with pytest.raises(StoreUnavailable) as caught:
-        opened(bucket).publish(local, manifest.id, term=1, publisher="n1")
+        open_snapshots(bucket).publish(local, manifest.id, term=1, publisher="n1")
     assert caught.value.reason == "no_caps"
     assert_intact(ceph, location, [])
 
@@ -259,7 +259,7 @@ def test_a_permission_error_names_the_required_caps(
 def test_a_full_pool_rejects_writes_immediately_and_allows_deletes(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    stored = [publish(local, a_machine(1, 5))]
+    stored = [publish(local, random_machine(1, 5))]
     store.publish(local, stored[0].id, term=1, publisher="n1")
     ratios = ("set-nearfull-ratio", "set-backfillfull-ratio", "set-full-ratio")
     try:
@@ -269,7 +269,7 @@ def test_a_full_pool_rejects_writes_immediately_and_allows_deletes(
         began = time.monotonic()
         error = None
         while error is None and time.monotonic() - began < 30:  # The OSD learns of the quota within seconds.
-            extra = publish(local, a_machine(1, 30 + len(stored)))
+            extra = publish(local, random_machine(1, 30 + len(stored)))
             try:
                 store.publish(local, extra.id, term=1, publisher="n1")
                 stored.append(extra)
@@ -306,7 +306,7 @@ def test_doctor_diagnoses_each_problem_and_passes_a_healthy_store(
         result = CliRunner().invoke(cli, ["doctor", "--snapshots", ceph.url(where)])
         return result.exit_code, result.stdout.splitlines()
 
-    store.publish(local, publish(local, a_machine(1, 5)).id, term=1, publisher="n1")
+    store.publish(local, publish(local, random_machine(1, 5)).id, term=1, publisher="n1")
     before = ceph.object_names(location)
     code, lines = doctor(location)
     assert (code, len(lines)) == (0, 6), lines
@@ -387,7 +387,7 @@ print(manifest.bytes >> 20, (peak_kb() - before) >> 10)
     size_mib, grown_mib = map(int, result.stdout.split())
     assert size_mib > 290
     assert grown_mib < 80, result.stdout
-    opened(RadosBucket(location)).prune(Newest(1))
+    open_snapshots(RadosBucket(location)).prune(Newest(1))
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -397,9 +397,9 @@ def test_a_killed_publisher_leaves_no_partial_snapshot(
     """Sends SIGKILL at a random moment in several consecutive terms, and each successor continues."""
     rng = random.Random(seed)
     for keys in (10, 20, 30):
-        publish(local, a_machine(1, keys))
+        publish(local, random_machine(1, keys))
     bucket = RadosBucket(location)
-    store = opened(bucket)
+    store = open_snapshots(bucket)
     for term in range(1, 6):
         child = subprocess.Popen(
             [
@@ -468,10 +468,10 @@ def test_backups_work_through_the_s3_gateway(ceph, local, monkeypatch):
         url = "s3://raftkv/prod"
         result = CliRunner().invoke(cli, ["doctor", "--snapshots", url])
         assert result.exit_code == 0, result.stdout
-        published = [publish(local, a_machine(1, keys)) for keys in (5, 30)]
+        published = [publish(local, random_machine(1, keys)) for keys in (5, 30)]
         for term, manifest in enumerate(published, 1):  # only the first leader creates the store
             with contextlib.closing(open_bucket(url, {})) as bucket:
-                store = opened(bucket)
+                store = open_snapshots(bucket)
                 store.publish(local, manifest.id, term=term, publisher=f"n{term}")
                 verify(store, manifest.id)
                 assert manifests(store) == published[:term]

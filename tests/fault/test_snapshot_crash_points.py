@@ -22,10 +22,10 @@ from raftkv.snapshot.codec import Manifest, manifest_name
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
 from tests.sim.disk import Crash, MemoryDisk
-from tests.unit.snapshot_samples import a_machine, dump, publish
+from tests.unit.snapshot_samples import dump, publish, random_machine
 
 PLAIN, ENCRYPTED = (DiskKeys((b"k" * 32,), encrypts) for encrypts in (False, True))
-MACHINES = {machine.applied_index: machine for machine in (a_machine(1, n) for n in (6, 12, 14, 16))}
+MACHINES = {machine.applied_index: machine for machine in (random_machine(1, n) for n in (6, 12, 14, 16))}
 A, B, C, D = MACHINES
 
 
@@ -170,7 +170,7 @@ def test_a_failure_of_any_operation_leaves_only_complete_snapshots(
         indexes = run.check_restart()
         # After a restart, publishing works normally.
         store = DirectoryStore(run.disk, clock=lambda: 7.0, keys=PLAIN)
-        later = a_machine(1, 20)
+        later = random_machine(1, 20)
         publish(store, later)
         assert {manifest.index for manifest in store.list()} == {*indexes, later.applied_index}
     assert failed > 40

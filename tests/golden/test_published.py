@@ -14,7 +14,7 @@ from raftkv.backup.store import BackupStore
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
 from tests.golden.test_state_formats import sample_machine
-from tests.unit.backup_samples import manifests, opened
+from tests.unit.backup_samples import manifests, open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, dump, publish
 
 PUBLISHED = Path(__file__).parent / "published_1"
@@ -32,7 +32,7 @@ def test_a_store_of_format_1_is_read_and_extended(tmp_path: Path) -> None:
     assert dump(recover(store, Target(manifest.id)).machine) == dump(sample_machine())
     assert {path.name for path in (tmp_path / "store").rglob("*")} == before
     # Once a leader of this release writes to the store, a leader of the previous release detects it.
-    opened(bucket)
+    open_snapshots(bucket)
     assert manifests(snapshots) == [manifest]
     assert verify(snapshots, manifest.id) == manifest
     catalogue = snapshots.catalogue()
@@ -72,7 +72,7 @@ def test_a_format_2_store_is_readable_and_starts_sharing_chunks(tmp_path: Path) 
 
 
 def test_a_new_store_can_be_read_by_the_older_release_until_the_level_rises(tmp_path: Path) -> None:
-    snapshots = opened(DirectoryBucket(tmp_path / "store"))
+    snapshots = open_snapshots(DirectoryBucket(tmp_path / "store"))
     manifest = publish(DirectoryStore.open(tmp_path / "local"), sample_machine(), level=3)
     snapshots.publish(DirectoryStore.open(tmp_path / "local"), manifest.id, term=3, publisher="n1")
     assert b'"format":2' in (tmp_path / "store" / "objects" / "store").read_bytes()

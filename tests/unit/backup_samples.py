@@ -101,7 +101,7 @@ class Source:
         return recover(self.store, target or Target(**ends))  # type: ignore[arg-type]
 
 
-def opened(bucket: Bucket, clock: Callable[[], float] = time.time) -> PublishedSnapshots:
+def open_snapshots(bucket: Bucket, clock: Callable[[], float] = time.time) -> PublishedSnapshots:
     """Opens the backups of `CLUSTER`, initializing the store if necessary."""
     store = BackupStore(bucket, clock)
     store.identify(CLUSTER, None)
@@ -114,5 +114,5 @@ def manifests(snapshots: PublishedSnapshots) -> list[Manifest]:
     return [listing.manifest for listing in listed]
 
 
-def same(machine: Machine, other: Machine) -> bool:
+def same_state(machine: Machine, other: Machine) -> bool:
     return dump(machine) == dump(other) and machine.state() == other.state()

@@ -22,7 +22,7 @@ MEMBERSHIP = Membership(
 )
 
 
-def a_machine(seed: int, keys: int = 40) -> Machine:
+def random_machine(seed: int, keys: int = 40) -> Machine:
     rng = random.Random(seed)
     machine = Machine()
     for n in range(1, keys + 1):

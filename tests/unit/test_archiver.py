@@ -27,7 +27,7 @@ from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
 from tests.sim.bucket import MemoryBucket
-from tests.unit.snapshot_samples import CLUSTER, a_machine, publish
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 POLICY = ArchivePolicy(interval_s=600, spacing_s=60, keep=Window(300))
 
@@ -73,7 +73,7 @@ class Node:
 
     def snapshot(self, keys: int) -> Manifest:
         """Takes a snapshot at the current time, which is also its log time."""
-        machine = a_machine(1, keys)
+        machine = random_machine(1, keys)
         machine.log_time_ms = int(self.now_s * 1000)
         self.newest, self.revision = publish(self.local, machine), machine.revision
         return self.newest

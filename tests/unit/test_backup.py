@@ -20,7 +20,7 @@ from raftkv.kv.operations import Put
 from raftkv.model import StoreIdentity
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
-from tests.unit.snapshot_samples import CLUSTER, a_machine, publish
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 TERM = 1
 
@@ -163,7 +163,7 @@ def test_rolled_back_disks_upload_nothing(member: Member, mount: Path, tmp_path:
     older.journal, older.now = member.journal[:3], member.now
     older.write(b"other")
     older.pass_time(3)
-    older.newest = publish(older.local, a_machine(1), term=TERM)
+    older.newest = publish(older.local, random_machine(1), term=TERM)
     older.pass_time(70)
     status = older.backup.status()
     assert (status.state, "rolled back to an older copy" in status.error) == ("failing", True)

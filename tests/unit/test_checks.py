@@ -25,7 +25,7 @@ from cluster.diagnosis.checks import (
 )
 from cluster.diagnosis.survey import Node, Readings
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
-from tests.unit.test_health import gone, node, peers, quorum
+from tests.unit.test_health import node, peers, quorum, unreachable_node
 
 LIMITS = {"limits": [{"name": "connections_max", "value": 10_000}]}
 HEALTHY: Mapping[str, float] = {
@@ -175,7 +175,7 @@ def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
         node(1, leads=True, version="1", peers=peers(True, False, True)),
         node(2, ready=False, ready_reason="no leader is known here", version="2"),
         node(4, version="1", alarms=[{"name": "archive_failing", "detail": "pool is full"}]),
-        gone(3),
+        unreachable_node(3),
     ]
     checks = list(node_checks(nodes, LIMITS))
     assert Check("node", "warn", "n1 at http://h1:8400 can't reach n2 at their raft addresses") in checks
@@ -183,7 +183,7 @@ def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
     assert Check("node", "fail", "n3: refused") in checks
     assert Check("n4: alarm", "fail", "pool is full") in checks
     assert next(check for check in checks if check.name == "versions").state == "warn"
-    assert [check.state for check in node_checks([gone(1)], {})] == ["fail"]
+    assert [check.state for check in node_checks([unreachable_node(1)], {})] == ["fail"]
 
 
 # --- The host ----------------------------------------------------------------------------------------------

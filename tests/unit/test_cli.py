@@ -56,7 +56,7 @@ def run(*arguments: str, stdin: bytes | None = None) -> Result:
     return CliRunner().invoke(cli, arguments, input=stdin, catch_exceptions=False)
 
 
-def on(fake: FakeNode, *arguments: str, stdin: bytes | None = None) -> Result:
+def run_against(fake: FakeNode, *arguments: str, stdin: bytes | None = None) -> Result:
     return run(*arguments, "--endpoints", fake.url, "--timeout", "1", stdin=stdin)
 
 
@@ -78,7 +78,7 @@ def test_every_command_has_help_with_an_example() -> None:
 
 def test_get_prints_only_the_value() -> None:
     with node(Reply(200, b"\x00\xffbytes", {"ETag": '"3"'})) as fake:
-        result = on(fake, "kv", "get", "k")
+        result = run_against(fake, "kv", "get", "k")
     assert (result.exit_code, result.stdout_bytes) == (0, b"\x00\xffbytes")
 
 
@@ -97,7 +97,7 @@ def test_get_prints_only_the_value() -> None:
 )
 def test_exit_code_reflects_the_write_outcome(reply: Word, code: int) -> None:
     with node(reply) as fake:
-        result = on(fake, "kv", "put", "k", "v")
+        result = run_against(fake, "kv", "put", "k", "v")
     assert result.exit_code == code
     assert result.stderr.startswith("raftkv: ")
     assert result.stdout == ""
@@ -132,7 +132,7 @@ def test_not_found_exits_3(code: str) -> None:
     if code in ("no_such_route", "no_such_operation"):  # no command causes these
         return
     with node(problem(404, code)) as fake:
-        assert on(fake, "role", "delete", "on-call").exit_code == 3
+        assert run_against(fake, "role", "delete", "on-call").exit_code == 3
 
 
 @pytest.mark.parametrize(
@@ -207,10 +207,10 @@ def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> 
     response = {"revision": 3, "deleted": 5, "more": False, "dry_run": False}
     current = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
     with node(Reply(200, json.dumps({**response, "before": current, "after": current}).encode())) as fake:
-        refused = on(fake, *command, stdin=b"n\n")
+        refused = run_against(fake, *command, stdin=b"n\n")
         assert (refused.exit_code, fake.requests) == (1, [])
-        assert on(fake, *command, stdin=b"y\n").exit_code == 0
-        assert on(fake, *command, "--yes").exit_code == 0
+        assert run_against(fake, *command, stdin=b"y\n").exit_code == 0
+        assert run_against(fake, *command, "--yes").exit_code == 0
         assert len(fake.requests) == 2
 
 
@@ -218,7 +218,7 @@ def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> 
 def test_member_list_prompts_before_removing_omitted_members() -> None:
     listed = ("--member", "n1=10.0.0.1:8401,http://10.0.0.1:8400")
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
-        result = on(fake, "member", "reconcile", *listed, stdin=b"n\n")
+        result = run_against(fake, "member", "reconcile", *listed, stdin=b"n\n")
     assert (result.exit_code, "Remove n2, n3 from the cluster?" in result.stderr) == (1, True)
     assert [request.method for request in fake.requests] == ["GET"]
 
@@ -244,7 +244,7 @@ def test_no_member_is_removed_if_its_replacement_cannot_be_added(
     words: tuple[str, ...], message: str
 ) -> None:
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
-        result = on(fake, "member", "replace", "n2", *words)
+        result = run_against(fake, "member", "replace", "n2", *words)
     assert (result.exit_code, message in result.stderr) == (2, True), result.stderr
     assert {request.method for request in fake.requests} <= {"GET"}
 
@@ -256,7 +256,7 @@ def test_unfinished_replacement_explains_how_to_resume() -> None:
         Reply(200, json.dumps(removed).encode()),
         problem(503, "draining"),
     ) as fake:
-        result = on(fake, "member", "replace", "n2", "--by", "n4")
+        result = run_against(fake, "member", "replace", "n2", "--by", "n4")
     assert result.exit_code == 5
     next_command = (
         "raftkv member add n4 --peer 10.0.0.2:8401 --client-url http://10.0.0.2:8400 --auto-promote"
@@ -266,7 +266,7 @@ def test_unfinished_replacement_explains_how_to_resume() -> None:
 
 def test_scripts_are_not_prompted() -> None:
     with node(Reply(200, b'{"revision": 3, "deleted": 5, "more": false}')) as fake:
-        assert on(fake, "kv", "del", "--all").exit_code == 0
+        assert run_against(fake, "kv", "del", "--all").exit_code == 0
 
 
 @pytest.mark.usefixtures("terminal")
@@ -274,7 +274,7 @@ def test_snapshot_id_is_never_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     name = "0000000000000008-00000003-r7-20261123T171834.724Z-1f0c2a77"
     with node(Reply(200, json.dumps({"snapshots": [{"id": name, "keys": 3}]}).encode())) as fake:
-        result = on(fake, "snapshot", "list")
+        result = run_against(fake, "snapshot", "list")
     assert any(line.startswith(f"{name}  ") for line in result.stdout.splitlines())
 
 
@@ -287,22 +287,22 @@ def test_values_come_from_the_argument_a_file_or_stdin(tmp_path: Path) -> None:
             ("-", b"\xff stdin"),
             ("@@at", None),
         ):
-            assert on(fake, "kv", "put", "k", text, stdin=stdin).exit_code == 0
+            assert run_against(fake, "kv", "put", "k", text, stdin=stdin).exit_code == 0
         assert [request.body for request in fake.requests] == [
             b"plain",
             b"\x00from file",
             b"\xff stdin",
             b"@at",
         ]
-        missing = on(fake, "kv", "put", "k", "@/nowhere/at/all")
+        missing = run_against(fake, "kv", "put", "k", "@/nowhere/at/all")
     assert missing.exit_code == 2
     assert "No such file" in missing.stderr
 
 
 def test_put_reports_its_result_as_text_and_json() -> None:
     with node(written(57)) as fake:
-        assert on(fake, "kv", "put", "k", "v").stdout == "revision 57  created true\n"
-        result = on(fake, "kv", "put", "k", "v", "-o", "json")
+        assert run_against(fake, "kv", "put", "k", "v").stdout == "revision 57  created true\n"
+        result = run_against(fake, "kv", "put", "k", "v", "-o", "json")
     assert json.loads(result.stdout) == {"revision": 57, "created": True}
 
 
@@ -351,10 +351,12 @@ def test_write_can_be_conditional_on_holding_a_lock(
 ) -> None:
     monkeypatch.setenv("RAFTKV_LOCK_TOKEN", "57")
     with node(problem(412, "lock_lost")) as fake:
-        result = on(fake, "kv", *words, "--lock", "jobs", stdin=b'{"success": [{"delete": {"key": "k"}}]}')
+        result = run_against(
+            fake, "kv", *words, "--lock", "jobs", stdin=b'{"success": [{"delete": {"key": "k"}}]}'
+        )
         assert "lock=jobs&token=57" in fake.requests[0].target
         monkeypatch.delenv("RAFTKV_LOCK_TOKEN")
-        assert on(fake, "kv", *words, "--lock", "jobs", stdin=b"{}").exit_code == 2
+        assert run_against(fake, "kv", *words, "--lock", "jobs", stdin=b"{}").exit_code == 2
         assert len(fake.requests) == 1
     assert (result.exit_code, "lock_lost" in result.stderr) == (4, True)
 
@@ -362,21 +364,21 @@ def test_write_can_be_conditional_on_holding_a_lock(
 def test_key_can_be_written_with_a_ttl() -> None:
     with node(written()) as fake:
         for words in (("put", "k", "v"), ("touch", "k")):
-            assert on(fake, "kv", *words, "--ttl", "30").exit_code == 0
-            assert on(fake, "kv", *words, "--lease", "6d2f").exit_code == 0
+            assert run_against(fake, "kv", *words, "--ttl", "30").exit_code == 0
+            assert run_against(fake, "kv", *words, "--lease", "6d2f").exit_code == 0
         paths = [request.target.partition("?")[2] for request in fake.requests]
     assert paths == ["ttl=30.000s", "lease=6d2f", "op=touch&ttl=30.000s", "op=touch&lease=6d2f"]
 
 
 def test_leaderless_election_is_not_reported_as_a_cluster_outage() -> None:
     with node(Reply(200, b'{"value": null}')) as fake:
-        result = on(fake, "elect", "db", "--show")
+        result = run_against(fake, "elect", "db", "--show")
     assert (result.exit_code, result.stderr) == (3, "raftkv: db has no leader\n")
 
 
 def test_token_is_never_permanent_by_accident() -> None:
     with node(written()) as fake:
-        result = on(fake, "token", "create", "ci", "--read", "", "--expires-in", "0d")
+        result = run_against(fake, "token", "create", "ci", "--read", "", "--expires-in", "0d")
     assert (result.exit_code, fake.requests) == (2, [])
 
 
@@ -434,9 +436,9 @@ def test_cas_compares_the_value_and_exits_4_on_mismatch() -> None:
     mismatch = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
     match = Reply(200, b'{"succeeded": true, "revision": 8, "responses": [{}]}')
     with node(mismatch, match, written(9, 200)) as fake:
-        assert on(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 4
-        assert on(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 0
-        assert on(fake, "kv", "cas", "k", "new", "--absent").exit_code == 0
+        assert run_against(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 4
+        assert run_against(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 0
+        assert run_against(fake, "kv", "cas", "k", "new", "--absent").exit_code == 0
         assert json.loads(fake.requests[0].body) == {
             "compare": [{"key": "k", "target": "value", "op": "==", "value": "old"}],
             "success": [{"put": {"key": "k", "value": "new"}}],
@@ -449,16 +451,16 @@ def test_prefix_delete_repeats_until_nothing_is_left() -> None:
     more = Reply(200, b'{"revision": 3, "deleted": 10000, "more": true}')
     last = Reply(200, b'{"revision": 4, "deleted": 5, "more": false}')
     with node(more, last) as fake:
-        result = on(fake, "kv", "del", "--prefix", "tmp/")
+        result = run_against(fake, "kv", "del", "--prefix", "tmp/")
     assert result.stdout == "revision 4  deleted 10005\n"
     assert fake.requests[0].target == "/v1/kv?prefix=tmp%2F"
     with node(more, problem(503, "draining")) as fake:
-        assert "10000 keys were deleted before that" in on(fake, "kv", "del", "--all").stderr
+        assert "10000 keys were deleted before that" in run_against(fake, "kv", "del", "--all").stderr
 
 
 def test_incr_prints_the_sum() -> None:
     with node(Reply(200, b'{"revision": 3, "value": -2}')) as fake:
-        assert on(fake, "kv", "incr", "k", "--", "-3").exit_code == 2  # the options came after --
+        assert run_against(fake, "kv", "incr", "k", "--", "-3").exit_code == 2  # the options came after --
         result = run("kv", "incr", "--endpoints", fake.url, "k", "--", "-3")
     assert result.stdout == "-2\n"
     assert fake.requests[0].target == "/v1/kv/k?op=incr&by=-3"
@@ -484,14 +486,14 @@ def test_list_is_plain_without_a_terminal_and_json_on_request() -> None:
         },
     ]
     with node(Reply(200, json.dumps({"items": items, "next_cursor": None}).encode())) as fake:
-        plain = on(fake, "kv", "list", "--prefix", "a/b")
+        plain = run_against(fake, "kv", "list", "--prefix", "a/b")
         assert plain.stdout.splitlines() == [
             "key\trevision\tversion\tbytes\tvalue",
             "a\t2\t2\t7\tone\\ntwo",
             "b\t3\t1\t2\t<2 bytes>",
         ]
         assert "prefix=a%2Fb" in fake.requests[0].target
-        as_json = on(fake, "kv", "list", "-o", "json")
+        as_json = run_against(fake, "kv", "list", "-o", "json")
     assert [json.loads(line) for line in as_json.stdout.splitlines()] == items
 
 
@@ -506,18 +508,18 @@ def test_txn_takes_a_document_and_exits_4_if_nothing_ran() -> None:
     mismatch = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
     with node(mismatch) as fake:
         document = b'{"compare": [{"key": "k", "target": "version", "op": "<", "value": 3}]}'
-        assert on(fake, "kv", "txn", "-", stdin=document).exit_code == 4
+        assert run_against(fake, "kv", "txn", "-", stdin=document).exit_code == 4
         other = b'{"compare": [], "failure": [{"get": {"key": "k"}}]}'
-        assert on(fake, "kv", "txn", "-", stdin=other).exit_code == 0
+        assert run_against(fake, "kv", "txn", "-", stdin=other).exit_code == 0
         for malformed in (b"{", b"[]", b'{"sucess": []}'):
-            result = on(fake, "kv", "txn", "-", stdin=malformed)
+            result = run_against(fake, "kv", "txn", "-", stdin=malformed)
             assert result.exit_code == 2
         assert "sucess" in result.stderr
 
 
 def test_import_reports_the_malformed_line() -> None:
     with node(written()) as fake:
-        result = on(fake, "kv", "import", "-", stdin=b'\n{"key": 3}\n')
+        result = run_against(fake, "kv", "import", "-", stdin=b'\n{"key": 3}\n')
     assert result.exit_code == 2
     assert "failed after 0 lines were written: line 2" in result.stderr
 
@@ -543,7 +545,7 @@ def test_failed_import_exits_while_its_source_is_idle() -> None:
 
 def test_empty_import_succeeds() -> None:
     with node(written()) as fake:
-        result = on(fake, "kv", "import", "-", stdin=b'{"_end":true,"count":0}\n')
+        result = run_against(fake, "kv", "import", "-", stdin=b'{"_end":true,"count":0}\n')
     assert result.exit_code == 0
     assert result.stdout.startswith("0 written")
 
@@ -557,9 +559,9 @@ def exported() -> tuple[bytes, bytes]:
 def test_export_writes_the_items_and_an_optional_trailer(tmp_path: Path) -> None:
     lines, end = exported()
     with node(Reply(200, lines + end)) as fake:
-        assert on(fake, "kv", "export").stdout_bytes == lines
-        assert on(fake, "kv", "export", "--with-end").stdout_bytes == lines + end
-        assert on(fake, "kv", "export", "--file", str(tmp_path / "out")).exit_code == 0
+        assert run_against(fake, "kv", "export").stdout_bytes == lines
+        assert run_against(fake, "kv", "export", "--with-end").stdout_bytes == lines + end
+        assert run_against(fake, "kv", "export", "--file", str(tmp_path / "out")).exit_code == 0
     assert (tmp_path / "out").read_bytes() == lines
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
 
@@ -568,7 +570,7 @@ def test_an_export_to_a_dash_goes_to_stdout(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.chdir(tmp_path)
     lines, end = exported()
     with node(Reply(200, lines + end)) as fake:
-        assert on(fake, "kv", "export", "--file", "-").stdout_bytes == lines
+        assert run_against(fake, "kv", "export", "--file", "-").stdout_bytes == lines
     assert list(tmp_path.iterdir()) == []
 
 
@@ -578,7 +580,7 @@ def test_an_export_leaves_nothing_on_a_full_disk(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (1, before[1]))
         try:
             with pytest.raises(OSError, match="File too large"):
-                on(fake, "kv", "export", "--file", str(tmp_path / "items"))
+                run_against(fake, "kv", "export", "--file", str(tmp_path / "items"))
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, before)
     assert list(tmp_path.iterdir()) == []
@@ -588,7 +590,7 @@ def test_truncated_export_leaves_the_file_unchanged(tmp_path: Path) -> None:
     lines, _ = exported()
     (tmp_path / "out").write_bytes(b"the last good one")
     with node(Reply(200, lines)) as fake:
-        result = on(fake, "kv", "export", "--file", str(tmp_path / "out"))
+        result = run_against(fake, "kv", "export", "--file", str(tmp_path / "out"))
     assert result.exit_code == 1
     assert "stream_cut" in result.stderr
     assert (tmp_path / "out").read_bytes() == b"the last good one"
@@ -608,10 +610,10 @@ def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
     leader_status |= {"revision": 5, "keys": 2, "bytes": 10, "ready": True, "peers": [own_entry]}
     with node(Reply(200, json.dumps(leader_status).encode())) as fake:
         url = fake.url
-        result = on(fake, "status")
+        result = run_against(fake, "status")
         assert result.exit_code == 0
         assert result.stdout.splitlines()[1] == f"{url}\tn1\tleader\tn1\t3\t9\t9\t5\t2\t10"
-        document = json.loads(on(fake, "status", "-o", "json").stdout)
+        document = json.loads(run_against(fake, "status", "-o", "json").stdout)
         assert document["nodes"][0]["leader"] == "n1"
     result = run("status", "--endpoints", url, "--timeout", "0.2")
     assert result.exit_code == 5

@@ -11,7 +11,7 @@ import pytest
 from cluster.commands.output import escaped, preview
 from cluster.commands.tree import drawn
 from tests.unit.fake_node import Reply, Word, problem, written
-from tests.unit.test_cli import node, on, terminal
+from tests.unit.test_cli import node, run_against, terminal
 
 __all__ = ["terminal"]
 
@@ -43,7 +43,7 @@ def test_edited_value_is_saved_if_not_concurrently_modified(
     """It keeps the key's content type and lease, and drops the newline that editors add."""
     edit_with(monkeypatch, "sed -i -e 's/old/new/' -e '$a\\'")
     with node(stored("old", lease="6d2f"), written(10, 200)) as fake:
-        assert on(fake, "kv", "edit", "k").exit_code == 0
+        assert run_against(fake, "kv", "edit", "k").exit_code == 0
         put = fake.requests[1]
     assert put.body == b"new"
     assert put.target == "/v1/kv/k?lease=6d2f&if_revision=7"
@@ -55,7 +55,7 @@ def test_edited_value_is_saved_if_not_concurrently_modified(
 def test_unsaved_text_is_not_lost(refused: Word, monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
     edit_with(monkeypatch, "sed -i s/old/new/")
     with node(stored("old"), refused) as fake:
-        result = on(fake, "kv", "edit", "k")
+        result = run_against(fake, "kv", "edit", "k")
     assert result.exit_code != 0
     (draft,) = drafts.iterdir()
     assert (draft.read_text(), draft.stat().st_mode & 0o777) == ("new", 0o600)
@@ -65,7 +65,7 @@ def test_unsaved_text_is_not_lost(refused: Word, monkeypatch: pytest.MonkeyPatch
 def test_an_unchanged_value_is_not_written(monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
     edit_with(monkeypatch, "true")
     with node(stored("old")) as fake:
-        assert on(fake, "kv", "edit", "k").exit_code == 0
+        assert run_against(fake, "kv", "edit", "k").exit_code == 0
         assert len(fake.requests) == 1
     assert list(drafts.iterdir()) == []
 
@@ -76,7 +76,7 @@ def test_failed_editor_leaves_only_what_was_typed(
 ) -> None:
     edit_with(monkeypatch, editor)
     with node(stored("old")) as fake:
-        result = on(fake, "kv", "edit", "k")
+        result = run_against(fake, "kv", "edit", "k")
         assert (result.exit_code, len(fake.requests)) == (1, 1)
     saved = list(drafts.iterdir())
     assert len(saved) == drafts_left
@@ -86,7 +86,7 @@ def test_failed_editor_leaves_only_what_was_typed(
 def test_json_value_must_remain_json(monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
     edit_with(monkeypatch, "sed -i s/}//")
     with node(stored('{"a": 1}')) as fake:
-        result = on(fake, "kv", "edit", "k", stdin=b"n\n")
+        result = run_against(fake, "kv", "edit", "k", stdin=b"n\n")
         assert (result.exit_code, len(fake.requests)) == (1, 1)
     assert [draft.read_text() for draft in drafts.iterdir()] == ['{"a": 1']
     assert "no longer JSON" in result.stderr
@@ -94,12 +94,12 @@ def test_json_value_must_remain_json(monkeypatch: pytest.MonkeyPatch, drafts: Pa
 
 def test_diff_exit_code_reports_a_difference() -> None:
     with node(value_of(b"one\ntwo\n")) as fake:
-        result = on(fake, "kv", "diff", "k", "one\nthree\n")
+        result = run_against(fake, "kv", "diff", "k", "one\nthree\n")
         assert result.exit_code == 1
         assert result.stdout.splitlines()[3:] == [" one", "-two", "+three"]
-        assert on(fake, "kv", "diff", "k", "one\ntwo\n").exit_code == 0
-        assert "line endings" in on(fake, "kv", "diff", "k", "one\ntwo").stdout
-        assert on(fake, "kv", "diff", "k").exit_code == 2
+        assert run_against(fake, "kv", "diff", "k", "one\ntwo\n").exit_code == 0
+        assert "line endings" in run_against(fake, "kv", "diff", "k", "one\ntwo").stdout
+        assert run_against(fake, "kv", "diff", "k").exit_code == 2
 
 
 def test_a_tree_has_a_line_for_each_folder_and_key() -> None:
@@ -130,7 +130,7 @@ def test_terminal_escapes_in_keys_and_values_are_neutralized() -> None:
         (refused, ("kv", "get", "k")),
     ):
         with node(response) as fake:
-            result = on(fake, *words).output
+            result = run_against(fake, *words).output
         assert "owned" in result, words
         plain = re.sub(r"\x1b\[[0-9]*m", "", result)  # our own colors
         assert not set(plain) & set(HOSTILE) - set("]0;owned2J"), (words, result)

@@ -20,7 +20,7 @@ from raftkv.encryption import PIECE_BYTES
 from raftkv.errors import RaftkvError, SnapshotDamaged, StoreUnavailable
 from raftkv.model import StoreIdentity
 from tests.sim.bucket import MemoryBucket
-from tests.unit.backup_samples import TIME_MS, Source, log_time_ms, same
+from tests.unit.backup_samples import TIME_MS, Source, log_time_ms, same_state
 
 KEY, NEW_KEY = b"k" * 32, b"n" * 32
 STORED_PIECE_BYTES = PIECE_BYTES + 16
@@ -150,13 +150,13 @@ def test_keys_rotate(tmp_path: Path) -> None:
     source.publish(5)
     source = Source(tmp_path, bucket=encrypted(memory, NEW_KEY, KEY))
     source.archive(20, newest=newest)
-    assert same(source.recover().machine, source.machine(20))
+    assert same_state(source.recover().machine, source.machine(20))
     rotated = encrypted(memory, NEW_KEY, KEY)
     changed = {name for name in rotated.names("") if rotated.rekey(name)}
     assert "store" in changed
     assert not any(map(rotated.rekey, [*rotated.names(""), "gone"]))
     recovered = recover(BackupStore(encrypted(memory, NEW_KEY)), Target())
-    assert same(recovered.machine, source.machine(20))
+    assert same_state(recovered.machine, source.machine(20))
 
 
 # --- a hostile store -------------------------------------------------------------------------------------
@@ -253,7 +253,7 @@ def test_hostile_store_yields_the_correct_state_or_none(
         except RaftkvError:
             continue
         index = machine.applied_index if expected is None else expected
-        assert same(machine, source.machine(index)), (target, machine.applied_index)
+        assert same_state(machine, source.machine(index)), (target, machine.applied_index)
 
 
 def test_nothing_can_be_read_without_a_key(written: tuple[Source, _Versions]) -> None:

@@ -13,7 +13,7 @@ from raftkv.backup.moments import NotRestorable
 from raftkv.backup.recovery import Target, recover
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.errors import BadRequest
-from tests.unit.snapshot_samples import CLUSTER, a_machine, publish
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 from tests.unit.test_backup import Member
 
 
@@ -71,7 +71,7 @@ def test_a_new_cluster_whose_level_rises_immediately_never_writes_format_1(membe
 def test_snapshots_are_transferred_without_conversion(member: Member) -> None:
     member.store.create_format_1(CLUSTER)
     snapshots = PublishedSnapshots(member.store, CLUSTER)
-    first, second = (publish(member.local, a_machine(1, keys)).id for keys in (5, 9))
+    first, second = (publish(member.local, random_machine(1, keys)).id for keys in (5, 9))
     for manifest in (first, second):
         snapshots.publish(member.local, manifest, term=3, publisher="n1")
     snapshots.delete(first)

@@ -5,7 +5,7 @@ import pytest
 from raftkv.backup.catalogue import Newest
 from raftkv.errors import StoreUnavailable
 from tests.sim.bucket import MemoryBucket
-from tests.unit.backup_samples import Source, manifests, same
+from tests.unit.backup_samples import Source, manifests, same_state
 
 
 class LimitedBucket(MemoryBucket):
@@ -51,7 +51,7 @@ def test_prune_frees_a_completely_full_store(source):
     assert len(source.snapshots.prune(Newest(1)).snapshots) == 2
     assert [snapshot.index for snapshot in manifests(source.snapshots)] == [20]
     assert source.bucket.used() < source.bucket.capacity
-    assert same(source.recover().machine, source.machine(25))
+    assert same_state(source.recover().machine, source.machine(25))
 
 
 def test_full_store_keeps_the_predecessor_of_a_damaged_snapshot(source):
@@ -60,7 +60,7 @@ def test_full_store_keeps_the_predecessor_of_a_damaged_snapshot(source):
     source.bucket.capacity = source.bucket.used()
     source.snapshots.prune(Newest(1))
     assert [snapshot.index for snapshot in source.snapshots.catalogue().snapshots] == [14, 20]
-    assert same(source.recover().machine, source.machine(25))
+    assert same_state(source.recover().machine, source.machine(25))
 
 
 def test_upload_that_fills_the_store_removes_its_objects(source):

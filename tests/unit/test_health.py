@@ -56,7 +56,7 @@ def node(number: int, *, leads: bool = False, ready: bool = True, **fields: Any)
     return Node(f"http://h{number}:8400", f"n{number}", status, ready_error=None if ready else "no majority")
 
 
-def gone(number: int) -> Node:
+def unreachable_node(number: int) -> Node:
     return Node(f"http://h{number}:8400", f"n{number}", error="refused")
 
 
@@ -69,7 +69,7 @@ def test_complete_cluster_is_healthy() -> None:
 @pytest.mark.parametrize(
     ("nodes", "problem"),
     [
-        ([node(1, leads=True), node(2), gone(3)], "n3 can't be reached"),
+        ([node(1, leads=True), node(2), unreachable_node(3)], "n3 can't be reached"),
         ([node(1, leads=True), node(2), node(3, ready=False)], "n3 is not ready"),
         ([node(1, leads=True), node(2, peers=peers(True, True, False)), node(3)], "n2 can't reach n3"),
         (
@@ -95,25 +95,29 @@ def test_anything_missing_degrades_the_cluster(nodes: list[Node], problem: str) 
 
 def test_links_to_a_down_node_are_not_reported_separately() -> None:
     seen = peers(True, True, False)
-    verdict = assess_health([node(1, leads=True, peers=seen, quorum=quorum(2)), node(2, peers=seen), gone(3)])
+    verdict = assess_health(
+        [node(1, leads=True, peers=seen, quorum=quorum(2)), node(2, peers=seen), unreachable_node(3)]
+    )
     assert len(verdict.problems) == 1
     assert verdict.failures_tolerated == 0
 
 
 def test_cluster_that_serves_no_read_is_down() -> None:
     message = "NO QUORUM: n2, n3 silent for 58 s; 2 of 3 needed"
-    verdict = assess_health([node(1, ready=False, leader=None, ready_reason=message), gone(2), gone(3)])
+    verdict = assess_health(
+        [node(1, ready=False, leader=None, ready_reason=message), unreachable_node(2), unreachable_node(3)]
+    )
     assert (verdict.state, EXIT_CODES[verdict.state], verdict.summary) == ("down", 2, message)
-    assert assess_health([gone(1)]).state == "down"
+    assert assess_health([unreachable_node(1)]).state == "down"
 
 
 def test_nodes_that_require_a_token_reveal_no_cluster_state() -> None:
     refused = Node("http://h1:8400", error="unauthenticated", access_denied=True)
-    assert "--token-file" in assess_health([refused, gone(2)]).summary
+    assert "--token-file" in assess_health([refused, unreachable_node(2)]).summary
 
 
 def test_the_json_report_lists_every_node() -> None:
-    nodes = [node(1, leads=True), gone(2), node(3, ready=False)]
+    nodes = [node(1, leads=True), unreachable_node(2), node(3, ready=False)]
     report = document(assess_health(nodes), nodes)
     assert [(entry["name"], entry["answers"], entry["ready"]) for entry in report["nodes"]] == [
         ("n1", True, True),
@@ -131,7 +135,7 @@ def test_a_member_that_has_not_started_is_not_queried() -> None:
 def test_nodes_are_discovered_through_peers_and_listed_once() -> None:
     alias = Node("http://localhost:1", "n1", node(1).status)
     assert unqueried([alias]) == {"n2": "http://h2:8400", "n3": "http://h3:8400"}
-    assert unqueried([node(1), node(2), gone(3)]) == {}
+    assert unqueried([node(1), node(2), unreachable_node(3)]) == {}
     nameless = Node("http://h3:8400", error="refused")
     order = in_order([nameless, alias, node(2), Node("http://other:1", error="refused")])
     assert [member.name for member in order] == ["n1", "n2", "n3", ""]
@@ -202,7 +206,7 @@ def test_top_counts_no_probes() -> None:
 def test_top_draws_reachable_and_unreachable_nodes() -> None:
     reachable_node = node(1, leads=True)
     reachable_node.readings = readings(1.0, requests=1, syncs=[])
-    now = cluster_now([reachable_node, gone(2)], {})
+    now = cluster_now([reachable_node, unreachable_node(2)], {})
     history = History()
     history.add(now)
     history.add(now)

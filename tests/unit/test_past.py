@@ -13,7 +13,7 @@ import pytest
 from raftkv.backup.directory import DirectoryBucket
 from tests.unit.backup_samples import Source
 from tests.unit.fake_node import Reply
-from tests.unit.test_cli import node, on, run
+from tests.unit.test_cli import node, run, run_against
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
     """The script may have the address of the wrong cluster."""
     empty = Reply(200, b'{"items": [], "next_cursor": null}')
     with node(Reply(200, b'{"cluster_id": "other"}'), empty) as fake:
-        result = on(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
+        result = run_against(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
     assert (result.exit_code, "--yes to write it anyway" in result.stderr) == (2, True), result.stderr
     assert {request.method for request in fake.requests} == {"GET"}
 

@@ -21,7 +21,7 @@ from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import CreateToken, RevokeToken, users
 from raftkv.kv.tokens import User
 from tests.contract.tokens import make
-from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same
+from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +41,7 @@ def expect_not_restorable(source: Source, **ends: int) -> NotRestorable:
         source.recover(**ends)
     for point in caught.value.nearest:
         recovered = source.recover(to_index=point.index)
-        assert same(recovered.machine, source.machine(point.index))
+        assert same_state(recovered.machine, source.machine(point.index))
         assert point.revision in (0, recovered.machine.revision)
     return caught.value
 
@@ -58,7 +58,7 @@ def test_latest_is_the_newest_snapshot_plus_the_log_after_it(source: Source) -> 
     recovered = source.recover()
     assert recovered.snapshot is not None
     assert (recovered.snapshot.index, recovered.entries) == (14, 11)
-    assert same(recovered.machine, source.machine(25))
+    assert same_state(recovered.machine, source.machine(25))
 
 
 def test_a_snapshot_id_restores_exactly_that_snapshot(source: Source) -> None:
@@ -66,7 +66,7 @@ def test_a_snapshot_id_restores_exactly_that_snapshot(source: Source) -> None:
     source.publish(14)
     source.archive(20)
     recovered = source.recover(Target(manifest.id))
-    assert same(recovered.machine, source.machine(8))
+    assert same_state(recovered.machine, source.machine(8))
     assert recovered.entries == 0
 
 
@@ -74,7 +74,7 @@ def test_a_complete_log_is_restored_without_a_snapshot(source: Source) -> None:
     source.archive(2, 25)
     recovered = source.recover()
     assert recovered.snapshot is None
-    assert same(recovered.machine, source.machine(25))
+    assert same_state(recovered.machine, source.machine(25))
 
 
 @pytest.mark.parametrize("snapshot_at", [None, 8])
@@ -90,8 +90,8 @@ def test_every_revision_can_be_restored_even_within_an_entry(source: Source, sna
         assert max(written) == revision
         expected = source.machine(machine.applied_index)
         if expected.revision == revision:
-            assert same(machine, expected)
-        assert same(source.recover(recovered.target).machine, machine)
+            assert same_state(machine, expected)
+        assert same_state(source.recover(recovered.target).machine, machine)
 
 
 @pytest.mark.parametrize("snapshot_at", [None, 14, 25])
@@ -144,7 +144,7 @@ def test_a_time_selects_the_last_entry_written_by_then(source: Source) -> None:
     for index in range(8, 25):
         for behind_ms in (0, 500, 999):
             recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(index) + behind_ms)
-            assert same(recovered.machine, source.machine(index))
+            assert same_state(recovered.machine, source.machine(index))
 
 
 def test_a_revision_beyond_the_log_is_rejected(source: Source) -> None:
@@ -167,7 +167,7 @@ def test_a_store_with_several_clusters_requires_a_cluster_id(source: Source) -> 
     with pytest.raises(BadRequest) as caught:
         source.recover()
     assert f"2 clusters: {CLUSTER} (until 2023-11-14T22:13:28.000Z), {'e' * 32} (empty)" in str(caught.value)
-    assert same(source.recover(Target(cluster=CLUSTER[:4])).machine, source.machine(8))
+    assert same_state(source.recover(Target(cluster=CLUSTER[:4])).machine, source.machine(8))
 
 
 # --- Gaps and missing end markers ------------------------------------------------------------------------
@@ -197,8 +197,8 @@ def test_a_gap_is_never_skipped(source: Source) -> None:
     newest = source.archive(25, newest=source.begin(19, newest))
     assert "never reached the store" in str(expect_not_restorable(source))
     source.publish(22)
-    assert same(source.recover().machine, source.machine(25))
-    assert same(source.recover(to_index=10).machine, source.machine(10))
+    assert same_state(source.recover().machine, source.machine(25))
+    assert same_state(source.recover(to_index=10).machine, source.machine(10))
     for ends in (
         {"to_index": 15},
         {"to_revision": source.machine(15).revision},
@@ -216,14 +216,14 @@ def test_entries_that_a_gap_may_hide_are_not_assumed_absent(source: Source) -> N
     refusal = expect_not_restorable(source, to_time_ms=TIME_MS + log_time_ms(12))
     assert [point.index for point in refusal.nearest] == [12]
     recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(10))
-    assert same(recovered.machine, source.machine(10))
+    assert same_state(recovered.machine, source.machine(10))
 
 
 def test_a_lost_range_does_not_prevent_restoring_an_earlier_time(source: Source) -> None:
     source.archive(4, 8, 12, 16, 20, 25)
     ranges = [name for name in source.memory.names("") if name.endswith(".range")]
     source.memory.remove([ranges[-2]])
-    assert same(source.recover(to_time_ms=TIME_MS + log_time_ms(3)).machine, source.machine(3))
+    assert same_state(source.recover(to_time_ms=TIME_MS + log_time_ms(3)).machine, source.machine(3))
 
 
 def test_the_error_names_the_last_entry_before_the_gap(source: Source) -> None:
@@ -238,7 +238,7 @@ def test_the_error_names_the_last_entry_before_the_gap(source: Source) -> None:
 def test_a_time_not_covered_by_the_store_is_rejected(source: Source) -> None:
     source.publish(8)
     source.add(source.archive(11), 11, as_of_ms=TIME_MS + 13_000)
-    assert same(source.recover(to_time_ms=TIME_MS + 13_000).machine, source.machine(11))
+    assert same_state(source.recover(to_time_ms=TIME_MS + 13_000).machine, source.machine(11))
     assert text_of(TIME_MS + 13_000) in str(expect_not_restorable(source, to_time_ms=TIME_MS + 13_001))
 
 
@@ -258,9 +258,9 @@ def test_a_lost_range_is_never_mistaken_for_the_end_of_the_log(source: Source) -
         data = source.memory.objects.pop(name)
         first = int(name.split(".")[1])
         assert "gone" in str(expect_not_restorable(source))
-        assert same(source.recover(to_index=first - 1).machine, source.machine(first - 1))
+        assert same_state(source.recover(to_index=first - 1).machine, source.machine(first - 1))
         source.memory.objects[name] = data
-    assert same(source.recover().machine, source.machine(25))
+    assert same_state(source.recover().machine, source.machine(25))
 
 
 def test_latest_is_rejected_without_the_end_of_log_marker(source: Source) -> None:
@@ -285,7 +285,7 @@ def test_a_snapshot_whose_log_is_lost_is_not_mistaken_for_the_latest_state(
     source.snapshots.pin(source.snapshots.catalogue().snapshots[0].snapshot, "kept")
     expect_not_restorable(source)
     source.publish(25)
-    assert same(source.recover().machine, source.machine(25))
+    assert same_state(source.recover().machine, source.machine(25))
 
 
 @pytest.mark.parametrize("seal_bytes", [300, 1 << 20], ids=["sealed ranges", "no sealed range"])
@@ -299,7 +299,7 @@ def test_lost_catalogue_is_rebuilt_with_the_newest_range(source, monkeypatch, se
         newest = source.begin(18, newest)
     source.archive(20, newest=newest)
     del source.memory.objects[f"{CLUSTER}.catalogue"]
-    assert same(source.recover().machine, source.machine(20))
+    assert same_state(source.recover().machine, source.machine(20))
 
 
 @pytest.mark.parametrize("seal_bytes", [300, 1 << 20], ids=["sealed ranges", "no sealed range"])
@@ -327,7 +327,7 @@ def test_a_lagging_log_does_not_hide_the_newest_snapshot(source: Source) -> None
     """The store accepted the snapshot while it rejected the log."""
     source.archive(8)
     source.publish(14)
-    assert same(source.recover().machine, source.machine(14))
+    assert same_state(source.recover().machine, source.machine(14))
 
 
 # --- Wrong clocks ----------------------------------------------------------------------------------------
@@ -344,7 +344,7 @@ def test_an_ambiguous_time_is_rejected_with_both_positions(source: Source) -> No
         assert tuple(point.index for point in refusal.nearest)[:2] == indexes
     for second, index in ((6, 6), (12, 18), (14, 20)):
         recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(second))
-        assert same(recovered.machine, source.machine(index))
+        assert same_state(recovered.machine, source.machine(index))
 
 
 def test_a_snapshot_with_a_wrong_timestamp_is_not_mistaken_for_an_earlier_one(source: Source) -> None:
@@ -353,7 +353,7 @@ def test_a_snapshot_with_a_wrong_timestamp_is_not_mistaken_for_an_earlier_one(so
     source.archive(25)
     source.publish(22, store_time_s=TIME_MS / 1000 + 10)
     recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(19))
-    assert same(recovered.machine, source.machine(19))
+    assert same_state(recovered.machine, source.machine(19))
 
 
 def chunks(source: Source) -> list[str]:
@@ -374,7 +374,7 @@ def test_a_damaged_snapshot_falls_back_to_the_previous_one_plus_the_log(source: 
     recovered = recover(source.store, Target(), messages.append)
     assert recovered.snapshot is not None
     assert recovered.snapshot.index == 8
-    assert same(recovered.machine, source.machine(25))
+    assert same_state(recovered.machine, source.machine(25))
     assert len([line for line in messages if line.startswith("DAMAGED")]) == 2
 
 
@@ -418,11 +418,11 @@ def test_one_lost_or_damaged_object_never_causes_a_wrong_restore(source: Source,
                 recovered = source.recover(**{end: value()})
             except NotRestorable:
                 continue
-            assert same(recovered.machine, source.machine(index)), (name, end, index)
+            assert same_state(recovered.machine, source.machine(index)), (name, end, index)
             successes += 1
     assert successes >= 4, name
     with contextlib.suppress(NotRestorable):
-        assert same(source.recover().machine, source.machine(25)), name
+        assert same_state(source.recover().machine, source.machine(25)), name
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -435,7 +435,7 @@ def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: 
             before = history.state(Target(to_index=first))
             view = before.machine.view(b"", None)
             after = history.state(Target(to_index=last), before)
-            assert same(after.machine, source.machine(last))
+            assert same_state(after.machine, source.machine(last))
             assert view.read(1000) == source.machine(first).view(b"", None).read(1000)
             successes += 1
     for index, key in itertools.product((16, 25), (b"key/3", b"key/7", b"key/30")):
@@ -460,7 +460,9 @@ def test_a_later_state_is_reached_from_an_earlier_one_without_reloading(source: 
     after = history.state(Target(to_index=20), before)
     assert after.machine is before.machine
     assert len(messages) == 1
-    assert same(history.state(Target(to_index=12), after).machine, source.machine(12)), "never backwards"
+    assert same_state(history.state(Target(to_index=12), after).machine, source.machine(12)), (
+        "never backwards"
+    )
 
 
 def test_two_states_can_be_on_opposite_sides_of_a_gap(source: Source) -> None:
@@ -470,7 +472,7 @@ def test_two_states_can_be_on_opposite_sides_of_a_gap(source: Source) -> None:
     source.archive(25, newest=source.begin(20, newest))
     history = History(source.store, CLUSTER)
     before = history.state(Target(to_index=10))
-    assert same(history.state(Target(to_index=22), before).machine, source.machine(22))
+    assert same_state(history.state(Target(to_index=22), before).machine, source.machine(22))
     with pytest.raises(NotRestorable):
         history.state(Target(to_index=18), before)
 
@@ -480,7 +482,7 @@ def test_replay_continues_from_a_revision_within_an_entry(source: Source) -> Non
     for first, last in itertools.combinations(range(10, 19), 2):
         history = History(source.store, CLUSTER)
         after = history.state(Target(to_revision=last), history.state(Target(to_revision=first)))
-        assert same(after.machine, source.recover(to_revision=last).machine)
+        assert same_state(after.machine, source.recover(to_revision=last).machine)
 
 
 def test_a_range_from_a_different_history_is_rejected(source: Source, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from raftkv.model import Member
 from raftkv.node import restore, startup
 from raftkv.peers.identity import UNFINISHED, end_restore, load_or_create, reconcile
 from raftkv.snapshot.directory import DirectoryStore
-from tests.unit.backup_samples import TERM, Source, same
+from tests.unit.backup_samples import TERM, Source, same_state
 from tests.unit.snapshot_samples import CLUSTER
 
 MEMBERS = tuple(
@@ -52,7 +52,7 @@ def test_restored_members_start_as_one_formed_cluster(source: Source, tmp_path: 
         assert opened.membership == restored.membership
         assert reconcile(directory, stored, opened.membership).founding == restored.membership
         assert dict(restored.membership.instances)[name] == stored.identity.instance
-        assert same(opened.machine, source.machine(11))
+        assert same_state(opened.machine, source.machine(11))
         assert opened.wal[:] == [(b"\x01", 11, TERM)]
         assert opened.wal.getCurrentTerm() == TERM
         opened.wal.close()

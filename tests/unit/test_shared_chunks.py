@@ -28,8 +28,8 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
 from tests.sim import mutants
 from tests.sim.bucket import MemoryBucket
-from tests.unit.backup_samples import opened
-from tests.unit.snapshot_samples import CLUSTER, a_machine, publish
+from tests.unit.backup_samples import open_snapshots
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 T = TypeVar("T")
 
@@ -52,14 +52,14 @@ def published(local: DirectoryStore) -> list[Manifest]:
     """Returns snapshots that each add keys to the previous one."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(snapshot_store, "CHUNK_RAW_BYTES", 500)
-        return [publish(local, a_machine(1, keys)) for keys in range(60, 68)]
+        return [publish(local, random_machine(1, keys)) for keys in range(60, 68)]
 
 
 def make_store(
     local: DirectoryStore, published: Iterable[Manifest]
 ) -> tuple[MemoryBucket, PublishedSnapshots]:
     bucket = MemoryBucket()
-    store = opened(bucket, lambda: NOW_S)
+    store = open_snapshots(bucket, lambda: NOW_S)
     for manifest in published:
         store.publish(local, manifest.id, term=3, publisher="n1")
     return bucket, store
@@ -67,10 +67,10 @@ def make_store(
 
 def check_all(bucket: MemoryBucket) -> None:
     """Checks that every snapshot is readable, and that nothing else remains after a final cleanup."""
-    store = opened(bucket, lambda: NOW_S)
+    store = open_snapshots(bucket, lambda: NOW_S)
     for upload in store.catalogue().snapshots:
         verify(store, upload.snapshot)
-    later = opened(bucket, lambda: NOW_S + GRACE_MS / 1000 + 1)
+    later = open_snapshots(bucket, lambda: NOW_S + GRACE_MS / 1000 + 1)
     for _ in range(2):
         later.prune(term=99)
     needed = {
@@ -272,14 +272,14 @@ def simulate(
     interleaver, full, deleted = Interleaver(rng), [rng.random() < 0.3], set[str]()
 
     def leader(term: int) -> None:
-        store = opened(ProcessBucket(bucket, interleaver, full), lambda: NOW_S)
+        store = open_snapshots(ProcessBucket(bucket, interleaver, full), lambda: NOW_S)
         for manifest in published[term + 1 : term + 3]:
             store.publish(local, manifest.id, term=term, publisher=f"n{term}")
             if rng.random() < 0.5:
                 store.prune(Newest(rng.choice((1, 2, 9))), term=term)
 
     def operator() -> None:
-        store = opened(ProcessBucket(bucket, interleaver, full), lambda: NOW_S)
+        store = open_snapshots(ProcessBucket(bucket, interleaver, full), lambda: NOW_S)
         for manifest in rng.sample(published[:4], 2):
             deleted.add(manifest.id)
             store.delete(manifest.id)
@@ -287,7 +287,7 @@ def simulate(
     interleaver.run(
         [lambda: leader(3), *rng.sample([lambda: leader(4), operator, operator], rng.choice((1, 2)))]
     )
-    store = opened(bucket, lambda: NOW_S)
+    store = open_snapshots(bucket, lambda: NOW_S)
     for upload in store.catalogue().snapshots:
         # The snapshot is still listed if the process died and a full store could not record the deletion.
         if upload.snapshot not in deleted or upload.manifest_object in bucket.objects:

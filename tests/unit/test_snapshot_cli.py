@@ -22,10 +22,10 @@ from raftkv.errors import StoreUnavailable
 from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.directory import DirectoryStore
-from tests.unit.backup_samples import Source, manifests, opened
+from tests.unit.backup_samples import Source, manifests, open_snapshots
 from tests.unit.fake_node import Drop, Reply, Request, Word, problem
-from tests.unit.snapshot_samples import CLUSTER, a_machine, publish
-from tests.unit.test_cli import node, on, run
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
+from tests.unit.test_cli import node, run, run_against
 
 
 @pytest.fixture
@@ -36,8 +36,8 @@ def url(tmp_path: Path) -> str:
 @pytest.fixture
 def published(tmp_path: Path, url: str) -> list[Manifest]:
     local = DirectoryStore.open(tmp_path / "local")
-    snapshots = [publish(local, a_machine(1, keys)) for keys in (5, 9, 12)]
-    store = opened(open_bucket(url, {}))
+    snapshots = [publish(local, random_machine(1, keys)) for keys in (5, 9, 12)]
+    store = open_snapshots(open_bucket(url, {}))
     for manifest in snapshots:
         store.publish(local, manifest.id, term=3, publisher="n1")
     return snapshots
@@ -86,14 +86,14 @@ def test_prune_keeps_the_newest(url: str, published: list[Manifest]) -> None:
     assert result.stdout == published[0].id + "\n"
     assert "1 deleted, 0 unfinished" in result.stderr
     run("snapshot", "prune", "--keep", "1", "--from", url)
-    assert manifests(opened(open_bucket(url, {}))) == published[2:]
+    assert manifests(open_snapshots(open_bucket(url, {}))) == published[2:]
 
 
 @pytest.mark.parametrize(("age_s", "kept"), [("0", 1), ("3153600000", 2)])
 def test_prune_still_accepts_an_age(url: str, published: list[Manifest], age_s: str, kept: int) -> None:
     result = run("snapshot", "prune", "--keep", "2", "--age-seconds", age_s, "--from", url)
     assert "--age-seconds is deprecated" in result.stderr
-    assert manifests(opened(open_bucket(url, {}))) == published[-kept:]
+    assert manifests(open_snapshots(open_bucket(url, {}))) == published[-kept:]
 
 
 def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, published: list[Manifest]) -> None:
@@ -128,7 +128,7 @@ def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
         200, json.dumps(operation | {"state": "done", "result": entry | {"verified": True}}).encode()
     )
     with node(listed, started, finished) as fake:
-        result = on(fake, "snapshot", "verify", "latest")
+        result = run_against(fake, "snapshot", "verify", "latest")
     assert (result.exit_code, "s9: sound: 4 keys" in result.stdout) == (0, True)
     assert [request.target for request in fake.requests] == [
         "/v1/snapshots",
@@ -152,7 +152,7 @@ def listed(*names: str) -> Reply:
 def test_remote_prune_deletes_only_after_verifying_the_retained_snapshots() -> None:
     deleted = Reply(200, b"{}")
     with node(listed("s9", "s8", "s7"), *verdict("s9", "done"), deleted, deleted) as fake:
-        result = on(fake, "snapshot", "prune", "--keep", "1")
+        result = run_against(fake, "snapshot", "prune", "--keep", "1")
     assert result.stdout == "s8\ns7\n"
     assert [(request.method, request.target) for request in fake.requests[1:]] == [
         ("POST", "/v1/snapshots/s9/verify"),
@@ -165,7 +165,7 @@ def test_remote_prune_deletes_only_after_verifying_the_retained_snapshots() -> N
 def test_remote_prune_does_not_count_damaged_snapshots() -> None:
     responses = (*verdict("s9", "failed"), *verdict("s8", "done"), Reply(200, b"{}"))
     with node(listed("s9", "s8", "s7"), *responses) as fake:
-        result = on(fake, "snapshot", "prune", "--keep", "1")
+        result = run_against(fake, "snapshot", "prune", "--keep", "1")
     assert result.stdout == "s7\n"
     assert "chunk 1 is gone" in result.stderr
 
@@ -173,14 +173,14 @@ def test_remote_prune_does_not_count_damaged_snapshots() -> None:
 def test_remote_prune_counts_a_missing_snapshot_as_deleted() -> None:
     responses = (*verdict("s9", "done"), problem(404, "snapshot_missing"), Reply(200, b"{}"))
     with node(listed("s9", "s8", "s7"), *responses) as fake:
-        result = on(fake, "snapshot", "prune", "--keep", "1")
+        result = run_against(fake, "snapshot", "prune", "--keep", "1")
     assert (result.exit_code, result.stdout) == (0, "s8\ns7\n")
 
 
 def test_remote_prune_keeps_pinned_snapshots() -> None:
     responses = (*verdict("s9", "done"), problem(400, "bad_request"), Reply(200, b"{}"))
     with node(listed("s9", "s8", "s7"), *responses) as fake:
-        result = on(fake, "snapshot", "prune", "--keep", "1")
+        result = run_against(fake, "snapshot", "prune", "--keep", "1")
     assert (result.exit_code, result.stdout) == (0, "s7\n")
     assert "kept: " in result.stderr
 
@@ -192,7 +192,7 @@ def test_remote_prune_keeps_pinned_snapshots() -> None:
 def snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manifest:
     """Returns a snapshot of several chunks, stored in `local` as a node would store it."""
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
-    return publish(DirectoryStore.open(tmp_path / "local"), a_machine(1))
+    return publish(DirectoryStore.open(tmp_path / "local"), random_machine(1))
 
 
 def serving(local: Path, snapshot: Manifest) -> Callable[[Request], Word]:
@@ -219,12 +219,12 @@ def names_in(copy: Path) -> list[str]:
 
 def test_a_download_through_a_node_equals_one_from_the_store(snapshot: Manifest, tmp_path: Path) -> None:
     with node(serving(tmp_path / "local", snapshot)) as fake:
-        result = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
+        result = run_against(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr
     assert f"{snapshot.id}: {snapshot.bytes} bytes, now in {(tmp_path / 'copy').as_uri()}" in result.stdout
     assert f"what was written up to {text_of(time_of(snapshot.id))}" in result.stdout
     copy = (tmp_path / "copy").as_uri()
-    assert manifests(opened(open_bucket(copy, {}))) == [snapshot]
+    assert manifests(open_snapshots(open_bucket(copy, {}))) == [snapshot]
     assert run("snapshot", "verify", snapshot.id, "--from", copy).exit_code == 0
     second = run("snapshot", "download", snapshot.id, str(tmp_path / "again"), "--from", copy)
     assert second.exit_code == 0
@@ -237,7 +237,7 @@ def test_a_chunk_larger_than_an_object_is_fetched_once(
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
     monkeypatch.setattr(backup_store, "OBJECT_BYTES_MAX", 300)
     with node(serving(tmp_path / "local", snapshot)) as fake:
-        result = on(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
+        result = run_against(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr
     fetched = [request.target for request in fake.requests if "/chunks/" in request.target]
     assert len(fetched) == len(set(fetched)) == len(snapshot.chunks)
@@ -271,9 +271,9 @@ def test_a_failed_download_reports_the_cause_and_leaves_no_files(
         return respond_with(reply) if request.target.endswith(part) else reply
 
     with node(respond) as fake:
-        result = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
+        result = run_against(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
     assert (result.exit_code, says in result.stderr) == (code, True), result.stderr
-    assert manifests(opened(open_bucket((tmp_path / "copy").as_uri(), {}))) == []
+    assert manifests(open_snapshots(open_bucket((tmp_path / "copy").as_uri(), {}))) == []
     assert names_in(tmp_path / "copy") == []
 
 
@@ -303,21 +303,21 @@ def test_download_and_prune_stay_on_the_node_that_listed_the_snapshots(
 
 
 def test_the_manifest_of_a_different_snapshot_is_rejected(snapshot: Manifest, tmp_path: Path) -> None:
-    other = publish(DirectoryStore.open(tmp_path / "other"), a_machine(2))
+    other = publish(DirectoryStore.open(tmp_path / "other"), random_machine(2))
     manifest = Reply(200, (tmp_path / "other" / f"{other.id}.manifest").read_bytes())
     with node(listed(), manifest) as fake:
-        result = on(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
+        result = run_against(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert (result.exit_code, f"the manifest of {other.id}" in result.stderr) == (1, True), result.stderr
 
 
 def test_a_download_with_no_snapshot_reports_not_found(tmp_path: Path) -> None:
     with node(listed(), problem(404, "snapshot_missing")) as fake:
-        assert on(fake, "snapshot", "download", "latest", str(tmp_path / "copy")).exit_code == 3
+        assert run_against(fake, "snapshot", "download", "latest", str(tmp_path / "copy")).exit_code == 3
 
 
 def test_through_a_node_a_missing_snapshot_is_not_found() -> None:
     with node(problem(404, "snapshot_missing")) as fake:
-        assert on(fake, "snapshot", "inspect", "s9").exit_code == 3
+        assert run_against(fake, "snapshot", "inspect", "s9").exit_code == 3
 
 
 # --- doctor ----------------------------------------------------------------------------------------------
@@ -367,8 +367,10 @@ def test_doctor_does_not_mistake_a_writable_directory_for_a_store(tmp_path: Path
 def test_an_encrypted_store_requires_its_key_and_supports_rotation(tmp_path: Path, url: str) -> None:
     local, file = DirectoryStore.open(tmp_path / "local"), tmp_path / "keys"
     old, new = (run("backup", "new-key").stdout for _ in range(2))
-    snapshot = publish(local, a_machine(1)).id
-    opened(open_bucket(url, {}, [bytes.fromhex(old)])).publish(local, snapshot, term=3, publisher="n1")
+    snapshot = publish(local, random_machine(1)).id
+    open_snapshots(open_bucket(url, {}, [bytes.fromhex(old)])).publish(
+        local, snapshot, term=3, publisher="n1"
+    )
     file.touch(0o600)
 
     def verified(*keys: str) -> tuple[int, str]:

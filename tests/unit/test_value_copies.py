@@ -19,7 +19,7 @@ from raftkv.values.mirror import Inventory, ValueMirror
 from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.scrub import Scrub
 from tests.sim.bucket import MemoryBucket
-from tests.unit.backup_samples import Source, same
+from tests.unit.backup_samples import Source, same_state
 from tests.unit.snapshot_samples import CLUSTER
 
 NOW_MS, WEEK_MS = 1_700_000_000_000, 7 * 86_400_000
@@ -124,14 +124,14 @@ def test_the_mirror_restores_every_moment_and_follows_retention(source: Source) 
     source.snapshots.pin(source.publish(25).id, "audit")
     mirror_once(source, target)
     for index in range(2, 32):
-        assert same(recover(target, Target(to_index=index)).machine, source.machine(index))
+        assert same_state(recover(target, Target(to_index=index)).machine, source.machine(index))
 
     before = backups_in(target)
     source.archived.enter_sections()
     source.snapshots.prune(Newest(1))
     mirror_once(source, target)
     assert backups_in(target) == backups_in(source.store) != before
-    assert same(recover(target, Target()).machine, source.machine(31))
+    assert same_state(recover(target, Target()).machine, source.machine(31))
 
 
 def test_a_damaged_snapshot_does_not_replace_the_mirrors_intact_copy(source: Source) -> None:
@@ -143,7 +143,7 @@ def test_a_damaged_snapshot_does_not_replace_the_mirrors_intact_copy(source: Sou
     source.bucket.write([(source.snapshots.catalogue().snapshots[0].chunk_objects(0)[0], b"damaged")])
     with pytest.raises(SnapshotDamaged, match="can't be mirrored"):
         mirror_once(source, target)
-    assert same(recover(target, Target()).machine, source.machine(10))
+    assert same_state(recover(target, Target()).machine, source.machine(10))
 
 
 def test_a_deposed_leader_cannot_roll_the_mirror_back(source: Source) -> None:
@@ -156,7 +156,7 @@ def test_a_deposed_leader_cannot_roll_the_mirror_back(source: Source) -> None:
     mirror_once(source, target)
     with pytest.raises(StoreFenced):
         deposed.publish(point, deposed.copy(point))
-    assert same(recover(target, Target()).machine, source.machine(20))
+    assert same_state(recover(target, Target()).machine, source.machine(20))
 
 
 def test_nothing_is_mirrored_to_an_empty_mount_point_or_into_the_store_itself(
