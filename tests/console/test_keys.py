@@ -145,11 +145,11 @@ VALUES = {
     "not UTF-8": b"caf\xe9",
     "lines of Windows": b"a\r\nb\r\n",
     "mixed lines": b"a\r\nb\nc\rd",
-    "a mark of the byte order": b"\xef\xbb\xbfkey: 1\n",
+    "byte order mark": b"\xef\xbb\xbfkey: 1\n",
     "zeros": b"a\0b",
     "large numbers": b'{"id":12345678901234567890,"e":1e400}',
     "spaces": b"  \n\t x \n\n",
-    "letters of two halves": "\U0001f600 e\u0301 \u202e".encode(),
+    "astral and combining characters": "\U0001f600 e\u0301 \u202e".encode(),
 }
 
 

@@ -60,7 +60,7 @@ def test_the_clock_advances_during_system_suspend(monkeypatch: pytest.MonkeyPatc
     assert now_s() - time.monotonic() > 3500
 
 
-@pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
+@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
 async def node(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
     node = await start_node(Limits(), tasks_only=request.param)
     yield node

@@ -282,14 +282,14 @@ def permits(grants: Grants, need: Need) -> bool:
 # --- nodes -----------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
+@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
 async def guarded(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
     node = await start_node(LIMITS, security=TOKENS_ON, tasks_only=request.param)
     yield node
     await node.api.close()
 
 
-@pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
+@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Node, Node]]:
     """Provides a follower and its leader."""
     options = {"security": TOKENS_ON, "tasks_only": request.param}

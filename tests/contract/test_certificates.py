@@ -56,7 +56,7 @@ class Deployment:
         return token.id
 
 
-@pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
+@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
 async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Deployment]:
     """Provides a leader, and a follower with a new secret that the leader does not have yet."""
     certificates, leader_notes = Certificates(tmp_path), Notes([OLD])

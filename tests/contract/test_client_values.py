@@ -49,11 +49,11 @@ READERS: dict[str, Callable[[SyncClient], object]] = {
     "a get in a transaction": lambda client: client.txn(success=[{"get": {"key": "k"}}]).responses[0][
         "value"
     ],  # type: ignore[index]
-    "the value before a put": lambda client: client.put("k", b"", previous=True).previous.value,  # type: ignore[union-attr]
-    "the value before, in a batch": lambda client: batch(client, {"op": "delete", "key": "k", "prev": True})[
-        0
-    ]["prev"]["value"],
-    "the value before, in a transaction": lambda client: client.txn(
+    "previous value of a put": lambda client: client.put("k", b"", previous=True).previous.value,  # type: ignore[union-attr]
+    "previous value in a batch": lambda client: batch(client, {"op": "delete", "key": "k", "prev": True})[0][
+        "prev"
+    ]["value"],
+    "previous value in a transaction": lambda client: client.txn(
         success=[{"delete": {"key": "k", "prev": True}}]
     ).responses[0]["prev"]["value"],  # type: ignore[index]
 }

@@ -36,7 +36,7 @@ def credentials(tmp_path_factory: pytest.TempPathFactory) -> tuple[Credentials, 
     return certificates.api(), client_context(certificates.ca)
 
 
-@pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
+@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
 def tasks_only(request: pytest.FixtureRequest) -> bool:
     return bool(request.param)
 

@@ -12,7 +12,7 @@ from raftkv.service.capacity import Reading
 from tests.contract.conftest import Node, start_node
 
 
-@pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
+@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
 async def full_node(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
     """Provides a node that has used its entire quota of 100 bytes."""
     node = await start_node(Limits(), tasks_only=request.param)

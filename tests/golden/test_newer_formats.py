@@ -153,13 +153,13 @@ def newer_identity_file(tmp_path: Path) -> None:
 
 NEWER: dict[str, tuple[Callable[[Path], None], str, str, str]] = {
     "the raft port's greeting": (newer_greeting, "version 2", "this node 1", "upgrade this node"),
-    "a member that speaks too much": (
+    "a member with too new a protocol": (
         lambda path: newer_hello(path, protocol=9, protocol_min=8),
         "8 to 9",
         f"{PROTOCOL_MIN} to {PROTOCOL}",
         "upgrade n2",
     ),
-    "a member that speaks too little": (
+    "a member with too old a protocol": (
         lambda path: newer_hello(path, protocol=0, protocol_min=0),
         "0 to 0",
         f"{PROTOCOL_MIN} to {PROTOCOL}",

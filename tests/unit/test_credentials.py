@@ -58,7 +58,7 @@ def break_files(defect: str, files: PeerFiles, certificates: Certificates) -> No
             files.cert.write_text("certificate")
         case "text for a CA":
             files.ca.write_text("CA")
-        case "half a key":
+        case "a truncated key":
             files.key.write_bytes(files.key.read_bytes()[:100])
         case "another's key":
             files.key.write_bytes(certificates.authority.node(NAME).key)
@@ -68,7 +68,7 @@ def break_files(defect: str, files: PeerFiles, certificates: Certificates) -> No
             install_pair(files, certificates.authority.client())
         case "a certificate of another CA":
             install_pair(files, certificates.other_authority.node(NAME))
-        case "a certificate for servers alone":
+        case "a server-only certificate":
             install_pair(files, certificates.server_only(NAME))
         case "an encrypted key":
             openssl = shutil.which("openssl")
@@ -91,12 +91,12 @@ BROKEN = {
     "a directory": "cannot be read",
     "text for a certificate": "not a certificate and its key",
     "text for a CA": "no certificates in PEM",
-    "half a key": "not a certificate and its key",
+    "a truncated key": "not a certificate and its key",
     "another's key": "is not the key of the certificate",
     "another's certificate": "has n1.raftkv or n1 as a DNS name",
     "a client's certificate": "names nobody",
     "a certificate of another CA": "would be refused by a peer",
-    "a certificate for servers alone": "would be refused by a peer",
+    "a server-only certificate": "would be refused by a peer",
     "an encrypted key": "the key is encrypted",
 }
 

@@ -393,11 +393,11 @@ REJECTED: dict[str, tuple[list[tuple[Record, ...]], str]] = {
     "a gap": ([(Entry(1, 1, b""), Entry(3, 1, b""))], "entry 3 where entry 2 must be"),
     "twice": ([(Entry(1, 1, b""),), (Entry(1, 1, b""),)], "entry 1 where entry 2 must be"),
     "an older term": ([(Entry(1, 5, b""), Entry(2, 4, b""))], "entry 2 has term 4, the one before it 5"),
-    "a term that goes back": ([(HardState(5, None),), (HardState(4, "n1"),)], "goes back from 5 to 4"),
-    "truncation of nothing": ([(Truncate(1),)], "a truncation from 1 of a log that ends before it"),
+    "a decreasing term": ([(HardState(5, None),), (HardState(4, "n1"),)], "goes back from 5 to 4"),
+    "truncation of an empty log": ([(Truncate(1),)], "a truncation from 1 of a log that ends before it"),
     "truncation behind": ([(Entry(1, 1, b""), Truncate(2))], "a truncation from 2 of a log"),
     "compaction ahead": ([(Entry(1, 1, b""), Compact(2, 1, b""))], "a compaction to 2, which is not in"),
-    "compaction of another": (
+    "compaction with the wrong term": (
         [(Entry(1, 1, b""), Entry(2, 2, b""), Compact(2, 3, b""))],
         "the log has term 2",
     ),

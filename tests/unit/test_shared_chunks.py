@@ -314,13 +314,13 @@ def test_no_needed_chunk_is_lost_under_concurrent_operations(
 BUGS = (
     mutants.Mutant(
         "share-what-is-being-deleted",
-        "an upload shares the chunks of a snapshot that was deleted since it looked",
+        "an upload shares the chunks of a snapshot that was deleted since it read the catalogue",
         (mutants.Edit(catalogue, "claim", "location not in stored", "not location"),),
         seed=291,
     ),
     mutants.Mutant(
         "share-what-a-full-store-deletes",
-        "an upload does not look whether another process has begun to delete what it shares",
+        "an upload does not check whether another process has begun to delete what it shares",
         (mutants.Edit(PublishedSnapshots, "_claim", "other is not None and shared", "not shared and other"),),
         seed=168,
     ),

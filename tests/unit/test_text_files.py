@@ -17,12 +17,12 @@ from tests.certificates import Certificates
 
 SAVED_AS = {
     "utf-8": lambda text: text.encode(),
-    "utf-8 with a mark": lambda text: text.encode("utf-8-sig"),
+    "utf-8 with a BOM": lambda text: text.encode("utf-8-sig"),
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
     "cr": lambda text: text.replace("\n", "\r").encode(),
     "powershell": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
     "utf-16 big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "utf-16 without a mark": lambda text: text.encode("utf-16-le"),
+    "utf-16 without a BOM": lambda text: text.encode("utf-16-le"),
     "utf-32": lambda text: text.encode("utf-32"),
 }
 
