@@ -1,5 +1,5 @@
-// Many users, one counter, no locks: each reads it and writes one more, if nobody else did meanwhile. Every
-// conflict must be a clean 412, and at the end the counter must stand at exactly the number of writes.
+// Many users increment one counter with compare-and-swap. Every conflict must be a 412, and the final value
+// must equal the number of successful writes.
 import http from 'k6/http';
 import { check } from 'k6';
 import { Counter } from 'k6/metrics';
@@ -24,22 +24,22 @@ export const options = {
 
 export function setup() {
   prepare(PREFIX, 0);
-  check(put(`${KEY}?if_revision=0`, '0'), { 'setup: counter made': (a) => a.status === 201 });
+  check(put(`${KEY}?if_revision=0`, '0'), { 'setup: counter created': (r) => r.status === 201 });
 }
 
 const wonOrLost = expected(200, 412);
 
 export default function () {
-  const seen = get(KEY);
-  const more = { ...wonOrLost, headers: { 'If-Match': seen.headers['Etag'] } };
-  const answer = put(KEY, String(Number(seen.body) + 1), more);
-  check(answer, { 'won, or lost cleanly': (a) => a.status === 200 || a.status === 412 });
-  if (answer.status === 200) won.add(1);
-  if (answer.status === 412) lost.add(1);
+  const current = get(KEY);
+  const params = { ...wonOrLost, headers: { 'If-Match': current.headers['Etag'] } };
+  const response = put(KEY, String(Number(current.body) + 1), params);
+  check(response, { 'won, or lost cleanly': (r) => r.status === 200 || r.status === 412 });
+  if (response.status === 200) won.add(1);
+  if (response.status === 412) lost.add(1);
 }
 
 export function teardown() {
   const end = http.get(`${urls[0]}/v1/kv/${KEY}?format=json`);
-  check(end, { 'no update was lost': (a) => Number(a.json('value')) === a.json('version') - 1 && a.json('version') > 1 });
+  check(end, { 'no update was lost': (r) => Number(r.json('value')) === r.json('version') - 1 && r.json('version') > 1 });
   clear(PREFIX);
 }

@@ -1,7 +1,7 @@
-// The cluster under test, as every script here sees it.
+// Shared setup and requests for the k6 scripts.
 //
-//   URLS      base URLs of all nodes, separated by commas; requests go to any of them
-//   DURATION  of the measured part, as k6 writes it: 30s, 10m
+//   URLS      comma-separated base URLs of all nodes; each request goes to a random one
+//   DURATION  length of the measured part, in k6's format: 30s, 10m
 import http from 'k6/http';
 import { check, fail, sleep } from 'k6';
 
@@ -20,25 +20,25 @@ export function anyNode() {
   return urls[Math.floor(Math.random() * urls.length)];
 }
 
-// One name a kind of request, or every key would be a row of its own in the results.
-export function named(name, more = {}) {
-  return { redirects: 0, tags: { name }, ...more };
+// Tags the request with its kind. Otherwise every key would get its own row in the results.
+export function named(name, params = {}) {
+  return { redirects: 0, tags: { name }, ...params };
 }
 
-// Statuses that are no failure.
+// Marks these statuses as successes.
 export function expected(...statuses) {
   return { responseCallback: http.expectedStatuses(...statuses) };
 }
 
-export function put(key, value, more) {
-  return http.put(`${anyNode()}/v1/kv/${key}`, value, named('PUT', more));
+export function put(key, value, params) {
+  return http.put(`${anyNode()}/v1/kv/${key}`, value, named('PUT', params));
 }
 
-export function get(key, query = '', more = {}) {
-  return http.get(`${anyNode()}/v1/kv/${key}${query}`, named(query.includes('stale') ? 'GET stale' : 'GET', more));
+export function get(key, query = '', params = {}) {
+  return http.get(`${anyNode()}/v1/kv/${key}${query}`, named(query.includes('stale') ? 'GET stale' : 'GET', params));
 }
 
-// Of `setup`: every node is ready, nothing is left of an earlier run, `count` keys are there.
+// For `setup`: waits until every node is ready, clears the prefix, and writes `count` keys.
 export function prepare(prefix, count) {
   for (const url of urls) {
     for (let tries = 0; http.get(`${url}/readyz`, named('setup', ANY)).status !== 200; tries++) {
@@ -48,19 +48,19 @@ export function prepare(prefix, count) {
   }
   clear(prefix);
   for (let number = 0; number < count; number++) {
-    check(http.put(`${urls[0]}/v1/kv/${prefix}${number}`, VALUE, named('setup')), { 'setup: key written': (a) => a.status === 201 });
+    check(http.put(`${urls[0]}/v1/kv/${prefix}${number}`, VALUE, named('setup')), { 'setup: key written': (r) => r.status === 201 });
   }
 }
 
-// Of `teardown`: nothing of this run is left. A node that is just starting again is no reason to fail.
+// For `teardown`: deletes the prefix. It retries on other nodes, since one may be restarting.
 export function clear(prefix) {
   for (let more = true, tries = 0; more; ) {
     const node = urls[tries % urls.length];
-    const answer = http.del(`${node}/v1/kv?prefix=${prefix}`, null, named('teardown', ANY));
-    if (answer.status === 200) {
-      more = answer.json('more');
+    const response = http.del(`${node}/v1/kv?prefix=${prefix}`, null, named('teardown', ANY));
+    if (response.status === 200) {
+      more = response.json('more');
     } else {
-      if (++tries > 100) fail(`can't clear ${prefix}: ${answer.status} ${answer.body}`);
+      if (++tries > 100) fail(`can't clear ${prefix}: ${response.status} ${response.body}`);
       sleep(0.1);
     }
   }

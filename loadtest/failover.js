@@ -1,6 +1,6 @@
-// Users count, each on a key of its own, while the runner kills the leader with SIGKILL and starts it again.
-// An attempt may fail; then the same increment, under the same idempotency key, goes to the next node. Each
-// answer must be exactly one more than the last: no increment lost, none made twice.
+// Each user increments its own counter while the runner kills and restarts the leader. A failed attempt is
+// retried on the next node with the same idempotency key. Each response must be exactly one more than the
+// last, so no increment is lost or duplicated.
 import http from 'k6/http';
 import { check, sleep } from 'k6';
 import { Counter, Trend } from 'k6/metrics';
@@ -18,12 +18,12 @@ export const options = {
   },
   thresholds: {
     checks: ['rate==1'],
-    // The longest that any user waited for a write: the gap that the kill made. An election takes 2 s.
+    // The maximum is the outage that the kill caused. An election takes 2 s.
     increment_until_done: ['max<10000', 'med<500'],
   },
 };
 
-// The keys of another run are still known for 2 minutes.
+// Idempotency keys are remembered for 2 minutes, so each run needs its own.
 export function setup() {
   prepare(PREFIX, 0);
   return { run: Date.now() };
@@ -36,17 +36,17 @@ let node = __VU;
 export default function ({ run }) {
   const target = `/v1/kv/${PREFIX}${__VU}?op=incr&by=1`;
   const headers = { 'Idempotency-Key': `vu${__VU}-${run}/${count + 1}` };
-  const began = Date.now();
-  let answer;
+  const started = Date.now();
+  let response;
   for (let tries = 0; tries < TRIES_MAX; tries++) {
-    answer = http.post(urls[node % urls.length] + target, null, named('incr', { headers, timeout: '3s', responseCallback: anyStatus }));
-    if (answer.status === 200) break;
+    response = http.post(urls[node % urls.length] + target, null, named('incr', { headers, timeout: '3s', responseCallback: anyStatus }));
+    if (response.status === 200) break;
     retried.add(1);
     node++;
     sleep(0.1);
   }
-  untilDone.add(Date.now() - began);
-  check(answer, { 'exactly one more': (a) => a.status === 200 && a.json('value') === count + 1 });
+  untilDone.add(Date.now() - started);
+  check(response, { 'exactly one more': (r) => r.status === 200 && r.json('value') === count + 1 });
   count++;
 }
 

@@ -1,4 +1,4 @@
-// Clients that would rather learn where the leader is: writes through any node ask for a redirect and follow it.
+// Writes through any node request a redirect to the leader, and follow it.
 import { check } from 'k6';
 import http from 'k6/http';
 import { VALUE, clear, prepare, put, seconds } from './cluster.js';
@@ -23,10 +23,10 @@ export function setup() {
 }
 
 export default function () {
-  const answer = put(`${PREFIX}${Math.floor(Math.random() * KEYS)}`, VALUE, following);
-  check(answer, {
-    'PUT replaces': (a) => a.status === 200,
-    'the leader itself answered': (a) => a.url.startsWith(a.headers['Raftkv-Leader']),
+  const response = put(`${PREFIX}${Math.floor(Math.random() * KEYS)}`, VALUE, following);
+  check(response, {
+    'PUT replaces': (r) => r.status === 200,
+    'the leader responded': (r) => r.url.startsWith(r.headers['Raftkv-Leader']),
   });
 }
 

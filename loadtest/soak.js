@@ -1,5 +1,5 @@
-// A steady, moderate load for as long as DURATION says: 10 minutes at least, better hours. What to look for is
-// what grows: the latencies in the HTML report, and the nodes' memory, which the runner prints at the end.
+// A steady, moderate load for DURATION: at least 10 minutes, preferably hours. Look for growth in the HTML
+// report's latencies, and in the nodes' memory, which the runner prints at the end.
 import { check } from 'k6';
 import { VALUE, clear, get, prepare, put, seconds } from './cluster.js';
 
@@ -32,8 +32,8 @@ export function setup() {
 
 export default function () {
   const key = `${PREFIX}${Math.floor(Math.random() * KEYS)}`;
-  if (Math.random() < 0.5) check(put(key, VALUE), { 'PUT replaces': (a) => a.status === 200 });
-  else check(get(key), { 'GET finds': (a) => a.body === VALUE });
+  if (Math.random() < 0.5) check(put(key, VALUE), { 'PUT replaces': (r) => r.status === 200 });
+  else check(get(key), { 'GET finds': (r) => r.body === VALUE });
 }
 
 export function teardown() {

@@ -1,12 +1,12 @@
-// A calm load of writes, ten times as much at once, and calm again: too much is refused with 429 and
-// Retry-After, nothing else fails, and the calm after is as quick as calm should be.
+// A baseline write load, a tenfold spike, and the baseline again. Excess requests must get 429 with
+// Retry-After, nothing else may fail, and latency must recover after the spike.
 import { check } from 'k6';
 import { Counter } from 'k6/metrics';
 import { VALUE, clear, expected, prepare, put, seconds } from './cluster.js';
 
 const PREFIX = 'loadtest/spike/';
 const KEYS = 100;
-const CALM = Number(__ENV.CALM || 200); // a second
+const CALM = Number(__ENV.CALM || 200); // per second
 const SPIKE = Number(__ENV.SPIKE || 2000);
 const third = Math.max(2, Math.floor(seconds / 3));
 
@@ -42,10 +42,10 @@ export function setup() {
 const written = expected(200, 429);
 
 export default function () {
-  const answer = put(`${PREFIX}${Math.floor(Math.random() * KEYS)}`, VALUE, written);
-  if (answer.status === 429) refused.add(1);
-  check(answer, {
-    'written, or refused with a time to come back': (a) => a.status === 200 || (a.status === 429 && 'Retry-After' in a.headers),
+  const response = put(`${PREFIX}${Math.floor(Math.random() * KEYS)}`, VALUE, written);
+  if (response.status === 429) refused.add(1);
+  check(response, {
+    'written, or rejected with Retry-After': (r) => r.status === 200 || (r.status === 429 && 'Retry-After' in r.headers),
   });
 }
 

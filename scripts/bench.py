@@ -37,7 +37,7 @@ from typing import Any
 from installed import ROOT
 
 from loadtest.bench import chart, flat_cost, matrix, outage, results, values_in_store, watching
-from loadtest.bench.campaign import play_round, sync_ms
+from loadtest.bench.campaign import run_round, sync_ms
 from loadtest.bench.probes import PROBES, probe
 from loadtest.bench.requests import Case
 from loadtest.bench.systems import SYSTEMS, System
@@ -190,7 +190,7 @@ def run(
             median, p99 = sync_ms(Path(directory))
             metadata["sync_ms"].append({"round": number, "median": median, "p99": p99})
             print(f"{number}  fdatasync of 4 KiB: median {median:.2f} ms, p99 {p99:.2f} ms", flush=True)
-            samples += play_round(
+            samples += run_round(
                 number, plan, Path(directory), options.seconds, lambda text: print(text, flush=True)
             )
             save(options.output, samples, metadata)
@@ -212,7 +212,7 @@ def describe_run(options: argparse.Namespace, systems: list[System]) -> dict[str
         "date": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()),
         "command": shlex.join(["scripts/bench.py", *sys.argv[1:]]),
         "cores": os.cpu_count(),
-        "processor": models[0].partition(":")[2].strip() if models else platform.describe_run(),
+        "processor": models[0].partition(":")[2].strip() if models else platform.machine(),
         "memory_gib": round(int(memory) / 2**20),
         "kernel": platform.release(),
         "file_system": file_system.stdout.strip(),

@@ -23,8 +23,8 @@ from pathlib import Path
 
 import installed  # noqa: F401  # switches to .venv if needed
 
-from loadtest.bench.probes import Loaded, Without
-from loadtest.bench.systems import ask
+from loadtest.bench.probes import LoadedCluster, PatchedCluster
+from loadtest.bench.systems import http_request
 
 STEP_MS_MAX = 10.0
 DELIVERY_TIMEOUT_S = 120.0
@@ -54,8 +54,8 @@ class Watcher(threading.Thread):
 def main() -> int:
     options = _options()
     with tempfile.TemporaryDirectory() as directory:
-        cluster = Without(Path(directory), "timed")
-        with Loaded(Path(directory), cluster) as loaded:
+        cluster = PatchedCluster(Path(directory), "timed")
+        with LoadedCluster(Path(directory), cluster) as loaded:
             late = follow_an_import(loaded, options.keys, options.watchers)
         steps = {name: longest_steps(cluster.last_log_lines(name, 5)) for name in cluster.names}
     for name, durations in steps.items():
@@ -68,7 +68,7 @@ def main() -> int:
     return 1 if late or longest > STEP_MS_MAX else 0
 
 
-def follow_an_import(loaded: Loaded, keys: int, watchers: int) -> list[Watcher]:
+def follow_an_import(loaded: LoadedCluster, keys: int, watchers: int) -> list[Watcher]:
     """Runs the import, and returns the watchers that did not receive every change."""
     address = loaded.url.partition("://")[2]
     streams = [Watcher(address, "prefix=bench/", keys) for _ in range(watchers)]
@@ -80,7 +80,7 @@ def follow_an_import(loaded: Loaded, keys: int, watchers: int) -> list[Watcher]:
     streams += [Watcher(address, "prefix=bench/&after=1", keys) for _ in range(watchers)]
     streams += [Watcher(address, "prefix=bench/&initial=true", keys)]
     for target in ("/v1/kv?prefix=bench/&revision=2", "/v1/history?key=bench/00000", "/v1/kv?prefix=bench/"):
-        ask(address, "GET", target)
+        http_request(address, "GET", target)
     deadline = time.monotonic() + DELIVERY_TIMEOUT_S
     for watcher in streams:
         watcher.join(max(0.0, deadline - time.monotonic()))

@@ -1,17 +1,21 @@
-"""Benchmarks: raftkv and its peers under the same load. `scripts/bench.py` and `loadtest/run` are the entry
-points.
+"""Benchmarks of raftkv and comparable systems. The entry points are `scripts/bench.py` and `loadtest/run`.
 
-requests.py    requests, as bytes for each HTTP dialect                    PURE
-results.py     samples, medians, ratios, the bars to meet, tables              PURE
-processes.py   child processes: start, CPU time, end
-systems.py     the systems, each started the same way and checked after each case
-load.py        the load generators: wrk, and the Go clients built on first use
-campaign.py    rounds of systems and cases
-chart.py       the picture
-ceiling.py     constant responses: the upper bound for one Python process
-probes.py      raftkv alone: beyond its knee, beside a slow follower, with many keys, with its instruments
-uncounted.py   a node without instruments, and unrecorded.py one without a history, for the last of these
-matrix.py      etcd's API beside etcd, and followers and transactions beside a plain PUT
-watching.py    watches beside etcd's
-loadtest.py    k6 scripts against a cluster that dies and comes back meanwhile
+requests.py          the requests in each system's HTTP dialect (pure)
+results.py           samples, medians, ratios, targets and tables (pure)
+processes.py         starts and stops child processes, and reads their CPU time
+systems.py           starts, loads and verifies each system
+load.py              the load generators: wrk, and Go clients that are built on first use
+campaign.py          runs rounds of systems and cases
+chart.py             draws the results
+ceiling.py           constant responses: the upper bound for one Python process
+probes.py            raftkv alone: overload, a slow follower, many keys, the cost of instrumentation
+uncounted.py         a node without metrics, for the probes; unrecorded.py has no history
+matrix.py            etcd's API against etcd, and followers and transactions against a plain PUT
+watching.py          watches against etcd's
+outage.py            the write outage after the leader is killed
+flat_cost.py         cost and memory as the data grows
+values_in_store.py   values in a real Ceph
+loadtest.py          runs the k6 scripts against a local cluster
+
+flood.py, pauses.py, publishing.py and workers.py are standalone: run them with `python -m`.
 """

@@ -1,8 +1,8 @@
-"""Rounds of systems and cases: A B C, A B C, …, each system alone on the machine while it is measured.
+"""Runs the systems in alternating rounds (A B C, A B C, …), one system at a time.
 
-A round starts each system in turn on fresh data, fills it, runs its cases and stops it; so what changes on
-the machine over the minutes (neighbours, the disk) affects every system in every round. A sample counts only
-if nothing failed and the system has what it acknowledged: see `check`.
+A round starts each system on fresh data, fills it, runs its cases and stops it. Slow changes on the machine,
+such as other processes or the disk's state, thus affect all systems alike. A sample counts only if no request
+failed and the system stored what it acknowledged: see `check`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from loadtest.bench.processes import StartFailed, machine_busy_seconds
 from loadtest.bench.requests import (
     KEYS,
     Case,
-    operations_a_request,
+    operations_per_request,
     value,
     writes_expected,
     written,
@@ -39,41 +39,41 @@ FAILURES = (StartFailed, NodeFailed, Refused, LoadFailed, OSError)
 Reporter = Callable[[str], None]
 
 
-def play_round(
-    number: int, plan: Sequence[tuple[System, Sequence[Case]]], directory: Path, seconds: int, say: Reporter
+def run_round(
+    number: int, plan: Sequence[tuple[System, Sequence[Case]]], directory: Path, seconds: int, log: Reporter
 ) -> list[Sample]:
     samples: list[Sample] = []
     for system, cases in plan:
         if cases:
-            samples += play_system(number, system, cases, directory, seconds, say)
+            samples += run_system(number, system, cases, directory, seconds, log)
     return samples
 
 
-def play_system(
-    number: int, system: System, cases: Sequence[Case], directory: Path, seconds: int, say: Reporter
+def run_system(
+    number: int, system: System, cases: Sequence[Case], directory: Path, seconds: int, log: Reporter
 ) -> list[Sample]:
     """A system that fails to start or crashes yields failed samples instead of ending the run."""
     samples: list[Sample] = []
-    home = Path(
+    data_directory = Path(
         tempfile.mkdtemp(prefix=f"{system.name}-", dir=MEMORY_DIRECTORY if system.in_memory else directory)
     )
     try:
-        system.start(home)
+        system.start(data_directory)
         warm_up(system)
         filled = 0
-        for case in sorted(cases, key=lambda each: each.value_bytes):
+        for case in sorted(cases, key=lambda item: item.value_bytes):
             if case.value_bytes != filled:
                 filled = case.value_bytes
                 fill(system, filled)
             samples.append(measure(number, system, case, seconds))
-            say(line(samples[-1]))
+            log(format_sample(samples[-1]))
     except FAILURES as error:
         done = {sample.case for sample in samples}
-        samples += [failed(number, system, case, str(error)) for case in cases if case not in done]
-        say(f"{system.name}: {error}")
+        samples += [failed_sample(number, system, case, str(error)) for case in cases if case not in done]
+        log(f"{system.name}: {error}")
     finally:
         system.stop()
-        shutil.rmtree(home, ignore_errors=True)
+        shutil.rmtree(data_directory, ignore_errors=True)
     return samples
 
 
@@ -83,24 +83,23 @@ def warm_up(system: System) -> None:
 
 
 def fill(system: System, size: int) -> None:
-    """Every key, so that no read finds nothing."""
-    system.store(
-        0, value(0, "fill", size)
-    )  # on this thread: a process that it starts lives as long as the thread
+    """Writes every key, so that no read misses."""
+    # The first write runs on this thread, because a process that it starts dies with its thread.
+    system.store(0, value(0, "fill", size))
     if system.stores:
         system.store_all({number: value(number, "fill", size) for number in range(1, KEYS)})
 
 
 def measure(number: int, system: System, case: Case, seconds: int) -> Sample:
     tag = f"{case.operation}{case.connections}r{number}"
-    system.aim()
+    system.find_leader()
     writes, cpu, busy = system.writes_made(), system.cpu_seconds(), machine_busy_seconds()
-    began = time.monotonic()
+    started = time.monotonic()
     load = system.run(case, tag, seconds)
-    took = time.monotonic() - began
+    elapsed_s = time.monotonic() - started
     cpu, busy = system.cpu_seconds() - cpu, machine_busy_seconds() - busy
-    operations = load.requests * operations_a_request(case)
-    capacity = took * (os.cpu_count() or 1)
+    operations = load.requests * operations_per_request(case)
+    capacity = elapsed_s * (os.cpu_count() or 1)
     return Sample(
         system=system.name,
         round=number,
@@ -121,33 +120,33 @@ def measure(number: int, system: System, case: Case, seconds: int) -> Sample:
 def check(system: System, case: Case, tag: str, load: Load, writes_before: int | None) -> str:
     """Describes what is wrong with the responses, or returns an empty string.
 
-    The load generators see statuses above 399 and broken connections. What they don't see: redirects, which
-    write nothing (detected by the system's write count), responses without the value (detected by size), and
-    values that are not what was put (a few are read back).
+    The load generators detect error statuses and broken connections. This also detects redirects (by the
+    system's write count), responses without the value (by their size), and wrong values (by reading a few
+    back).
     """
     if load.errors:
         return f"{load.errors} requests failed, {load.requests} succeeded"
     if not load.requests:
-        return "no request was answered"
+        return "no request got a response"
     if writes_before is not None and (expected := writes_expected(case, load.requests)):
-        made = (system.writes_made() or 0) - writes_before
-        if made < expected:
-            return f"{expected} writes were acknowledged, {made} were made"
+        applied = (system.writes_made() or 0) - writes_before
+        if applied < expected:
+            return f"{expected} writes were acknowledged, {applied} were applied"
     reads = case.operation in ("get", "stale")
-    if reads and load.bytes_an_answer is not None and load.bytes_an_answer < case.value_bytes:
-        return f"an answer has {load.bytes_an_answer:.0f} bytes, a value {case.value_bytes}"
-    for each in written(case, load.requests) if system.stores else ():
-        found, expected_value = system.fetch(each), value(each, tag, case.value_bytes)
-        if found != expected_value:
-            return f"key {each} holds {str(found)[:40]!r} and not {expected_value[:40]!r}"
+    if reads and load.bytes_per_response is not None and load.bytes_per_response < case.value_bytes:
+        return f"a response has {load.bytes_per_response:.0f} bytes, but a value has {case.value_bytes}"
+    for item in written(case, load.requests) if system.stores else ():
+        actual, expected_value = system.fetch(item), value(item, tag, case.value_bytes)
+        if actual != expected_value:
+            return f"key {item} holds {str(actual)[:40]!r} and not {expected_value[:40]!r}"
     return ""
 
 
-def failed(number: int, system: System, case: Case, problem: str) -> Sample:
+def failed_sample(number: int, system: System, case: Case, problem: str) -> Sample:
     return Sample(system.name, number, case, 0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0, 0.0, problem or "failed")
 
 
-def line(sample: Sample) -> str:
+def format_sample(sample: Sample) -> str:
     if sample.problem:
         return f"{sample.round}  {sample.system:13} {sample.case!s:46} FAILED: {sample.problem}"
     return (
@@ -159,11 +158,11 @@ def line(sample: Sample) -> str:
 
 def sync_ms(directory: Path) -> tuple[float, float]:
     """Returns the median and p99 in ms of a 4 KiB append plus fdatasync, the floor for a durable write."""
-    taken: list[float] = []
+    durations_ms: list[float] = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         for _ in range(SYNC_PROBES):
-            began = time.perf_counter()
+            started = time.perf_counter()
             file.write(b"x" * 4096)
             sync_data(file.fileno())
-            taken.append((time.perf_counter() - began) * 1000)
-    return median(taken), quantiles(taken, n=100)[-1]
+            durations_ms.append((time.perf_counter() - started) * 1000)
+    return median(durations_ms), quantiles(durations_ms, n=100)[-1]

@@ -3,17 +3,16 @@
     python -m loadtest.bench.ceiling protocol PORT VALUE_BYTES
     python -m loadtest.bench.ceiling parser PORT VALUE_BYTES
 
-Both run in one process, on the same loop (uvloop) as a node, and send responses of the same size with the
-same headers; nothing is stored, no other process is involved.
+Both modes run in one process on uvloop, like a node, and send responses with a node's size and headers.
+Nothing is stored.
 
-`protocol` is the node's own HTTP side, `raftkv.http`, unchanged: every request is parsed, checked against the
-limits, given an id, timed and answered by the code of a node. Only the service is a stub: each key has
-one value, each write succeeds at once. What raftkv reaches of this is what replication, journal and state
-machine leave.
+`protocol` is a node's unchanged HTTP stack: every request is parsed, checked against the limits, given an id
+and timed. Only the service is a stub, so the gap between raftkv and this mode is the cost of replication, the
+journal and the state machine.
 
-`parser` is the least that Python needs to serve HTTP at all: `httptools`, a parser in C, takes target,
-headers and body in, and they are ignored. What raftkv's protocol reaches of that is what its checks and
-headers cost, on top of having no C of its own.
+`parser` is the minimum for serving HTTP from Python: `httptools`, a C parser, reads the request, which is
+then ignored. The gap between `protocol` and this mode is the cost of our checks, our headers and parsing in
+Python.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from raftkv.values.resolver import Resolver
 
 REVISION = 123456
 
-COMMON = (
+COMMON_HEADERS = (
     "Date: Mon, 23 Nov 2026 17:45:32 GMT\r\n"
     "Raftkv-Revision: 123456\r\n"
     "Raftkv-Served-By: n1\r\n"
@@ -52,15 +51,15 @@ COMMON = (
     "Raftkv-Term: 1\r\n"
     "Request-Id: 1f907e3d1be3-123456\r\n"
 )
-WRITTEN = (
-    f"HTTP/1.1 200 OK\r\n{COMMON}Content-Type: application/json\r\nContent-Length: 19\r\n"
+WRITE_RESPONSE = (
+    f"HTTP/1.1 200 OK\r\n{COMMON_HEADERS}Content-Type: application/json\r\nContent-Length: 19\r\n"
     'ETag: "123456"\r\n\r\n{"revision":123456}'
 ).encode()
 
 
-def read_answer(value_bytes: int) -> bytes:
+def read_response(value_bytes: int) -> bytes:
     head = (
-        f"HTTP/1.1 200 OK\r\n{COMMON}Raftkv-Consistency: linearizable\r\n"
+        f"HTTP/1.1 200 OK\r\n{COMMON_HEADERS}Raftkv-Consistency: linearizable\r\n"
         f"Content-Type: application/octet-stream\r\nContent-Length: {value_bytes}\r\n"
         'ETag: "123456"\r\nCache-Control: no-cache\r\nX-Content-Type-Options: nosniff\r\n\r\n'
     )
@@ -68,13 +67,13 @@ def read_answer(value_bytes: int) -> bytes:
 
 
 class Constant(asyncio.Protocol):
-    """One connection."""
+    """A connection that returns a constant response to every request."""
 
     def __init__(self, read: bytes) -> None:
         self._read = read
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one without saying so
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass it
         self._parser = httptools.HttpRequestParser(self)
 
     def data_received(self, data: bytes) -> None:
@@ -88,17 +87,17 @@ class Constant(asyncio.Protocol):
         self._headers: list[tuple[bytes, bytes]] = []
         self._body = b""
 
-    def on_url(self, piece: bytes) -> None:
-        self._target += piece
+    def on_url(self, chunk: bytes) -> None:
+        self._target += chunk
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self._headers.append((name, value))
 
-    def on_body(self, piece: bytes) -> None:
-        self._body += piece
+    def on_body(self, chunk: bytes) -> None:
+        self._body += chunk
 
     def on_message_complete(self) -> None:
-        self._transport.write(self._read if self._parser.get_method() == b"GET" else WRITTEN)
+        self._transport.write(self._read if self._parser.get_method() == b"GET" else WRITE_RESPONSE)
 
 
 class ConstantService:
@@ -110,9 +109,9 @@ class ConstantService:
     leadership = Leadership("leader", 1, "n1", "http://127.0.0.1:8400")
 
     def __init__(self, value_bytes: int) -> None:
-        found = record.pack(1, REVISION, 1, DEFAULT_CONTENT_TYPE, b"x" * value_bytes)
+        packed = record.pack(1, REVISION, 1, DEFAULT_CONTENT_TYPE, b"x" * value_bytes)
         self.machine = SimpleNamespace(
-            revision=REVISION, lookup=lambda key: found, tokens=TokenTable(), objects=ObjectTable([])
+            revision=REVISION, lookup=lambda key: packed, tokens=TokenTable(), objects=ObjectTable([])
         )
         self.values = None
         self.resolver = Resolver(None)
@@ -142,7 +141,7 @@ async def serve(kind: str, port: int, value_bytes: int) -> None:
         await stop.wait()
         await api.close()
     else:
-        read = read_answer(value_bytes)
+        read = read_response(value_bytes)
         server = await loop.create_server(lambda: Constant(read), "127.0.0.1", port, backlog=1024)
         await stop.wait()
         server.close()

@@ -1,7 +1,4 @@
-"""The results as a picture: operations per second of each system, in groups, as SVG and PNG.
-
-Needs matplotlib, which only the `bench` extra brings.
-"""
+"""Draws each system's operations per second as a bar chart, in SVG and PNG. Needs the `bench` extra."""
 
 from __future__ import annotations
 
@@ -24,10 +21,10 @@ LABELS = {
 
 def bars(samples: Sequence[Sample]) -> dict[str, list[float | None]]:
     """Returns each measured system's median per group, or None for a missing one."""
-    middle = summaries(samples)
+    medians = summaries(samples)
     rows: dict[str, list[float | None]] = {}
     for system in LABELS:
-        found = [middle.get((system, case)) for case in GROUPS]
+        found = [medians.get((system, case)) for case in GROUPS]
         if any(found):
             rows[system] = [None if each is None else each.operations_per_second for each in found]
     return rows
@@ -40,14 +37,16 @@ def draw(samples: Sequence[Sample], subtitle: str, svg: Path, png: Path) -> None
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    matplotlib.rcParams["svg.hashsalt"] = "raftkv"  # the same results, the same file
+    matplotlib.rcParams["svg.hashsalt"] = "raftkv"  # makes the output reproducible
     rows = bars(samples)
     figure, axes = pyplot.subplots(figsize=(9, 4.2))
     height = 0.8 / max(1, len(rows))
     for number, (system, rates) in enumerate(rows.items()):
         label, color = LABELS[system]
-        places = [group + number * height for group in range(len(GROUPS))]
-        drawn: Any = axes.barh(places, [rate or 0 for rate in rates], height * 0.92, label=label, color=color)
+        positions = [group + number * height for group in range(len(GROUPS))]
+        drawn: Any = axes.barh(
+            positions, [rate or 0 for rate in rates], height * 0.92, label=label, color=color
+        )
         axes.bar_label(drawn, [f" {rate:,.0f}" if rate else "" for rate in rates], fontsize=7)
     axes.set_yticks([group + 0.4 - height / 2 for group in range(len(GROUPS))])
     axes.set_yticklabels(

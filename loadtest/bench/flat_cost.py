@@ -1,8 +1,8 @@
 """Checks that a write's cost does not grow with the data, and that a node stays within its memory limit.
 
 Run it with `scripts/bench.py --flat-cost`, or name some of the `PARTS` after that flag. All of them need
-Linux, 1 GB of memory, 2 GB of disk and about 5 minutes. `--quick` writes and restarts with a quarter of the
-data. The other parts always fill their limit.
+Linux, 1 GB of memory, 2 GB of disk and about 5 minutes. `--quick` runs the write and restart parts with a
+quarter of the data. The other parts always fill their limit.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ PARTS = ("writes", "restart", "small-values", "large-values", "batch-lines")
 class Row(NamedTuple):
     title: str
     measured: float
-    most: float
+    limit: float
 
 
 def run(directory: Path, parts: Sequence[str], *, quick: bool) -> int:
@@ -64,8 +64,9 @@ def run(directory: Path, parts: Sequence[str], *, quick: bool) -> int:
         "batch-lines": unfinished_lines(directory),
     }
     rows = [row for part in parts for row in measurements[part]]
-    print(markdown(("", "measured", "at most"), [(title, f"{x:.2f}", f"{most}") for title, x, most in rows]))
-    return int(any(row.measured > row.most for row in rows))
+    cells = [(row.title, f"{row.measured:.2f}", f"{row.limit}") for row in rows]
+    print(markdown(("", "measured", "at most"), cells))
+    return int(any(row.measured > row.limit for row in rows))
 
 
 def write_costs(directory: Path, divisor: int) -> Iterator[Row]:

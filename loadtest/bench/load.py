@@ -1,7 +1,7 @@
-"""The load generators: wrk for whatever speaks HTTP, and two Go programs, built on first use, for the rest.
+"""The load generators: wrk for HTTP, and Go programs, built on first use, for other protocols.
 
-Each runs for a given time, in bounded time, on one core at most where that is configurable, and reports how
-many requests succeeded, how long they took, and what CPU time it used itself.
+Each runs for a given time, on one core where that is configurable, and reports its request count, latencies
+and own CPU time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ BUILD_SECONDS_MAX = 600
 
 
 class LoadFailed(Exception):
-    """The load generator itself failed; nothing is known of the server."""
+    """The load generator itself failed, which says nothing about the server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,11 +41,11 @@ class Load:
     p99_ms: float
     max_ms: float
     client_cpu_seconds: float
-    bytes_an_answer: float | None = None  # headers and body; None if not reported
+    bytes_per_response: float | None = None  # headers and body; None if not reported
 
 
 def parse(document: Mapping[str, float], client_cpu_seconds: float) -> Load:
-    """From the line of JSON that wrk.lua and the Go programs end with."""
+    """Parses the JSON that wrk.lua and the Go programs print as their last line."""
     failures = ("errors", "connect", "read", "write", "status", "timeout")
     requests = int(document["requests"])
     return Load(
@@ -56,12 +56,13 @@ def parse(document: Mapping[str, float], client_cpu_seconds: float) -> Load:
         p99_ms=document["p99_us"] / 1e3,
         max_ms=document["max_us"] / 1e3,
         client_cpu_seconds=client_cpu_seconds,
-        bytes_an_answer=document["bytes"] / requests if "bytes" in document and requests else None,
+        bytes_per_response=document["bytes"] / requests if "bytes" in document and requests else None,
     )
 
 
 def wrk(base_url: str, requests: Sequence[bytes], case: Case, seconds: int) -> Load:
-    """One thread: it makes over 100,000 requests a second, and the other core is the servers'."""
+    """Runs wrk on one thread, which sends over 100,000 requests per second and leaves a core to the
+    servers."""
     with tempfile.NamedTemporaryFile(prefix="raftkv-wrk-") as file:
         file.write(pack(requests))
         file.flush()
@@ -72,23 +73,15 @@ def wrk(base_url: str, requests: Sequence[bytes], case: Case, seconds: int) -> L
         return measured(command, seconds)
 
 
-def etcd_client(endpoint: str, case: Case, tag: str, seconds: int, programs: Path) -> Load:
-    return measured(
-        [*go_command(programs / "etcd", endpoint, case, tag, seconds), "-conns", str(GRPC_CONNECTIONS)],
-        seconds,
-    )
-
-
-def redis_client(endpoint: str, case: Case, tag: str, seconds: int, programs: Path) -> Load:
-    return measured(go_command(programs / "redis", endpoint, case, tag, seconds), seconds)
-
-
-def go_command(program: Path, endpoint: str, case: Case, tag: str, seconds: int) -> list[str]:
-    return [
+def go_client(program: Path, endpoint: str, case: Case, tag: str, seconds: int) -> Load:
+    command = [
         *(str(program), "-endpoint", endpoint, "-clients", str(case.connections)),
         *("-seconds", str(seconds), "-operation", case.operation),
         *("-value-bytes", str(case.value_bytes), "-tag", tag),
     ]
+    if program.name == "etcd":
+        command += ["-conns", str(GRPC_CONNECTIONS)]
+    return measured(command, seconds)
 
 
 def measured(command: Sequence[str], seconds: int) -> Load:
@@ -96,29 +89,25 @@ def measured(command: Sequence[str], seconds: int) -> Load:
 
 
 def output(command: Sequence[str], seconds: int) -> tuple[dict[str, float], float]:
-    """Runs it to its end: the JSON of its last line, and the CPU seconds that it took."""
+    """Runs the command, and returns the JSON of its last line and its CPU seconds."""
     before = os.times()
     process = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, preexec_fn=die_with_parent(os.getpid())
     )
     try:
-        written, _ = process.communicate(timeout=seconds + OVERRUN_SECONDS)
+        stdout, _ = process.communicate(timeout=seconds + OVERRUN_SECONDS)
     except subprocess.TimeoutExpired as error:
-        raise LoadFailed(f"{command[0]} did not end {OVERRUN_SECONDS} s after its time") from error
+        raise LoadFailed(f"{command[0]} overran its duration by {OVERRUN_SECONDS} s") from error
     finally:
         if process.poll() is None:
             process.kill()
             process.communicate()
     after = os.times()
     cpu = after.children_user + after.children_system - before.children_user - before.children_system
-    lines = written.decode(errors="replace").strip().splitlines()
+    lines = stdout.decode(errors="replace").strip().splitlines()
     if process.returncode != 0 or not lines or not lines[-1].startswith("{"):
-        raise LoadFailed(f"{command[0]} ended with {process.returncode}:\n" + "\n".join(lines[-10:]))
+        raise LoadFailed(f"{command[0]} exited with {process.returncode}:\n" + "\n".join(lines[-10:]))
     return json.loads(lines[-1]), cpu
-
-
-def nats_client(endpoint: str, case: Case, tag: str, seconds: int, programs: Path) -> Load:
-    return measured(go_command(programs / "nats", endpoint, case, tag, seconds), seconds)
 
 
 # --- the Go programs -------------------------------------------------------------------------------------
@@ -147,8 +136,8 @@ def build(name: str, programs: Path) -> None:
         environment = {**os.environ, "GOCACHE": str(programs.absolute() / "cache"), "GOFLAGS": ""}
         if not (package / "go.mod").exists():
             environment |= {"GO111MODULE": "off", "GOPATH": f"{scratch}:{GO_SYSTEM_PATHS}"}
-        began = time.monotonic()
-        done = subprocess.run(
+        started = time.monotonic()
+        result = subprocess.run(
             [go, "build", "-o", str(target.absolute()), "."],
             cwd=package,
             env=environment,
@@ -157,7 +146,7 @@ def build(name: str, programs: Path) -> None:
             timeout=BUILD_SECONDS_MAX,
             check=False,
         )
-        if done.returncode != 0:
+        if result.returncode != 0:
             raise LoadFailed(
-                f"building {source} failed after {time.monotonic() - began:.0f} s:\n{done.stderr}"
+                f"building {source} failed after {time.monotonic() - started:.0f} s:\n{result.stderr}"
             )

@@ -1,11 +1,10 @@
-"""k6 scripts against a cluster that is started for them: `loadtest/run NAME`.
+"""Runs a k6 script against a fresh local cluster: `loadtest/run NAME`.
 
-Each script has its own setup, teardown and thresholds; k6's exit code says whether those held. This starts
-the nodes, kills the leader if the script calls for it, keeps the summaries, and says how much of the
-machine k6 itself took: it is a heavy client, and on few cores often the slower half.
+Each script has its own setup, teardown and thresholds, and k6's exit code reports whether they held. This
+module starts the nodes, kills the leader for `failover`, and saves the summaries. It also reports k6's own
+CPU use, because k6 is often the bottleneck on few cores.
 
-`rate` is different: it runs one script against raftkv and against etcd's JSON gateway in turn, each
-alone on the machine, and compares the 99th percentiles.
+`rate` instead runs against raftkv and etcd's JSON gateway in turn, and compares their p99 latencies.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ import tempfile
 import threading
 import time
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.campaign import warm_up
-from loadtest.bench.processes import cpu_seconds, die_with_parent
+from loadtest.bench.processes import cpu_seconds, die_with_parent, memory_bytes
 from loadtest.bench.systems import EtcdGateway, Raftkv, System
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,8 +43,8 @@ DURATIONS = {
     "failover": "30s",
     "rate": "20s",
 }
-OVERRUN_SECONDS = 120  # setup, teardown, graceful stop; then k6 is ended
-K6_CORES_MANY = 0.8  # above this, k6 (one process, many threads) is probably the bottleneck
+OVERRUN_SECONDS = 120  # for setup, teardown and graceful stop; then k6 is killed
+K6_BOTTLENECK_CORES = 0.8  # above this, k6 (one process, many threads) is probably the bottleneck
 RATE_RATIO_MAX = 0.8
 DROPPED_SHARE_MAX = 0.01  # if more iterations are dropped, the target rate was not reached
 TREND = "avg,min,med,max,p(90),p(95),p(99)"
@@ -53,7 +52,7 @@ TREND = "avg,min,med,max,p(90),p(95),p(99)"
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One run of k6. `passed`: every threshold held. `dropped`: iterations that k6 did not start in time."""
+    """One run of k6. `passed` means that every threshold held. `dropped` counts iterations never started."""
 
     passed: bool
     seconds: float
@@ -70,16 +69,16 @@ class Run:
 
     def notes(self) -> list[str]:
         """Returns notes on runs in which k6, not the cluster, was the bottleneck."""
-        found = []
+        notes = []
         cores = self.k6_cpu_seconds / self.seconds
-        if cores >= K6_CORES_MANY or self.k6_cpu_seconds > self.node_cpu_seconds:
-            found.append(
+        if cores >= K6_BOTTLENECK_CORES or self.k6_cpu_seconds > self.node_cpu_seconds:
+            notes.append(
                 f"k6 used {cores:.1f} cores and the servers {self.node_cpu_seconds / self.seconds:.1f}: "
-                "k6 is the bottleneck here, or its neighbour"
+                "k6 is the bottleneck, or competes with them for CPU"
             )
         if self.dropped:
-            found.append(f"k6 left out {self.dropped} iterations: it had no free user to start them")
-        return found
+            notes.append(f"k6 dropped {self.dropped} iterations for lack of a free virtual user")
+        return notes
 
 
 def run_k6(
@@ -97,7 +96,7 @@ def run_k6(
         *(str(k6()), "run", "--no-usage-report", "--no-color", "--quiet", "--summary-trend-stats", TREND),
         *("--summary-export", f"{output}.json", str(SCRIPTS / f"{name}.js")),
     ]
-    words = {
+    variables = {
         "DURATION": duration,
         "K6_WEB_DASHBOARD": "false" if quiet else "true",
         "K6_WEB_DASHBOARD_PORT": "-1",
@@ -107,14 +106,14 @@ def run_k6(
         **environment,
     }
     nodes, own = cpu_seconds(pids), children_cpu_seconds()
-    began = time.monotonic()
+    started = time.monotonic()
     with Path(f"{output}.txt").open("wb") as text:
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
             stdout=text,
             stderr=subprocess.STDOUT,
-            env={**os.environ, **words},
+            env={**os.environ, **variables},
             preexec_fn=die_with_parent(os.getpid()),
         )
         try:
@@ -123,10 +122,10 @@ def run_k6(
             process.kill()
             process.wait()
             raise
-    took = time.monotonic() - began
+    took = time.monotonic() - started
     if not quiet:
         lines = Path(f"{output}.txt").read_text(errors="replace").splitlines()
-        print("\n".join(line for line in lines if "level=warning" not in line))  # one a failed attempt
+        print("\n".join(line for line in lines if "level=warning" not in line))  # one per failed attempt
     return read_summary(
         json.loads(Path(f"{output}.json").read_text()),
         passed=code == 0,
@@ -165,10 +164,10 @@ def children_cpu_seconds() -> float:
 
 
 def k6() -> Path:
-    found = Path(sys.executable).parent / "k6"
-    if not found.exists():
+    notes = Path(sys.executable).parent / "k6"
+    if not notes.exists():
         sys.exit("k6 is not installed; run: scripts/venv --dev")
-    return found
+    return notes
 
 
 def seconds_of(duration: str) -> int:
@@ -176,8 +175,7 @@ def seconds_of(duration: str) -> int:
 
 
 def memory_mib(pids: list[int]) -> list[int]:
-    pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids]
-    return [count * resource.getpagesize() >> 20 for count in pages]
+    return [size >> 20 for size in memory_bytes(pids)]
 
 
 # --- the scripts -----------------------------------------------------------------------------------------
@@ -195,8 +193,8 @@ def run_script(
         if killer:
             killer.start()
         try:
-            words = {**environment, "URLS": ",".join(cluster.api_urls())}
-            run = run_k6(name, words, output / name, duration, pids)
+            variables = {**environment, "URLS": ",".join(cluster.api_urls())}
+            run = run_k6(name, variables, output / name, duration, pids)
         finally:
             if killer:
                 killer.finish()
@@ -204,16 +202,16 @@ def run_script(
             print(f"memory of the nodes, MiB: {before} before, {memory_mib(pids)} after")
             print("".join(note + "\n" for note in run.notes()), end="")
         else:
-            print(killer.story)
+            print(killer.summary)
             if not killer.killed:
-                run = Run(**{**asdict(run), "passed": False})
+                run = replace(run, passed=False)
         cluster.stop_all()
     print(f"{name}: {'passed' if run.passed else 'FAILED'}; {output / name}.txt, .json and .html")
     return 0 if run.passed else 1
 
 
 class Killer(threading.Thread):
-    """Kills the leader a third of the way in, and starts it again at two thirds."""
+    """Kills the leader after a third of the run, and restarts it after two thirds."""
 
     def __init__(self, cluster: LocalCluster, seconds: int) -> None:
         super().__init__(name="killer")
@@ -221,17 +219,17 @@ class Killer(threading.Thread):
         self._third = seconds / 3
         self._done = threading.Event()
         self.killed = False
-        self.story = "the leader was not killed: the run ended before"
+        self.summary = "the run ended before the leader was killed"
 
     def run(self) -> None:
         if self._done.wait(self._third):
             return
         victim = self._cluster.wait_leader()
         self._cluster.kill(victim)
-        began = time.monotonic()
+        started = time.monotonic()
         self.killed = True
         successor = self._cluster.wait_leader()
-        self.story = f"{victim} led and was killed; {successor} leads {time.monotonic() - began:.1f} s later"
+        self.summary = f"killed the leader {victim}; {successor} led after {time.monotonic() - started:.1f} s"
         self._done.wait(self._third)
         self._cluster.start(victim)
 
@@ -244,12 +242,13 @@ class Killer(threading.Thread):
 
 
 def compare(rate: int, rounds: int, duration: str, output: Path, directory: Path) -> int:
-    """The p99 of PUT at `rate` a second, in turn; 0 where ours is at most RATE_RATIO_MAX of etcd's, and
-    every one of our requests was started in its time."""
+    """Compares the p99 of PUT at `rate` per second. Returns 0 if raftkv kept up that rate, and its p99 is at
+    most RATE_RATIO_MAX of etcd's.
+    """
     systems: list[System] = [Raftkv(directory), EtcdGateway(directory)]
     for system in systems:
-        if (lacking := system.missing()) is not None:
-            print(lacking, file=sys.stderr)
+        if (missing := system.missing()) is not None:
+            print(missing, file=sys.stderr)
             return 2
     runs: dict[str, list[Run]] = {system.name: [] for system in systems}
     for number in range(1, rounds + 1):
@@ -272,44 +271,44 @@ def compare(rate: int, rounds: int, duration: str, output: Path, directory: Path
     print(f"p99 of PUT at {rate}/s, medians of {rounds}: raftkv {ours:.2f} ms, etcd {theirs:.2f} ms")
     print(f"ratio {ours / theirs:.2f} (at most {RATE_RATIO_MAX}){', with FAILED runs' if failed else ''}")
     if slow:
-        print(f"not all of {rate}/s could be started with {' and '.join(slow)}: the true p99 is worse there")
+        print(f"k6 did not reach {rate}/s against {' and '.join(slow)}: the true p99 is higher")
     return 1 if failed or systems[0].name in slow or ours / theirs > RATE_RATIO_MAX else 0
 
 
 def run_at_rate(system: System, rate: int, duration: str, output: Path, directory: Path) -> Run:
-    home = Path(tempfile.mkdtemp(prefix=f"{system.name}-", dir=directory))
-    system.start(home)
+    data_directory = Path(tempfile.mkdtemp(prefix=f"{system.name}-", dir=directory))
+    system.start(data_directory)
     try:
         warm_up(system)
-        system.aim()
-        words = {
+        system.find_leader()
+        variables = {
             "KIND": "etcd" if isinstance(system, EtcdGateway) else "raftkv",
             "RATE": str(rate),
             "URLS": f"http://{system.address}",
         }
-        return run_k6("rate", words, output, duration, system.pids, quiet=True)
+        return run_k6("rate", variables, output, duration, system.pids, quiet=True)
     finally:
         system.stop()
-        shutil.rmtree(home, ignore_errors=True)
+        shutil.rmtree(data_directory, ignore_errors=True)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="loadtest/run", description=(__doc__ or "").split("\n\n")[0])
-    parser.add_argument("name", choices=DURATIONS, help="which script")
-    parser.add_argument("--duration", help="as 30s, 10m or 2h; default by script: " + str(DURATIONS))
-    parser.add_argument("--rate", type=int, help="requests a second; only rate (default 2000) and soak (300)")
-    parser.add_argument("--rounds", type=int, default=5, help="only rate; default 5")
-    parser.add_argument("--output", type=Path, default=ROOT / "build" / "loadtest", help="a directory")
-    chosen = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up as after Ctrl-C
-    duration = chosen.duration or DURATIONS[chosen.name]
-    output = chosen.output.absolute()
+    parser.add_argument("name", choices=DURATIONS, help="the k6 script")
+    parser.add_argument("--duration", help="such as 30s, 10m or 2h; defaults: " + str(DURATIONS))
+    parser.add_argument("--rate", type=int, help="per second, for rate (default: 2000) and soak (300)")
+    parser.add_argument("--rounds", type=int, default=5, help="for rate; default: 5")
+    parser.add_argument("--output", type=Path, default=ROOT / "build" / "loadtest", help="for the results")
+    options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
+    duration = options.duration or DURATIONS[options.name]
+    output = options.output.absolute()
     output.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="data-", dir=output) as directory:
-        if chosen.name == "rate":
-            return compare(chosen.rate or 2000, chosen.rounds, duration, output, Path(directory))
-        environment = {"RATE": str(chosen.rate)} if chosen.rate else {}
-        return run_script(chosen.name, duration, environment, output, Path(directory))
+        if options.name == "rate":
+            return compare(options.rate or 2000, options.rounds, duration, output, Path(directory))
+        environment = {"RATE": str(options.rate)} if options.rate else {}
+        return run_script(options.name, duration, environment, output, Path(directory))
 
 
 if __name__ == "__main__":

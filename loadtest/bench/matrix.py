@@ -1,8 +1,8 @@
-"""`scripts/bench.py --matrix`: the requests that users really send, at the leader and at a follower.
+"""Benchmarks realistic requests at the leader and at a follower: `scripts/bench.py --matrix`.
 
 Ten cases go through etcd's Go client to raftkv and to etcd, three nodes each. Three more compare our own
 API's routes with a plain PUT at the leader, and the last compares that PUT with the latest release's. Both
-clusters run all the time and take turns, so that a ratio is from the same few seconds.
+clusters keep running and are loaded alternately, so that each ratio comes from the same few seconds.
 """
 
 from __future__ import annotations
@@ -81,9 +81,9 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
     """Runs the cases whose name contains `only`. Returns 1 if a request failed or a target was missed."""
     programs = directory / "programs"
     raftkv, etcd = Raftkv(programs), EtcdGateway(programs)
-    lacking = raftkv.missing() or etcd.missing() or go_missing(PROGRAM, programs)
-    if lacking is not None:
-        print(lacking, file=sys.stderr)
+    missing = raftkv.missing() or etcd.missing() or go_missing(PROGRAM, programs)
+    if missing is not None:
+        print(missing, file=sys.stderr)
         return 2
     print(f"raftkv {raftkv.version()}, {etcd.version()}; medians of {rounds} rounds of {seconds} s")
     print("baseline: etcd, or for our own API a PUT at the leader, or the release that the case names")
@@ -93,11 +93,11 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
     release = Release(programs)
     for clusters, cases in (
         ((raftkv, etcd), comparisons(raftkv, etcd, seconds)),
-        ((raftkv, release), [_beside_release(raftkv, release, seconds)]),  # both start without data
+        ((raftkv, release), [_against_release(raftkv, release, seconds)]),  # both start without data
     ):
-        chosen = [each for each in cases if only in each.name]
-        with _running(clusters if chosen else (), directory):
-            for comparison in chosen:
+        selected = [each for each in cases if only in each.name]
+        with _running(clusters if selected else (), directory):
+            for comparison in selected:
                 pairs = [(comparison.measure(), comparison.baseline()) for _ in range(rounds)]
                 document[comparison.name] = [[asdict(each) for each in pair] for pair in pairs]
                 missed += not report(comparison, pairs)
@@ -132,9 +132,11 @@ def comparisons(raftkv: Raftkv, etcd: EtcdGateway, seconds: int) -> Iterator[Com
     yield Comparison("own API: transaction, follower", None, partial(own, "follower", transactions), plain)
 
 
-def _beside_release(raftkv: Raftkv, release: Release, seconds: int) -> Comparison:
-    today, then = (partial(_through_wrk, each, seconds, "leader", _puts()) for each in (raftkv, release))
-    return Comparison(f"own API: PUT, leader, release {RELEASES[-1].commit}", 1.0, today, then)
+def _against_release(raftkv: Raftkv, release: Release, seconds: int) -> Comparison:
+    current, released = (
+        partial(_through_wrk, each, seconds, "leader", _puts()) for each in (raftkv, release)
+    )
+    return Comparison(f"own API: PUT, leader, release {RELEASES[-1].commit}", 1.0, current, released)
 
 
 def _puts() -> list[bytes]:
@@ -163,7 +165,7 @@ def _through_wrk(cluster: Cluster, seconds: int, node: Node, requests: Sequence[
 
 
 def _address(cluster: Cluster, node: Node) -> str:
-    cluster.aim()
+    cluster.find_leader()
     return (
         cluster.address
         if node == "leader"

@@ -1,7 +1,7 @@
 """Measures the write outage after the leader is killed: `scripts/bench.py --outage`.
 
-Each round starts each system in turn on fresh data, kills its leader with SIGKILL, and writes until another
-member acknowledges that. Election timeouts are as `systems.py` sets them, or the system's own.
+Each round starts each system on fresh data, kills its leader with SIGKILL, and retries a write until another
+member acknowledges it. Election timeouts are each system's default, unless `systems.py` sets them.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from loadtest.bench.campaign import FAILURES
 from loadtest.bench.results import markdown
 from loadtest.bench.systems import SYSTEMS, Refused, System
 
-MEMBERS = ("raftkv", "etcd-json", "consul", "nats")
-SETTLE_SECONDS = 2.0  # followers have heard from their leader meanwhile
+SYSTEM_NAMES = ("raftkv", "etcd-json", "consul", "nats")
+SETTLE_SECONDS = 2.0  # lets the followers hear from their leader
 OUTAGE_SECONDS_MAX = 60.0
 
 
 def run(rounds: int, directory: Path) -> int:
     """Prints the results and saves them as `outage.json`. Returns 1 if a system did not recover."""
-    systems = [SYSTEMS[name](directory / "programs") for name in MEMBERS]
+    systems = [SYSTEMS[name](directory / "programs") for name in SYSTEM_NAMES]
     for system in list(systems):
-        if lacking := system.missing():
-            print(f"without {system.name}: {lacking}", file=sys.stderr)
+        if missing := system.missing():
+            print(f"skipping {system.name}: {missing}", file=sys.stderr)
             systems.remove(system)
     seconds: dict[str, list[float]] = {system.name: [] for system in systems}
     problems: list[str] = []
@@ -37,7 +37,7 @@ def run(rounds: int, directory: Path) -> int:
         for number in range(1, rounds + 1):
             for system in systems:
                 try:
-                    seconds[system.name].append(play(system, Path(tempfile.mkdtemp(dir=data))))
+                    seconds[system.name].append(measure_outage(system, Path(tempfile.mkdtemp(dir=data))))
                     print(f"{number}  {system.name:10} {seconds[system.name][-1]:6.2f} s", flush=True)
                 except FAILURES as error:
                     problems.append(f"{system.name}, round {number}: {error}")
@@ -48,12 +48,12 @@ def run(rounds: int, directory: Path) -> int:
     return 1 if problems else 0
 
 
-def play(system: System, home: Path) -> float:
+def measure_outage(system: System, directory: Path) -> float:
     try:
-        system.start(home)
+        system.start(directory)
         system.store(0, "before")
         time.sleep(SETTLE_SECONDS)
-        system.aim()
+        system.find_leader()
         system.kill_leader()
         return until_written(system)
     finally:
@@ -61,14 +61,14 @@ def play(system: System, home: Path) -> float:
 
 
 def until_written(system: System) -> float:
-    """Seconds until a write is acknowledged. Raises Refused."""
-    began = time.monotonic()
-    while time.monotonic() < began + OUTAGE_SECONDS_MAX:
+    """Returns the seconds until a write is acknowledged. Raises Refused after OUTAGE_SECONDS_MAX."""
+    started = time.monotonic()
+    while time.monotonic() < started + OUTAGE_SECONDS_MAX:
         with contextlib.suppress(Refused):
-            system.aim()
+            system.find_leader()
             system.store(0, "after")
-            return time.monotonic() - began
-    raise Refused(f"nobody took a write within {OUTAGE_SECONDS_MAX:g} s")
+            return time.monotonic() - started
+    raise Refused(f"no write succeeded within {OUTAGE_SECONDS_MAX:g} s")
 
 
 def table(seconds: Mapping[str, Sequence[float]]) -> str:
@@ -77,4 +77,4 @@ def table(seconds: Mapping[str, Sequence[float]]) -> str:
         for name, each in seconds.items()
         if each
     ]
-    return markdown(("leader killed", "seconds without writes", "in single rounds"), rows)
+    return markdown(("leader killed", "seconds without writes", "range"), rows)

@@ -1,15 +1,15 @@
-"""How long the loop thread is held while a snapshot is made, and what a key costs in memory.
+"""Measures event loop pauses during a snapshot, and the memory cost of a key.
 
     .venv/bin/python -m loadtest.bench.pauses [--keys 1000000] [--value-bytes 128] [--writes-per-second 5000]
 
-Fills a state machine; then, while the loop thread applies a steady stream of writes (decoding them as it
-would from the log), takes an image and reads it page by page, and a worker thread encodes, compresses and
-syncs the pages into a directory. At the end the snapshot is loaded again and compared. A step is one
-uninterrupted piece of work on the loop: one page, or one batch of writes. Its cost is CPU time of the loop
-thread (`time.thread_time`), so neighbours on the machine don't count; wall time is shown beside it.
+The script fills a state machine and takes an image. The loop thread reads the image page by page while it
+decodes and applies a steady stream of writes, and a second thread encodes, compresses and syncs the pages.
+Then the snapshot is loaded and compared. A step is one uninterrupted piece of work on the loop: a page or
+a batch of writes. It is timed with `time.thread_time`, so other processes don't count; wall time is also
+shown.
 
-Exits 1 where a step or a garbage collection took more than 10 ms, or the memory is more than 2.5 times the
-data (keys and values).
+The exit code is 1 if a step or a garbage collection took more than 10 ms, or if memory exceeds 2.5 times the
+size of the keys and values.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
 from raftkv.snapshot.store import SnapshotWriter
 
-BURST_MS_MAX = 10.0
+STEP_MS_MAX = 10.0
 MEMORY_FACTOR_MAX = 2.5
 BATCH = 64
 TICK_S = 0.002
 
 
 class Steps:
-    """The longest steps of each kind, in ms of this thread's CPU time and of the wall."""
+    """Records the longest step of each kind, in milliseconds of thread CPU time and of wall time."""
 
     def __init__(self) -> None:
         self.rows: dict[str, list[float]] = {}  # kind -> [count, cpu sum, cpu max, wall max]
         self.collections: dict[int, list[float]] = {}  # generation -> [count, cpu max]
-        self._began = 0.0
+        self._collection_started = 0.0
         gc.callbacks.append(self._on_collection)
 
     @contextmanager
@@ -67,11 +67,11 @@ class Steps:
 
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
         if phase == "start":
-            self._began = time.thread_time()
+            self._collection_started = time.thread_time()
             return
         row = self.collections.setdefault(info["generation"], [0, 0.0])
         row[0] += 1
-        row[1] = max(row[1], (time.thread_time() - self._began) * 1000)
+        row[1] = max(row[1], (time.thread_time() - self._collection_started) * 1000)
 
     def longest_ms(self) -> float:
         return max([row[2] for row in self.rows.values()] + [row[1] for row in self.collections.values()])
@@ -93,26 +93,26 @@ def main() -> int:
     fill(machine, options.keys, options.value_bytes, steps)
     used = rss_bytes() - before
     factor = used / machine.bytes
-    print(f"keys {machine.keys:,}, data {machine.bytes:,} bytes ({machine.bytes / machine.keys:.0f} a key)")
-    print(f"memory {used:,} bytes, {used / machine.keys:.0f} a key: {factor:.2f} times the data")
+    print(f"keys {machine.keys:,}, data {machine.bytes:,} bytes ({machine.bytes / machine.keys:.0f} per key)")
+    print(f"memory {used:,} bytes, {used / machine.keys:.0f} per key: {factor:.2f} times the data")
     with steps.step("full garbage collection"):
         gc.collect()
     with tempfile.TemporaryDirectory(dir=options.directory) as directory:
         store = DirectoryStore.open(Path(directory))
         manifest, expected = snapshot(machine, store, options.writes_per_second, steps)
         peak = peak_bytes() - before
-        print(f"snapshot {manifest.bytes:,} bytes in {len(manifest.chunks)} chunks; memory at most {peak:,}")
-        began = time.perf_counter()
+        print(f"snapshot {manifest.bytes:,} bytes in {len(manifest.chunks)} chunks; peak memory {peak:,}")
+        started = time.perf_counter()
         loaded = load_machine(store, manifest.id)
-        print(f"loaded {loaded.keys:,} keys in {time.perf_counter() - began:.2f} s")
+        print(f"loaded {loaded.keys:,} keys in {time.perf_counter() - started:.2f} s")
         assert (loaded.revision, loaded.keys, loaded.bytes) == expected
         store.close()
     bulk(machine, steps)
     steps.show()
     longest = steps.longest_ms()
-    print(f"\nlongest step {longest:.2f} ms (at most {BURST_MS_MAX:.0f})")
+    print(f"\nlongest step {longest:.2f} ms (at most {STEP_MS_MAX:.0f})")
     print(f"memory {factor:.2f} times the data (at most {MEMORY_FACTOR_MAX})")
-    return 0 if longest <= BURST_MS_MAX and factor <= MEMORY_FACTOR_MAX else 1
+    return 0 if longest <= STEP_MS_MAX and factor <= MEMORY_FACTOR_MAX else 1
 
 
 def fill(machine: Machine, keys: int, value_bytes: int, steps: Steps) -> None:
@@ -120,8 +120,8 @@ def fill(machine: Machine, keys: int, value_bytes: int, steps: Steps) -> None:
     order = list(range(keys))
     rng.shuffle(order)  # the hard case: sorted keys fill whole blocks
     apply = applier(machine, steps, "fill: 64 puts of new keys")
-    for at in range(0, keys, BATCH):
-        part = order[at : at + BATCH]
+    for start in range(0, keys, BATCH):
+        part = order[start : start + BATCH]
         apply([encode(Put(b"key/%012d" % n, rng.randbytes(value_bytes))) for n in part])
 
 
@@ -140,7 +140,7 @@ def applier(machine: Machine, steps: Steps, kind: str) -> Callable[[list[bytes]]
 def snapshot(
     machine: Machine, store: DirectoryStore, writes_per_second: int, steps: Steps
 ) -> tuple[Manifest, tuple[int, int, int]]:
-    """The loop thread's part, paced by the worker; and what the image was of."""
+    """Takes a snapshot under writes. Returns its manifest, and the image's revision, keys and bytes."""
     expected = machine.revision, machine.keys, machine.bytes
     apply = applier(machine, steps, "snapshot: 64 writes")
     rng, keys = random.Random(2), machine.keys
@@ -157,7 +157,7 @@ def snapshot(
             image=image,
         )
         job: Future[Any] | None = None
-        written, began, kept = 0, time.perf_counter(), 0
+        written, started, kept = 0, time.perf_counter(), 0
         while True:
             if job is None or job.done():
                 if job is not None:
@@ -169,26 +169,26 @@ def snapshot(
                 wake.clear()
                 job = worker.submit(writer.write, page)
                 job.add_done_callback(lambda _: wake.set())
-            if written < (time.perf_counter() - began) * writes_per_second:
-                apply([a_write(rng, keys) for _ in range(BATCH)])
+            if written < (time.perf_counter() - started) * writes_per_second:
+                apply([random_write(rng, keys) for _ in range(BATCH)])
                 written += BATCH
                 kept = max(kept, image.kept)
             else:
                 wake.wait(TICK_S)
         manifest = worker.submit(writer.commit).result()
-    took = time.perf_counter() - began
-    print(f"snapshot of {manifest.keys:,} keys in {took:.1f} s beside {written:,} writes, ", end="")
-    print(f"for which it kept {kept:,} old records at most")
+    elapsed_s = time.perf_counter() - started
+    print(f"snapshot of {manifest.keys:,} keys in {elapsed_s:.1f} s during {written:,} writes, ", end="")
+    print(f"keeping at most {kept:,} old records")
     return manifest, expected
 
 
-def a_write(rng: random.Random, keys: int) -> bytes:
+def random_write(rng: random.Random, keys: int) -> bytes:
     key = b"key/%012d" % rng.randrange(keys * 11 // 10)
     return encode(Delete(key)) if rng.random() < 0.05 else encode(Put(key, rng.randbytes(128)))
 
 
 def bulk(machine: Machine, steps: Steps) -> None:
-    """The longest single commands that the API allows."""
+    """Times the most expensive single commands that the API allows."""
     for _ in range(5):
         with steps.step("delete the first 10,000 of a prefix"):
             machine.apply(machine.applied_index + 1, 0, DeletePrefix(b"key/", 10_000))
@@ -206,11 +206,11 @@ def peak_bytes() -> int:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="How long the loop is held while a snapshot is made.")
+    parser = argparse.ArgumentParser(description="Measures event loop pauses during a snapshot.")
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--value-bytes", type=int, default=128)
     parser.add_argument("--writes-per-second", type=int, default=5_000)
-    parser.add_argument("--directory", help="where the snapshot goes (default: the system's temporary one)")
+    parser.add_argument("--directory", help="for the snapshot; default: the temporary directory")
     return parser.parse_args()
 
 

@@ -1,10 +1,10 @@
-"""The baseline: a replicated dictionary behind a plain HTTP server, in the shape of PySyncObj's
-own key-value example. For comparison only: it loses acknowledged writes (nothing is fsynced).
+"""The baseline: a replicated dictionary behind a plain HTTP server, modeled on PySyncObj's key-value example.
+It is for comparison only: nothing is fsynced, so it can lose acknowledged writes.
 
     python -m loadtest.bench.plain_pysyncobj HTTP_PORT RAFT_ADDRESS JOURNAL [PARTNER_ADDRESS …]
 
-GET and POST of /KEY; a POST is answered once PySyncObj says that the command is applied. The journal is
-PySyncObj's own. One thread per connection, and the stock library: its own thread, its own timers.
+It serves GET and POST of /KEY, with one thread per connection. A POST returns once PySyncObj has applied the
+command. The library is unmodified, with its own journal, thread and timers.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if self.path == "/leader":
             leader = self.storage._getLeader()
-            return self.answer(200, b"yes" if leader == self.storage.selfNode else b"no")
+            return self.respond(200, b"yes" if leader == self.storage.selfNode else b"no")
         value = self.storage.data.get(self.path[1:])
-        return self.answer(404, b"") if value is None else self.answer(200, value)
+        return self.respond(404, b"") if value is None else self.respond(200, value)
 
     def do_POST(self) -> None:
         value = self.rfile.read(int(self.headers["Content-Length"]))
         try:
             self.storage.put(self.path[1:], value, sync=True, timeout=5)
-        except Exception:  # noqa: BLE001  the library raises bare ones
-            return self.answer(503, b"")
-        return self.answer(200, b"")
+        except Exception:  # noqa: BLE001  # PySyncObj raises plain Exception
+            return self.respond(503, b"")
+        return self.respond(200, b"")
 
-    def answer(self, status: int, body: bytes) -> None:
+    def respond(self, status: int, body: bytes) -> None:
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

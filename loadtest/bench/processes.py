@@ -1,6 +1,6 @@
-"""Child processes of a benchmark: their start, their CPU time, their end.
+"""Starts and stops a benchmark's child processes, and reads their CPU time and memory.
 
-A child dies with the thread that started it, whatever that dies of, so no run leaves servers behind.
+A child is killed when the thread that started it exits for any reason, so no run leaves servers behind.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 POLL_SECONDS = 0.05
 END_TIMEOUT_SECONDS = 10.0
 PR_SET_PDEATHSIG = 1
-TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
+TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -27,7 +27,7 @@ class StartFailed(Exception):
 
 
 class Children:
-    """The processes of one system, each with a log of its own in `directory`."""
+    """The processes of one system. Each has a log in `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -58,17 +58,17 @@ class Children:
         return self.directory / f"{name}.log"
 
     def wait_until(self, ready: Callable[[], bool], what: str, timeout_s: float = 30) -> None:
-        """Raises StartFailed with the end of the logs where a child dies or `ready` stays false."""
+        """Raises StartFailed, with the tail of the logs, if a child exits or `ready` stays false."""
         deadline = time.monotonic() + timeout_s
         while not ready():
             dead = [name for name, process in self._processes.items() if process.poll() is not None]
             if dead or time.monotonic() > deadline:
-                why = f"{', '.join(dead)} ended" if dead else f"not {what} after {timeout_s:g} s"
-                raise StartFailed(f"{why}\n{self._log_ends(dead or list(self._processes))}")
+                reason = f"{', '.join(dead)} exited" if dead else f"not {what} after {timeout_s:g} s"
+                raise StartFailed(f"{reason}\n{self._log_tails(dead or list(self._processes))}")
             time.sleep(POLL_SECONDS)
 
     def end(self) -> None:
-        """SIGTERM to all, then SIGKILL to those that are still there."""
+        """Sends SIGTERM to all children, then SIGKILL to those that do not exit in time."""
         for process in self._processes.values():
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
@@ -87,21 +87,21 @@ class Children:
         process.kill()
         process.wait()
 
-    def _log_ends(self, names: Iterable[str]) -> str:
-        ends = []
+    def _log_tails(self, names: Iterable[str]) -> str:
+        tails = []
         for name in names:
             with contextlib.suppress(FileNotFoundError):
                 lines = self.log_path(name).read_text(errors="replace").splitlines()[-10:]
-                ends.append(f"--- {name}.log\n" + "\n".join(lines))
-        return "\n".join(ends)
+                tails.append(f"--- {name}.log\n" + "\n".join(lines))
+        return "\n".join(tails)
 
 
 def die_with_parent(parent: int) -> Callable[[], None]:
-    """Run in the child between fork and exec."""
+    """Returns a `preexec_fn` that has the kernel kill the child when its parent thread exits."""
 
     def prepare() -> None:
         libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:  # it died before the line above
+        if os.getppid() != parent:  # the parent died before the prctl
             os._exit(1)
 
     return prepare
@@ -117,21 +117,27 @@ def with_children(pids: Sequence[int]) -> list[int]:
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """User and system time of all threads of these processes, so far."""
+    """Returns the total user and system time of these processes."""
     total = 0
     for pid in pids:
         with contextlib.suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             total += int(fields[11]) + int(fields[12])
-    return total / TICKS_A_SECOND
+    return total / TICKS_PER_SECOND
+
+
+def memory_bytes(pids: Iterable[int]) -> list[int]:
+    """Returns each process's resident memory."""
+    pages = (int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
+    return [count * os.sysconf("SC_PAGE_SIZE") for count in pages]
 
 
 def machine_busy_seconds() -> float:
-    """CPU time spent by everybody on this machine since it started, all cores together."""
+    """Returns the busy time of all cores since boot."""
     user, nice, system, _idle, _iowait, irq, softirq, steal = (
         int(word) for word in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]
     )
-    return (user + nice + system + irq + softirq + steal) / TICKS_A_SECOND
+    return (user + nice + system + irq + softirq + steal) / TICKS_PER_SECOND
 
 
 def listens(port: int) -> bool:

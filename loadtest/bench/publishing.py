@@ -1,10 +1,10 @@
-"""What publishing snapshots to a real Ceph costs the clients.
+"""Measures how publishing snapshots to a real Ceph affects clients.
 
     .venv/bin/python -m loadtest.bench.publishing [--keys 1000000] [--rounds 3]
 
-Three nodes and a Ceph of one OSD, all on this machine. In turn, each round: nothing but writes; writes while
-a snapshot is made and published; writes while one is made and the OSD is paused. Prints the medians over the
-rounds, and what publishing took.
+Three nodes and a Ceph with one OSD run on this machine. Each round measures writes alone, writes while a
+snapshot is taken and published, and writes while the OSD is paused. The script prints the medians over the
+rounds, and the time that publishing took.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def main() -> None:
     parser.add_argument("--value-bytes", type=int, default=128)
     parser.add_argument("--writers", type=int, default=32)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=10.0, help="of each round's each part")
+    parser.add_argument("--seconds", type=float, default=10.0, help="per part of a round")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftkv-", dir="/tmp") as directory:
         ceph_dir = Path(directory) / "c"
@@ -64,18 +64,18 @@ def ceph(directory: Path, command: str) -> None:
 
 def measure(nodes: LocalCluster, ceph_dir: Path, options: argparse.Namespace) -> None:
     url = nodes.api_url(nodes.wait_leader())
-    began = time.monotonic()
+    started = time.monotonic()
     load(url, options.keys, options.value_bytes)
-    print(f"{options.keys} keys loaded in {time.monotonic() - began:.0f} s", flush=True)
-    parts: dict[str, list[tuple[float, float, int]]] = {"alone": [], "publishing": [], "store away": []}
+    print(f"{options.keys} keys loaded in {time.monotonic() - started:.0f} s", flush=True)
+    parts: dict[str, list[tuple[float, float, int]]] = {"alone": [], "publishing": [], "store paused": []}
     for _ in range(options.rounds):
         parts["alone"].append(writes(url, options, lambda: None))
-        parts["publishing"].append(writes(url, options, lambda: ask(url, "POST", "/v1/snapshots")))
-        tell_archive(url, settled(url))
+        parts["publishing"].append(writes(url, options, lambda: http_request(url, "POST", "/v1/snapshots")))
+        print_archive(url, wait_until_published(url))
         ceph(ceph_dir, "pause-osd")
-        parts["store away"].append(writes(url, options, lambda: ask(url, "POST", "/v1/snapshots")))
+        parts["store paused"].append(writes(url, options, lambda: http_request(url, "POST", "/v1/snapshots")))
         ceph(ceph_dir, "resume-osd")
-        tell_archive(url, settled(url))
+        print_archive(url, wait_until_published(url))
     for name, figures in parts.items():
         p50, p99, rate = (statistics.median(column) for column in zip(*figures, strict=True))
         print(f"{name:<12} {rate:8.0f} writes/s   p50 {p50:6.2f} ms   p99 {p99:6.2f} ms (medians)")
@@ -93,59 +93,61 @@ def load(url: str, keys: int, value_bytes: int) -> None:
             )
             for number in range(first, min(first + BATCH, keys))
         )
-        ask(url, "POST", "/v1/batch", "\n".join(lines).encode(), "application/x-ndjson")
+        http_request(url, "POST", "/v1/batch", "\n".join(lines).encode(), "application/x-ndjson")
 
 
-def ask(url: str, method: str, path: str, body: bytes = b"", kind: str = "application/json") -> bytes:
-    request = urllib.request.Request(url + path, body or None, {"Content-Type": kind}, method=method)
+def http_request(
+    url: str, method: str, path: str, body: bytes = b"", content_type: str = "application/json"
+) -> bytes:
+    request = urllib.request.Request(url + path, body or None, {"Content-Type": content_type}, method=method)
     with urllib.request.urlopen(request, timeout=120) as response:
         return bytes(response.read())
 
 
-def writes(url: str, options: argparse.Namespace, beside: Callable[[], Any]) -> tuple[float, float, int]:
-    """p50 and p99 in ms, and writes a second; `beside` is called a second after the start."""
-    return asyncio.run(_writes(url, options, beside))
+def writes(url: str, options: argparse.Namespace, action: Callable[[], Any]) -> tuple[float, float, int]:
+    """Returns p50 and p99 in ms, and writes per second. Calls `action` one second after the start."""
+    return asyncio.run(_writes(url, options, action))
 
 
 async def _writes(
-    url: str, options: argparse.Namespace, beside: Callable[[], Any]
+    url: str, options: argparse.Namespace, action: Callable[[], Any]
 ) -> tuple[float, float, int]:
     times_ms: list[float] = []
-    over = time.monotonic() + options.seconds
+    deadline = time.monotonic() + options.seconds
 
     async def write(client: Client, writer: int) -> None:
         number = 0
-        while (began := time.monotonic()) < over:
+        while (started := time.monotonic()) < deadline:
             number += 1
             try:
                 await client.put(f"hot/{writer}/{number % 100}", b"x" * options.value_bytes)
             except ClientError as error:
                 print(f"a write failed: {error}")
                 continue
-            times_ms.append((time.monotonic() - began) * 1000)
+            times_ms.append((time.monotonic() - started) * 1000)
 
     async with Client(url) as client, asyncio.TaskGroup() as group:
         for writer in range(options.writers):
             group.create_task(write(client, writer))
         await asyncio.sleep(1)
-        await asyncio.to_thread(beside)
+        await asyncio.to_thread(action)
     times_ms.sort()
     rate = int(len(times_ms) / options.seconds)
     return times_ms[len(times_ms) // 2], times_ms[int(len(times_ms) * 0.99)], rate
 
 
-def settled(url: str) -> dict[str, Any]:
+def wait_until_published(url: str) -> dict[str, Any]:
     """Returns the archive's status once the requested snapshot is in the store."""
     while True:
-        archive: dict[str, Any] = json.loads(ask(url, "GET", "/v1/status"))["archive"]
-        snapshot = json.loads(ask(url, "GET", "/v1/status"))["snapshot"]
+        archive: dict[str, Any] = json.loads(http_request(url, "GET", "/v1/status"))["archive"]
+        snapshot = json.loads(http_request(url, "GET", "/v1/status"))["snapshot"]
         if archive["state"] == "idle" and archive["index"] == snapshot["index"] > 0:
             return archive
         time.sleep(0.1)
 
 
-def tell_archive(url: str, archive: dict[str, Any]) -> None:
-    (newest, *_) = json.loads(ask(url, "GET", "/v1/snapshots"))["snapshots"]
+def print_archive(url: str, archive: dict[str, Any]) -> None:
+    (newest, *_) = json.loads(http_request(url, "GET", "/v1/snapshots"))["snapshots"]
     seconds = archive["seconds_last"]
     print(
         f"published {newest['keys']} keys, {newest['bytes'] / 1e6:.0f} MB in {seconds:.2f} s: "

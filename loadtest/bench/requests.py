@@ -32,7 +32,7 @@ OPERATION_NAMES: dict[Operation, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One kind of load. `connections` is the number of requests under way at once."""
+    """One kind of load. `connections` is the number of requests in flight."""
 
     operation: Operation
     value_bytes: int
@@ -54,13 +54,13 @@ def key(number: int) -> str:
 
 
 def value(number: int, tag: str, size: int) -> str:
-    """Exactly `size` ASCII characters, another text for each key and tag (as far as they fit)."""
+    """Returns `size` ASCII characters that differ for each key and tag, as far as the size allows."""
     text = f"{tag}:{number:05d}."
     return (text * (size // len(text) + 1))[:size]
 
 
 def request(method: str, target: str, body: str = "", content_type: str = "") -> bytes:
-    """One HTTP/1.1 request on a connection that stays open."""
+    """Encodes one keep-alive HTTP/1.1 request."""
     lines = [f"{method} {target} HTTP/1.1", "Host: 127.0.0.1"]
     if content_type:
         lines.append(f"Content-Type: {content_type}")
@@ -69,9 +69,9 @@ def request(method: str, target: str, body: str = "", content_type: str = "") ->
     return ("\r\n".join(lines) + "\r\n\r\n" + body).encode()
 
 
-def with_header(whole: bytes, name: str, value: str) -> bytes:
-    """The same request with one header more."""
-    head, end, body = whole.partition(b"\r\n\r\n")
+def with_header(message: bytes, name: str, value: str) -> bytes:
+    """Returns the request with an additional header."""
+    head, end, body = message.partition(b"\r\n\r\n")
     return head + f"\r\n{name}: {value}".encode() + end + body
 
 
@@ -105,7 +105,7 @@ def batch_lines(size: int) -> int:
 
 
 def batch(tag: str, size: int) -> bytes:
-    """The first keys as puts of one NDJSON body; only raftkv has that."""
+    """Encodes puts of the first keys as one NDJSON batch, which only raftkv supports."""
     lines = (
         json.dumps({"op": "put", "key": key(each), "value": value(each, tag, size)}) + "\n"
         for each in range(batch_lines(size))
@@ -133,12 +133,12 @@ def requests(dialect: Dialect, case: Case, tag: str) -> list[bytes]:
             return [batch(tag, size)]
 
 
-def operations_a_request(case: Case) -> int:
+def operations_per_request(case: Case) -> int:
     return batch_lines(case.value_bytes) if case.operation == "batch" else 1
 
 
 def written(case: Case, requests_done: int) -> range:
-    """Numbers of a few keys that the first `requests_done` requests of the list have surely written."""
+    """Returns the numbers of a few keys that the first `requests_done` requests must have written."""
     match case.operation:
         case "put":
             return range(min(5, requests_done, KEYS))
@@ -158,7 +158,7 @@ def writes_expected(case: Case, requests_done: int) -> int:
         case "mix":
             return requests_done // MIX_WRITE_EVERY
         case "batch":
-            return requests_done * operations_a_request(case)
+            return requests_done * operations_per_request(case)
         case _:
             return 0
 

@@ -1,7 +1,7 @@
-"""Samples, their medians, the ratios between systems, and all of it as text. PURE.
+"""Samples, their medians, the ratios between systems, and their tables. PURE.
 
-A sample is one case on one system in one round. Ratios are of medians over the rounds; each comes with
-the range of the ratios within the single rounds, which shows how reliable the median is.
+A sample is one case on one system in one round. A ratio compares the medians over all rounds, and is reported
+with the range of the per-round ratios, which shows how reliable it is.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from loadtest.bench.requests import OPERATION_NAMES, Case
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """`problem` is empty for a sample that counts: one with errors, or whose keys are wrong, does not.
+    """One measurement. It counts only if `problem` is empty.
 
-    `neighbours_cpu_share` is the part of the machine's CPU time that neither the system nor the load
-    generator used, of all cores together: above some percent, absolute figures are worth little.
+    `neighbours_cpu_share` is the share of all cores that other processes used. Above a few percent, absolute
+    figures are unreliable.
     """
 
     system: str
@@ -62,7 +62,7 @@ def joined(documents: Sequence[Mapping[str, Any]]) -> tuple[list[Sample], dict[s
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """Medians over the rounds that count. CPU is the servers' and the load generator's, in seconds."""
+    """Medians over the valid rounds. CPU times are in seconds."""
 
     system: str
     case: Case
@@ -79,28 +79,24 @@ def summaries(samples: Iterable[Sample]) -> dict[tuple[str, Case], Summary]:
     groups: dict[tuple[str, Case], list[Sample]] = {}
     for sample in samples:
         groups.setdefault((sample.system, sample.case), []).append(sample)
-    return {
-        where: summarise(*where, group)
-        for where, group in groups.items()
-        if any(not s.problem for s in group)
-    }
+    return {key: summarise(*key, group) for key, group in groups.items() if any(not s.problem for s in group)}
 
 
 def summarise(system: str, case: Case, samples: Sequence[Sample]) -> Summary:
     good = [sample for sample in samples if not sample.problem]
 
-    def middle(of: Callable[[Sample], float]) -> float:
-        return median(of(sample) for sample in good)
+    def median_of(metric: Callable[[Sample], float]) -> float:
+        return median(metric(sample) for sample in good)
 
     return Summary(
         system=system,
         case=case,
         rounds=len(good),
-        operations_per_second=middle(lambda s: s.operations_per_second),
-        p50_ms=middle(lambda s: s.p50_ms),
-        p99_ms=middle(lambda s: s.p99_ms),
-        server_cpu_per_1000=middle(lambda s: s.server_cpu_seconds * 1000 / s.operations),
-        client_cpu_per_1000=middle(lambda s: s.client_cpu_seconds * 1000 / s.operations),
+        operations_per_second=median_of(lambda s: s.operations_per_second),
+        p50_ms=median_of(lambda s: s.p50_ms),
+        p99_ms=median_of(lambda s: s.p99_ms),
+        server_cpu_per_1000=median_of(lambda s: s.server_cpu_seconds * 1000 / s.operations),
+        client_cpu_per_1000=median_of(lambda s: s.client_cpu_seconds * 1000 / s.operations),
         failed_rounds=len(samples) - len(good),
     )
 
@@ -126,13 +122,13 @@ def get(connections: int) -> Case:
     return Case("get", 128, connections)
 
 
-BATCH_CONNECTIONS = 4  # each with a body of 1,000 puts under way
+BATCH_CONNECTIONS = 4  # each has a batch of 1,000 puts in flight
 BATCH = Case("batch", 128, BATCH_CONNECTIONS)
 STALE = Case("stale", 128, 64)
 
 _SECURED = "raftkv-secured"
 _GUARDED = "raftkv-guarded"
-_TOLD_CASES = (put(64), put(256), get(64), STALE, BATCH)
+_SECURITY_CASES = (put(64), put(256), get(64), STALE, BATCH)
 
 _PLAIN_BARS: tuple[Bar, ...] = (
     Bar("durable PUT, etcd's JSON gateway, 64", ("raftkv", put(64)), ("etcd-json", put(64)), 3),
@@ -143,8 +139,8 @@ _PLAIN_BARS: tuple[Bar, ...] = (
     Bar("linearizable GET, etcd's gRPC client, 64", ("raftkv", get(64)), ("etcd-grpc", get(64)), 3),
     Bar("GET with leases, etcd's JSON gateway, 64", ("raftkv-lease", get(64)), ("etcd-json", get(64)), 8),
     Bar("GET with leases, etcd's gRPC client, 64", ("raftkv-lease", get(64)), ("etcd-grpc", get(64)), None),
-    Bar("PUT by etcd's gRPC client to both, 64", ("raftkv-grpc", put(64)), ("etcd-grpc", put(64)), 1),
-    Bar("GET by etcd's gRPC client to both, 64", ("raftkv-grpc", get(64)), ("etcd-grpc", get(64)), 1),
+    Bar("PUT through etcd's gRPC client on both, 64", ("raftkv-grpc", put(64)), ("etcd-grpc", put(64)), 1),
+    Bar("GET through etcd's gRPC client on both, 64", ("raftkv-grpc", get(64)), ("etcd-grpc", get(64)), 1),
     Bar("PUT, our own ceiling, 256", ("raftkv", put(256)), ("ceiling", put(256)), 0.3),
     Bar("stale GET, our own ceiling, 64", ("raftkv", STALE), ("ceiling", STALE), 0.7),
     Bar("PUT, a bare parser, 256", ("raftkv", put(256)), ("parser-ceiling", put(256)), None),
@@ -158,9 +154,9 @@ def secured(side: tuple[str, Case]) -> tuple[str, Case]:
     return (_SECURED, side[1]) if side[0] == "raftkv" else side
 
 
-# Beside each bar the same with TLS and tokens, while the other systems stay in plain text. Then what these
-# cost, and what roles and the audit log cost as well. The last ones are fair: etcd has TLS, tokens and roles
-# too, though no audit log.
+# Each plain bar is repeated with TLS and tokens on raftkv only. Then come the cost of TLS and tokens, and the
+# cost of adding roles and the audit log. The last group is like for like: etcd has TLS, tokens and roles too,
+# but no audit log.
 BARS: tuple[Bar, ...] = (
     *_PLAIN_BARS,
     *(
@@ -170,11 +166,11 @@ BARS: tuple[Bar, ...] = (
     ),
     *(
         Bar(f"{case}, secured against plain", (_SECURED, case), ("raftkv", case), None)
-        for case in _TOLD_CASES
+        for case in _SECURITY_CASES
     ),
     *(
         Bar(f"{case}, guarded against plain", (_GUARDED, case), ("raftkv", case), None)
-        for case in _TOLD_CASES
+        for case in _SECURITY_CASES
     ),
     *(
         Bar(
@@ -189,10 +185,10 @@ BARS: tuple[Bar, ...] = (
 @dataclass(frozen=True, slots=True)
 class Verdict:
     bar: Bar
-    ratio: float | None  # None where one side was not measured
-    lowest: float | None  # within one round
+    ratio: float | None  # None if either side was not measured
+    lowest: float | None  # of the per-round ratios
     highest: float | None
-    cpu_ratio: float | None = None  # CPU time of the servers a request, of the other over ours
+    cpu_ratio: float | None = None  # server CPU time per request, theirs divided by ours
 
     @property
     def met(self) -> bool | None:
@@ -202,12 +198,12 @@ class Verdict:
 
 
 def verdicts(samples: Sequence[Sample], bars: Iterable[Bar] = BARS) -> list[Verdict]:
-    middle = summaries(samples)
-    return [verdict(bar, samples, middle) for bar in bars]
+    medians = summaries(samples)
+    return [verdict(bar, samples, medians) for bar in bars]
 
 
-def verdict(bar: Bar, samples: Sequence[Sample], middle: dict[tuple[str, Case], Summary]) -> Verdict:
-    over, under = middle.get(bar.over), middle.get(bar.under)
+def verdict(bar: Bar, samples: Sequence[Sample], medians: dict[tuple[str, Case], Summary]) -> Verdict:
+    over, under = medians.get(bar.over), medians.get(bar.under)
     if over is None or under is None:
         return Verdict(bar, None, None, None)
     rates = {
@@ -215,7 +211,7 @@ def verdict(bar: Bar, samples: Sequence[Sample], middle: dict[tuple[str, Case], 
         for sample in samples
         if not sample.problem
     }
-    within = [
+    per_round = [
         rate / rates[*bar.under, number]
         for (system, case, number), rate in rates.items()
         if (system, case) == bar.over and (*bar.under, number) in rates
@@ -223,8 +219,8 @@ def verdict(bar: Bar, samples: Sequence[Sample], middle: dict[tuple[str, Case], 
     return Verdict(
         bar,
         over.operations_per_second / under.operations_per_second,
-        min(within, default=None),
-        max(within, default=None),
+        min(per_round, default=None),
+        max(per_round, default=None),
         under.server_cpu_per_1000 / over.server_cpu_per_1000 if over.server_cpu_per_1000 else None,
     )
 
@@ -235,8 +231,8 @@ HEADINGS = ("case", "system", "ops/s", "p50 ms", "p99 ms", "server CPU s", "load
 
 
 def table(samples: Sequence[Sample]) -> str:
-    """Markdown. CPU is per 1,000 operations."""
-    middle = summaries(samples)
+    """Returns a Markdown table. CPU times are per 1,000 operations."""
+    medians = summaries(samples)
     order = list(OPERATION_NAMES)
     rows = [
         (
@@ -250,7 +246,7 @@ def table(samples: Sequence[Sample]) -> str:
             f"{each.rounds}" + (f" ({each.failed_rounds} failed)" if each.failed_rounds else ""),
         )
         for each in sorted(
-            middle.values(),
+            medians.values(),
             key=lambda s: (order.index(s.case.operation), s.case.value_bytes, s.case.connections),
         )
     ]
@@ -274,7 +270,14 @@ def bars_table(samples: Sequence[Sample]) -> str:
                 {True: "yes", False: "NO", None: ""}[each.met],
             )
         )
-    return markdown(("raftkv against", "ratio", "in single rounds", "CPU ratio", "at least", "met"), rows)
+    return markdown(("raftkv against", "ratio", "range", "CPU ratio", "at least", "met"), rows)
+
+
+def report_targets(targets: Sequence[tuple[str, bool]]) -> int:
+    """Prints each (description, met) pair, and returns 1 if a target was missed."""
+    for text, met in targets:
+        print(f"{'met   ' if met else 'MISSED'} {text}")
+    return 0 if all(met for _, met in targets) else 1
 
 
 def markdown(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -1,8 +1,8 @@
-"""The systems under load, each started the same way: fresh data in a directory, loopback, default settings.
+"""The systems under test. Each starts with fresh data, on loopback, with default settings.
 
-Load always goes to the leader, so no system pays for a redirect or a proxied request. What a system did is
-checked on the system itself after each case (`writes_made`, `fetch`), since a load generator that is fast
-enough checks little more than the response status.
+Load always goes to the leader, so no system pays for a redirect or a proxied request. After each case the
+results are verified on the system itself (`writes_made`, `fetch`), because a fast load generator checks
+little more than the response status.
 """
 
 from __future__ import annotations
@@ -41,32 +41,32 @@ class Refused(Exception):
 
 
 class System(ABC):
-    """One system, of one or several processes. `start` and `stop` in turn, as often as needed."""
+    """A system of one or more processes. It can be started and stopped repeatedly."""
 
     name: str
     about: str
     operations: tuple[Operation, ...]
     stores = True  # False if written values cannot be read back
     address: str  # host:port of the node that receives the load
-    in_memory = False  # True: its directory is to be on a tmpfs
+    in_memory = False  # True if its directory belongs on a tmpfs
 
     def __init__(self, programs: Path) -> None:
         self.programs = programs  # where the Go load generators are built
 
-    @abstractmethod
     def missing(self) -> str | None:
         """Describes what must be installed, or returns None if nothing is missing."""
+        return wrk_missing()
 
     @abstractmethod
     def start(self, directory: Path) -> None:
-        """Returns once it can take writes. `directory` is empty."""
+        """Starts the system in the empty `directory`, and returns once it accepts writes."""
 
     @abstractmethod
-    def aim(self) -> None:
-        """Points the load at the leader of this moment. Writes nothing."""
+    def find_leader(self) -> None:
+        """Sets `address` to the current leader, without writing anything."""
 
     def kill_leader(self) -> None:
-        """Sends SIGKILL to the leader. `aim` finds the next one."""
+        """Sends SIGKILL to the leader. `find_leader` finds the next one."""
         raise NotImplementedError
 
     @abstractmethod
@@ -84,7 +84,7 @@ class System(ABC):
         """Puts one key, or raises Refused."""
 
     def store_all(self, contents: Mapping[int, str]) -> None:
-        """The same for many keys, in any order."""
+        """Puts many keys, in any order."""
         with ThreadPoolExecutor(FILLING_THREADS) as threads:
             list(threads.map(self.store, contents.keys(), contents.values()))
 
@@ -93,7 +93,7 @@ class System(ABC):
         """Returns the key's current value, or None if it is absent."""
 
     def writes_made(self) -> int | None:
-        """A number that grows by one with every write; None where the system has none."""
+        """Returns a counter that every write increments, or None if the system has none."""
         return None
 
     def version(self) -> str:
@@ -103,7 +103,7 @@ class System(ABC):
         return cpu_seconds(with_children(self.pids))
 
 
-def ask(
+def http_request(
     address: str,
     method: str,
     target: str,
@@ -113,13 +113,13 @@ def ask(
     headers: Mapping[str, str] | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> bytes:
-    """One request on a connection of its own. Raises Refused for anything but a 2xx."""
+    """Sends one request on a new connection. Raises Refused unless the status is 2xx."""
     connection = http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS)
     if tls is not None:
         connection = http.client.HTTPSConnection(address, timeout=TIMEOUT_SECONDS, context=tls)
-    sent = {**({"Content-Type": content_type} if content_type else {}), **(headers or {})}
+    all_headers = {**({"Content-Type": content_type} if content_type else {}), **(headers or {})}
     try:
-        connection.request(method, target, body.encode() or None, sent)
+        connection.request(method, target, body.encode() or None, all_headers)
         response = connection.getresponse()
         content = response.read()
     except (OSError, http.client.HTTPException) as error:
@@ -139,7 +139,7 @@ def free_ports(count: int) -> list[int]:
 def package_missing(program: str, package: str) -> str | None:
     if shutil.which(program):
         return None
-    return f"{program} is not there: apt-get install --no-install-recommends {package}"
+    return f"{program} is not installed: apt-get install --no-install-recommends {package}"
 
 
 def wrk_missing() -> str | None:
@@ -162,9 +162,6 @@ class Raftkv(System):
     extra_args: tuple[str, ...] = ()
     environment: Mapping[str, str] = {}
 
-    def missing(self) -> str | None:
-        return wrk_missing()
-
     def start(self, directory: Path) -> None:
         self._cluster = LocalCluster(
             directory,
@@ -176,9 +173,9 @@ class Raftkv(System):
         )
         self._cluster.start_all()
         self._cluster.wait_ready()
-        self.aim()
+        self.find_leader()
 
-    def aim(self) -> None:
+    def find_leader(self) -> None:
         self.address = self._cluster.api_url(self._cluster.wait_leader()).partition("://")[2]
 
     @property
@@ -198,27 +195,27 @@ class Raftkv(System):
 
     def run(self, case: Case, tag: str, seconds: int) -> Load:
         scheme = "https" if self.tls else "http"
-        asked = requests("raftkv", case, tag)
+        messages = requests("raftkv", case, tag)
         if self.auth:
-            asked = [with_header(each, "Authorization", f"Bearer {self.load_token}") for each in asked]
-        return load.wrk(f"{scheme}://{self.address}", asked, case, seconds)
+            messages = [with_header(each, "Authorization", f"Bearer {self.load_token}") for each in messages]
+        return load.wrk(f"{scheme}://{self.address}", messages, case, seconds)
 
     @property
     def load_token(self) -> str | None:
         return self._cluster.token
 
-    def _ask(self, method: str, target: str, body: str = "") -> bytes:
+    def _request(self, method: str, target: str, body: str = "") -> bytes:
         headers = {"Authorization": f"Bearer {self._cluster.token}"} if self.auth else {}
-        return ask(self.address, method, target, body, headers=headers, tls=self._cluster.client_tls)
+        return http_request(self.address, method, target, body, headers=headers, tls=self._cluster.client_tls)
 
     def store(self, number: int, content: str) -> None:
-        self._ask("PUT", f"/v1/kv/{key(number)}", content)
+        self._request("PUT", f"/v1/kv/{key(number)}", content)
 
     def fetch(self, number: int) -> str | None:
-        return self._ask("GET", f"/v1/kv/{key(number)}").decode()
+        return self._request("GET", f"/v1/kv/{key(number)}").decode()
 
     def writes_made(self) -> int | None:
-        return int(json.loads(self._ask("GET", "/v1/status"))["revision"])
+        return int(json.loads(self._request("GET", "/v1/status"))["revision"])
 
     def version(self) -> str:
         return first_line("git", "-C", str(ROOT), "describe", "--always", "--dirty")
@@ -226,12 +223,12 @@ class Raftkv(System):
 
 class RaftkvWithTokens(Raftkv):
     name = "raftkv-tokens"
-    about = "the same with --auth tokens; each request carries one"
+    about = "the same with --auth tokens; every request has a token"
     auth = True
 
 
 class RaftkvSecured(RaftkvWithTokens):
-    """wrk does not verify the certificate, which costs the client and not the nodes."""
+    """wrk does not verify the certificate, which would only cost the client."""
 
     name = "raftkv-secured"
     about = "the same with tokens, and TLS for clients and between members"
@@ -248,9 +245,11 @@ class RaftkvGuarded(RaftkvSecured):
         self.extra_args = ("--audit", "all", "--audit-file", str(directory / "audit.log"))
         super().start(directory)
         grants = [{"role": role, "prefix": ""} for role in ("read", "write")]
-        self._ask("PUT", "/v1/roles/load", json.dumps({"grants": grants}))
-        made = self._ask("POST", "/v1/tokens", json.dumps({"name": "load", "grants": [{"role": "load"}]}))
-        self._load_token: str = json.loads(made)["token"]
+        self._request("PUT", "/v1/roles/load", json.dumps({"grants": grants}))
+        response = self._request(
+            "POST", "/v1/tokens", json.dumps({"name": "load", "grants": [{"role": "load"}]})
+        )
+        self._load_token: str = json.loads(response)["token"]
 
     @property
     def load_token(self) -> str:
@@ -267,13 +266,13 @@ class RaftkvEncrypted(Raftkv):
 
 class RaftkvWithLeases(Raftkv):
     name = "raftkv-lease"
-    about = "the same with --read-lease: a leader asks nobody for a read, and trusts its clock"
+    about = "the same with --read-lease: the leader trusts its clock and skips the read quorum"
     operations = ("get",)
     extra_args = ("--read-lease",)
 
 
 class RaftkvInMemory(Raftkv):
-    """The same code and settings; `campaign.py` gives it a directory on a tmpfs."""
+    """Runs with default settings. `campaign.py` puts its directory on a tmpfs."""
 
     name = "raftkv-tmpfs"
     about = "the same on a tmpfs, where an fsync costs nothing"
@@ -285,20 +284,20 @@ class RaftkvInMemory(Raftkv):
 
 
 class WithChildren(System):
-    """A system of plain child processes, one for each of `_ports`, in their order."""
+    """A system of plain child processes, one for each of `_ports` and in that order."""
 
     _children: Children
     _ports: list[int]
 
-    def aim(self) -> None:
-        self._children.wait_until(self._find_leader, "led by anyone")
+    def find_leader(self) -> None:
+        self._children.wait_until(self._poll_leader, "reporting a leader")
 
     @property
     def addresses(self) -> list[str]:
         return [f"127.0.0.1:{port}" for port in self._ports]
 
-    def _find_leader(self) -> bool:
-        """Sets `address`, if there is a leader."""
+    def _poll_leader(self) -> bool:
+        """Sets `address` and returns True if there is a leader."""
         return True
 
     def kill_leader(self) -> None:
@@ -316,16 +315,13 @@ class WithChildren(System):
 
 class Ceiling(WithChildren):
     name = "ceiling"
-    about = "raftkv's own protocol in one process, every answer a constant"
+    about = "raftkv's own protocol in one process, with constant responses"
     operations = ("put", "get", "stale")
     stores = False
     kind = "protocol"
 
-    def missing(self) -> str | None:
-        return wrk_missing()
-
     def start(self, directory: Path) -> None:
-        """The process knows one size of value; `store` starts it anew where that changes."""
+        """The process serves one value size, so `store` starts it, and restarts it when the size changes."""
         self._size = 0
         self._children = Children(directory)
 
@@ -347,7 +343,7 @@ class Ceiling(WithChildren):
     def store(self, number: int, content: str) -> None:
         if self._size != len(content):
             self._serve(len(content))
-        ask(self.address, "PUT", f"/v1/kv/{key(number)}", content)
+        http_request(self.address, "PUT", f"/v1/kv/{key(number)}", content)
 
     def fetch(self, number: int) -> str | None:
         return None
@@ -355,7 +351,7 @@ class Ceiling(WithChildren):
 
 class ParserCeiling(Ceiling):
     name = "parser-ceiling"
-    about = "a bare httptools parser in one process, every answer a constant, nothing looked at"
+    about = "a bare httptools parser in one process, with constant responses"
     kind = "parser"
 
 
@@ -368,7 +364,7 @@ class Etcd(WithChildren):
 
     @property
     def _program(self) -> str:
-        """The release that `go/etcd-server` names, where it is built; else the one that is installed."""
+        """Returns the binary built from `go/etcd-server` if it exists, and otherwise the installed etcd."""
         built = self.programs / "etcd-server"
         return str(built.absolute()) if built.exists() else "etcd"
 
@@ -396,12 +392,12 @@ class Etcd(WithChildren):
                     *self._tls_arguments(directory),
                 ],
             )
-        self.aim()
+        self.find_leader()
 
     def _tls_arguments(self, directory: Path) -> Sequence[str]:
         return ()
 
-    def _find_leader(self) -> bool:
+    def _poll_leader(self) -> bool:
         for port in self._ports:
             with contextlib.suppress(Refused):
                 status = self._post(f"127.0.0.1:{port}", "/v3/maintenance/status", {})
@@ -413,7 +409,7 @@ class Etcd(WithChildren):
     def _post(self, address: str, target: str, document: dict[str, Any]) -> dict[str, Any]:
         body, headers = json.dumps(document), self._headers
         response: dict[str, Any] = json.loads(
-            ask(address, "POST", target, body, "application/json", headers=headers, tls=self._tls)
+            http_request(address, "POST", target, body, "application/json", headers=headers, tls=self._tls)
         )
         return response
 
@@ -421,8 +417,8 @@ class Etcd(WithChildren):
         self._post(self.address, "/v3/kv/put", {"key": encoded(key(number)), "value": encoded(content)})
 
     def fetch(self, number: int) -> str | None:
-        found = self._post(self.address, "/v3/kv/range", {"key": encoded(key(number))}).get("kvs", [])
-        return base64.b64decode(found[0]["value"]).decode() if found else None
+        kvs = self._post(self.address, "/v3/kv/range", {"key": encoded(key(number))}).get("kvs", [])
+        return base64.b64decode(kvs[0]["value"]).decode() if kvs else None
 
     def writes_made(self) -> int | None:
         return int(self._post(self.address, "/v3/maintenance/status", {})["header"]["revision"])
@@ -433,7 +429,7 @@ class Etcd(WithChildren):
 
 class EtcdGateway(Etcd):
     name = "etcd-json"
-    about = "three nodes, through the JSON gateway that etcd has built in"
+    about = "three nodes, through etcd's built-in JSON gateway"
 
     def run(self, case: Case, tag: str, seconds: int) -> Load:
         return load.wrk(f"http://{self.address}", requests("etcd", case, tag), case, seconds)
@@ -450,20 +446,20 @@ class EtcdSecured(EtcdGateway):
         self._tls, self._headers = client_context(directory / "tls" / "ca.pem"), {}
         super().start(directory)
         everything = {"permType": "READWRITE", "key": encoded("\0"), "range_end": encoded("\0")}
-        self._ask_auth("role/add", {"name": "load"})
-        self._ask_auth("role/grant", {"name": "load", "perm": everything})
+        self._auth_request("role/add", {"name": "load"})
+        self._auth_request("role/grant", {"name": "load", "perm": everything})
         for user, role in (("root", "root"), ("load", "load")):
-            self._ask_auth("user/add", {"name": user, "password": user})
-            self._ask_auth("user/grant", {"user": user, "role": role})
-        self._ask_auth("enable", {})
+            self._auth_request("user/add", {"name": user, "password": user})
+            self._auth_request("user/grant", {"user": user, "role": role})
+        self._auth_request("enable", {})
         tokens = {
-            user: self._ask_auth("authenticate", {"name": user, "password": user})["token"]
+            user: self._auth_request("authenticate", {"name": user, "password": user})["token"]
             for user in ("root", "load")
         }
         self._headers, self._load_token = {"Authorization": tokens["root"]}, tokens["load"]
 
-    def _ask_auth(self, what: str, document: dict[str, Any]) -> dict[str, Any]:
-        return self._post(self.address, f"/v3/auth/{what}", document)
+    def _auth_request(self, action: str, document: dict[str, Any]) -> dict[str, Any]:
+        return self._post(self.address, f"/v3/auth/{action}", document)
 
     def _tls_arguments(self, directory: Path) -> Sequence[str]:
         cert, key, ca = (str(directory / "tls" / name) for name in ("etcd.pem", "etcd.key", "ca.pem"))
@@ -474,8 +470,10 @@ class EtcdSecured(EtcdGateway):
         )
 
     def run(self, case: Case, tag: str, seconds: int) -> Load:
-        asked = [with_header(each, "Authorization", self._load_token) for each in requests("etcd", case, tag)]
-        return load.wrk(f"https://{self.address}", asked, case, seconds)
+        messages = [
+            with_header(each, "Authorization", self._load_token) for each in requests("etcd", case, tag)
+        ]
+        return load.wrk(f"https://{self.address}", messages, case, seconds)
 
 
 class EtcdGrpc(Etcd):
@@ -486,7 +484,7 @@ class EtcdGrpc(Etcd):
         return super().missing() or go_missing("etcd", self.programs)
 
     def run(self, case: Case, tag: str, seconds: int) -> Load:
-        return load.etcd_client(self.address, case, tag, seconds, self.programs)
+        return load.go_client(self.programs / "etcd", self.address, case, tag, seconds)
 
 
 class RaftkvGrpc(Raftkv):
@@ -498,17 +496,17 @@ class RaftkvGrpc(Raftkv):
         return super().missing() or go_missing("etcd", self.programs)
 
     def run(self, case: Case, tag: str, seconds: int) -> Load:
-        return load.etcd_client(self.address, case, tag, seconds, self.programs)
+        return load.go_client(self.programs / "etcd", self.address, case, tag, seconds)
 
 
 def go_missing(name: str, programs: Path) -> str | None:
-    """None once the Go program is built, which takes a minute the first time."""
+    """Builds the Go program, which takes a minute the first time. Returns the reason if that fails."""
     if load.go_tool() is None:
         return "no Go compiler: apt-get install --no-install-recommends golang-go golang-etcd-server-dev"
     if name == "etcd" and not (load.GO_SYSTEM_PATHS / "src/go.etcd.io/etcd/clientv3").is_dir():
         return (
-            "etcd's Go client is not there: apt-get install --no-install-recommends golang-etcd-server-dev "
-            "(Debian 12; other releases have another one, which go/etcd does not build with)"
+            "etcd's Go client is missing: apt-get install --no-install-recommends golang-etcd-server-dev "
+            "(Debian 12; go/etcd does not build with the version in other releases)"
         )
     try:
         load.build(name, programs)
@@ -524,7 +522,7 @@ class Consul(WithChildren):
 
     def missing(self) -> str | None:
         if shutil.which("consul") is None:
-            return "consul is not there: install it from its makers, or from conda-forge"
+            return "consul is not installed: get it from HashiCorp or conda-forge"
         return wrk_missing()
 
     def start(self, directory: Path) -> None:
@@ -532,7 +530,7 @@ class Consul(WithChildren):
         self._ports = ports = free_ports(3)
         joins = [word for port in ports for word in ("-retry-join", f"127.0.0.1:{port + 2}")]
         for number, port in enumerate(ports, start=1):
-            used = {
+            listeners = {
                 "http": port,
                 "server": port + 1,
                 "serf_lan": port + 2,
@@ -542,11 +540,10 @@ class Consul(WithChildren):
             }
             settings = directory / f"c{number}.json"
             document = {
-                "ports": used,
-                "limits": {"http_max_conns_per_client": 10_000},  # by default 200
-                "performance": {
-                    "raft_multiplier": 1
-                },  # for production; by default elections take 5 times as long
+                "ports": listeners,
+                "limits": {"http_max_conns_per_client": 10_000},  # the default is 200
+                # The production setting. By default, elections take five times as long.
+                "performance": {"raft_multiplier": 1},
                 "retry_interval": "1s",
             }
             settings.write_text(json.dumps(document))
@@ -558,15 +555,13 @@ class Consul(WithChildren):
                     *("-data-dir", str(directory / f"c{number}"), "-config-file", str(settings), *joins),
                 ],
             )
-        self.aim()
+        self.find_leader()
 
-    def _find_leader(self) -> bool:
+    def _poll_leader(self) -> bool:
         for port in self._ports:
             with contextlib.suppress(Refused):
-                if (
-                    json.loads(ask(f"127.0.0.1:{port}", "GET", "/v1/status/leader"))
-                    == f"127.0.0.1:{port + 1}"
-                ):
+                leader = json.loads(http_request(f"127.0.0.1:{port}", "GET", "/v1/status/leader"))
+                if leader == f"127.0.0.1:{port + 1}":
                     self.address = f"127.0.0.1:{port}"
                     return True
         return False
@@ -575,10 +570,10 @@ class Consul(WithChildren):
         return load.wrk(f"http://{self.address}", requests("consul", case, tag), case, seconds)
 
     def store(self, number: int, content: str) -> None:
-        ask(self.address, "PUT", f"/v1/kv/{key(number)}", content)
+        http_request(self.address, "PUT", f"/v1/kv/{key(number)}", content)
 
     def fetch(self, number: int) -> str | None:
-        return ask(self.address, "GET", f"/v1/kv/{key(number)}?consistent&raw").decode()
+        return http_request(self.address, "GET", f"/v1/kv/{key(number)}?consistent&raw").decode()
 
     def version(self) -> str:
         return first_line("consul", "version")
@@ -587,8 +582,8 @@ class Consul(WithChildren):
 class Nats(WithChildren):
     name = "nats"
     about = "three servers, JetStream's key-value store with three replicas and `sync_interval: always`"
-    operations = ("put", "stale")  # no read of it is linearizable
-    _patience = "10s"
+    operations = ("put", "stale")  # NATS has no linearizable read
+    _timeout = "10s"
 
     def missing(self) -> str | None:
         return go_missing("nats-server", self.programs) or go_missing("nats", self.programs)
@@ -596,7 +591,7 @@ class Nats(WithChildren):
     def start(self, directory: Path) -> None:
         self._children = Children(directory)
         self._ports = ports = free_ports(3)
-        self._patience = "10s"
+        self._timeout = "10s"
         routes = ", ".join(f"nats://127.0.0.1:{port + 1}" for port in ports)
         for port in ports:
             settings = directory / f"{port}.conf"
@@ -607,25 +602,25 @@ class Nats(WithChildren):
             )
             self._children.start(f"n{port}", [str(self._program("nats-server")), str(settings)])
         self.address = f"127.0.0.1:{ports[0]}"
-        self._children.wait_until(self._has_bucket, "taking a bucket")
-        self.aim()
+        self._children.wait_until(self._has_bucket, "accepting a bucket")
+        self.find_leader()
 
     def _program(self, name: str) -> Path:
         return (self.programs / name).absolute()
 
-    def _client(self, operation: str, *words: str, lines: str = "") -> str:
+    def _client(self, operation: str, *arguments: str, lines: str = "") -> str:
         """Sends one request through the load generator. Raises Refused."""
-        place = ("-endpoint", self.address, "-patience", self._patience)
-        command = [str(self._program("nats")), *place, "-operation", operation, *words]
-        done = subprocess.run(command, input=lines, capture_output=True, text=True, timeout=30, check=False)
-        if done.returncode != 0:
-            raise Refused(f"{operation}: {done.stderr}")
-        return done.stdout
+        flags = ("-endpoint", self.address, "-timeout", self._timeout)
+        command = [str(self._program("nats")), *flags, "-operation", operation, *arguments]
+        result = subprocess.run(command, input=lines, capture_output=True, text=True, timeout=30, check=False)
+        if result.returncode != 0:
+            raise Refused(f"{operation}: {result.stderr}")
+        return result.stdout
 
     def kill_leader(self) -> None:
         """Requests sent before a new leader is elected get no response and must be retried."""
         super().kill_leader()
-        self._patience = "250ms"
+        self._timeout = "250ms"
 
     def _has_bucket(self) -> bool:
         with contextlib.suppress(Refused, subprocess.TimeoutExpired):
@@ -633,7 +628,7 @@ class Nats(WithChildren):
             return True
         return False
 
-    def _find_leader(self) -> bool:
+    def _poll_leader(self) -> bool:
         for port in self._ports:
             self.address = f"127.0.0.1:{port}"
             with contextlib.suppress(Refused, subprocess.TimeoutExpired):
@@ -644,7 +639,7 @@ class Nats(WithChildren):
         return False
 
     def run(self, case: Case, tag: str, seconds: int) -> Load:
-        return load.nats_client(self.address, case, tag, seconds, self.programs)
+        return load.go_client(self.programs / "nats", self.address, case, tag, seconds)
 
     def store(self, number: int, content: str) -> None:
         self.store_all({number: content})
@@ -674,7 +669,7 @@ class Redis(WithChildren):
         self._children = Children(directory)
         first, second = free_ports(2)
         self.address = f"127.0.0.1:{first}"
-        for name, port, more in (
+        for name, port, extra in (
             ("r1", first, ()),
             ("r2", second, ("--replicaof", f"127.0.0.1 {first}")),
         ):
@@ -682,16 +677,9 @@ class Redis(WithChildren):
             self._children.start(
                 name,
                 [
-                    *(
-                        "redis-server",
-                        "--port",
-                        str(port),
-                        "--bind",
-                        "127.0.0.1",
-                        "--dir",
-                        str(directory / name),
-                    ),
-                    *("--appendonly", "yes", "--appendfsync", "always", "--save", "", *more),
+                    *("redis-server", "--port", str(port), "--bind", "127.0.0.1"),
+                    *("--dir", str(directory / name)),
+                    *("--appendonly", "yes", "--appendfsync", "always", "--save", "", *extra),
                     *("--repl-diskless-sync-delay", "0", "--daemonize", "no"),
                 ],
             )
@@ -702,15 +690,15 @@ class Redis(WithChildren):
             return "state=online" in self._info("replication")
         return False
 
-    def _command(self, *words: str) -> str | None:
+    def _command(self, *arguments: str) -> str | None:
         host, _, port = self.address.partition(":")
         with socket.create_connection((host, int(port)), timeout=TIMEOUT_SECONDS) as connection:
-            text = f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
+            text = f"*{len(arguments)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in arguments)
             connection.sendall(text.encode())
             with connection.makefile("rb") as responses:
                 line = responses.readline().decode().strip()
                 if line.startswith("-") or not line:
-                    raise Refused(f"redis {words[0]}: {line}")
+                    raise Refused(f"redis {arguments[0]}: {line}")
                 if not line.startswith("$"):
                     return line[1:]
                 size = int(line[1:])
@@ -720,7 +708,7 @@ class Redis(WithChildren):
         return self._command("INFO", section) or ""
 
     def run(self, case: Case, tag: str, seconds: int) -> Load:
-        return load.redis_client(self.address, case, tag, seconds, self.programs)
+        return load.go_client(self.programs / "redis", self.address, case, tag, seconds)
 
     def store(self, number: int, content: str) -> None:
         self._command("SET", key(number), content)
@@ -743,9 +731,6 @@ class PlainPySyncObj(WithChildren):
     about = "three nodes of stock PySyncObj behind Python's own HTTP server, nothing fsynced"
     operations = ("put", "stale", "mix")
 
-    def missing(self) -> str | None:
-        return wrk_missing()
-
     def start(self, directory: Path) -> None:
         self._children = Children(directory)
         self._ports = ports = free_ports(3)
@@ -758,20 +743,20 @@ class PlainPySyncObj(WithChildren):
                     *(f"127.0.0.1:{port + 1}", str(directory / f"journal-{port}"), *addresses),
                 ],
             )
-        self._children.wait_until(self._takes_writes, "taking writes")
+        self._children.wait_until(self._accepts_writes, "accepting writes")
 
-    def _takes_writes(self) -> bool:
-        """It has a leader some time before it takes a write."""
-        if self._find_leader():
+    def _accepts_writes(self) -> bool:
+        """PySyncObj reports a leader some time before it accepts writes."""
+        if self._poll_leader():
             with contextlib.suppress(Refused):
                 self.store(0, "ready")
                 return True
         return False
 
-    def _find_leader(self) -> bool:
+    def _poll_leader(self) -> bool:
         for port in self._ports:
             with contextlib.suppress(Refused):
-                if ask(f"127.0.0.1:{port}", "GET", "/leader") == b"yes":
+                if http_request(f"127.0.0.1:{port}", "GET", "/leader") == b"yes":
                     self.address = f"127.0.0.1:{port}"
                     return True
         return False
@@ -780,10 +765,10 @@ class PlainPySyncObj(WithChildren):
         return load.wrk(f"http://{self.address}", requests("plain", case, tag), case, seconds)
 
     def store(self, number: int, content: str) -> None:
-        ask(self.address, "POST", f"/{key(number)}", content)
+        http_request(self.address, "POST", f"/{key(number)}", content)
 
     def fetch(self, number: int) -> str | None:
-        return ask(self.address, "GET", f"/{key(number)}").decode()
+        return http_request(self.address, "GET", f"/{key(number)}").decode()
 
 
 SYSTEMS: dict[str, type[System]] = {

@@ -1,10 +1,9 @@
-"""`raftkv` that times every step of its event loop.
+"""Runs `raftkv` and times every step of its event loop.
 
-python -m loadtest.bench.timed serve …        as python -m raftkv
+    python -m loadtest.bench.timed serve …        like python -m raftkv
 
-Runs on asyncio's own loop, whose steps Python can time, and not on uvloop. A step counts in CPU time of the
-loop's thread, so neighbours on the machine don't matter. When the node ends, its log gets one line of JSON:
-the longest step of each kind, in ms.
+It uses asyncio's loop instead of uvloop, whose steps Python cannot time. Steps are measured in thread CPU
+time, so other processes don't count. At exit, the node logs the longest step of each kind in ms, as JSON.
 """
 
 from __future__ import annotations
@@ -19,45 +18,45 @@ import uvloop
 
 from raftkv.kv import collector
 
-SHOWN_MS = 1.0
+REPORTED_MS_MIN = 1.0
 
 _run, _freeze = asyncio.Handle._run, collector.freeze_startup_objects
 _longest: dict[str, float] = {}
-_began = 0.0
-_started = float("inf")  # CPU time of the thread when all was built
+_collection_started = 0.0
+_started = float("inf")  # thread CPU time at the end of startup
 
 
 def _timed(handle: asyncio.Handle) -> None:
     callback = handle._callback  # type: ignore[attr-defined]
     began = time.thread_time()
     _run(handle)
-    took = (time.thread_time() - began) * 1000
-    if took > SHOWN_MS and began >= _started:
+    elapsed_ms = (time.thread_time() - began) * 1000
+    if elapsed_ms > REPORTED_MS_MIN and began >= _started:
         task = getattr(callback, "__self__", None)
         called = task.get_coro() if isinstance(task, asyncio.Task) else callback
         name = getattr(called, "__qualname__", repr(called))
-        _longest[name] = max(_longest.get(name, 0.0), took)
+        _longest[name] = max(_longest.get(name, 0.0), elapsed_ms)
 
 
-def _frozen() -> None:
+def _freeze_and_start() -> None:
     global _started
     _freeze()
     _started = time.thread_time()
 
 
-def _collected(phase: str, info: dict[str, int]) -> None:
-    """The collector works within a step, whichever it meets."""
-    global _began
+def _on_collection(phase: str, info: dict[str, int]) -> None:
+    """Times garbage collections separately, although each is also part of some step."""
+    global _collection_started
     if phase == "start":
-        _began = time.thread_time()
-    elif _began >= _started:
+        _collection_started = time.thread_time()
+    elif _collection_started >= _started:
         name = f"garbage collection, generation {info['generation']}"
-        _longest[name] = max(_longest.get(name, 0.0), (time.thread_time() - _began) * 1000)
+        _longest[name] = max(_longest.get(name, 0.0), (time.thread_time() - _collection_started) * 1000)
 
 
-gc.callbacks.append(_collected)
+gc.callbacks.append(_on_collection)
 asyncio.Handle._run = _timed  # type: ignore[method-assign,assignment]
-collector.freeze_startup_objects = _frozen
+collector.freeze_startup_objects = _freeze_and_start
 uvloop.new_event_loop = asyncio.new_event_loop  # type: ignore[assignment]
 atexit.register(lambda: print(json.dumps({"longest_steps_ms": _longest}), flush=True))
 

@@ -1,6 +1,6 @@
-"""`raftkv` with its counters and timers taken out, to be measured beside one that has them.
+"""Runs `raftkv` without its counters and timers, to measure their cost.
 
-    python -m loadtest.bench.uncounted serve …        as python -m raftkv
+    python -m loadtest.bench.uncounted serve …        like python -m raftkv
 
 The per-request clock read and the inputs of flow control remain, since they are not instrumentation. Use
 it only for measurements: the node's /metrics shows no activity.

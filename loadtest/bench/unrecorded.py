@@ -1,6 +1,6 @@
-"""`raftkv` that keeps no history, as it was before there was one: to be measured beside one that does.
+"""Runs `raftkv` without a history, to measure the history's cost.
 
-python -m loadtest.bench.unrecorded serve …        as python -m raftkv
+python -m loadtest.bench.unrecorded serve …        like python -m raftkv
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Measures `--values-in-store` on a real Ceph, and prints each result beside its target.
+"""Measures `--values-in-store` on a real Ceph, and prints each result with its target.
 
 Run it with `scripts/bench.py --values-in-store GIB`. It starts its own Ceph with one OSD under /tmp, and
 needs about three times GIB of disk there. The large value has a fifth of that size.
@@ -43,7 +43,7 @@ CLIENTS = 12
 ROUNDS = 5
 ROUND_SECONDS = 2
 PAUSE_SECONDS = 60
-FULL_SECONDS_MAX = 120  # for which a write may be rejected while values move to the store
+FULL_SECONDS_MAX = 120  # how long a write may be rejected while values move to the store
 
 _RANDOM = random.Random(1).randbytes(64 * MIB)
 
@@ -67,10 +67,10 @@ class Result:
 
 def run(directory: Path, gib: float) -> int:
     """Prints the results, and returns 1 if a target was missed."""
-    results, began = [], time.monotonic()
+    results, started = [], time.monotonic()
     try:
         for result in measure(directory, int(gib * GIB)):
-            print(f"{time.monotonic() - began:4.0f} s  {'  '.join(result.row())}", flush=True)
+            print(f"{time.monotonic() - started:4.0f} s  {'  '.join(result.row())}", flush=True)
             results.append(result)
     finally:
         print(markdown(("", "measured", "target", "", "detail"), [each.row() for each in results]))
@@ -139,7 +139,8 @@ def check_line(result: LineResult) -> None:
 
 
 def cold_get(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
-    """The cache must be empty. Each GET alternates with a RADOS read at a random place of the values."""
+    """The cache must be empty. Each GET alternates with a RADOS read at a random offset in the stored
+    values."""
     leader, rng = cluster.wait_leader(), random.Random(2)
     address, misses = (cluster.host(leader), cluster.api_port(leader)), cache(cluster, leader, "misses")
     with socket.create_connection(address) as connection, ceph.pool("values") as pool:
@@ -152,7 +153,7 @@ def cold_get(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
                 message, expected = requests.get("raftkv", number, stale=stale), value_of(number, COLD_BYTES)
                 name = rng.choice(names)
                 offset, response = rng.randrange(sizes[name] - COLD_BYTES), b""
-                began = time.perf_counter()
+                started = time.perf_counter()
                 connection.sendall(message)
                 while not response.endswith(expected):
                     response += (received := connection.recv(1 << 16))
@@ -160,7 +161,7 @@ def cold_get(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
                         raise RuntimeError(f"a cold GET failed: {response[:500]!r}")
                 middle = time.perf_counter()
                 pool.read(name, COLD_BYTES, offset)
-                ours.append(middle - began)
+                ours.append(middle - started)
                 bare.append(time.perf_counter() - middle)
             ours_ms, bare_ms = statistics.median(ours) * 1000, statistics.median(bare) * 1000
             title = f"cold {'stale' if stale else 'linearizable'} GET of 4 KB / bare RADOS read"
@@ -214,13 +215,13 @@ def large_value(cluster: LocalCluster, ceph: Ceph, directory: Path, size_bytes: 
         while block := response.read(MIB):
             digest.update(block)
     if digest.digest() != expected:
-        raise RuntimeError("the large value came back with other content")
+        raise RuntimeError("the large value was read back with different content")
 
 
 def seconds_of(command: Sequence[str]) -> float:
-    began = time.monotonic()
+    started = time.monotonic()
     subprocess.run(command, check=True)
-    return time.monotonic() - began
+    return time.monotonic() - started
 
 
 # --- more data than memory ---------------------------------------------------------------------------------
@@ -233,9 +234,9 @@ def fill(cluster: LocalCluster, keys: int) -> Iterator[Result]:
         client.batch(({"op": "put", "key": key_of(n), "value": b""} for n in range(keys)), check_line)
     seconds = []
     for numbers, member in zip((range(keys // 5), range(keys // 5, keys)), ("n4", "n5"), strict=True):
-        began = time.monotonic()
+        started = time.monotonic()
         rejected = in_parallel(cluster, [cluster.wait_leader()], numbers, put_value)
-        rate = len(numbers) * VALUE_BYTES / (time.monotonic() - began) / 1e6
+        rate = len(numbers) * VALUE_BYTES / (time.monotonic() - started) / 1e6
         print(f"{numbers.stop:,} values: {rate:.0f} MB/s, {rejected} writes had to be retried", flush=True)
         seconds.append(restart_and_join(cluster, member))
     for title, fifth, whole in zip(("restart", "new member"), *seconds, strict=True):
@@ -262,10 +263,10 @@ def restart_and_join(cluster: LocalCluster, member: str) -> tuple[float, float]:
     """Returns the seconds until a killed follower is ready again, and until the new `member` is."""
 
     def start(name: str) -> float:
-        began = time.monotonic()
+        started = time.monotonic()
         cluster.start(name)
         cluster.wait_ready([name])
-        return time.monotonic() - began
+        return time.monotonic() - started
 
     leader = cluster.wait_leader()
     follower = next(name for name in cluster.founders if name != leader)
@@ -288,10 +289,10 @@ def read_back(title: str, cluster: LocalCluster, numbers: range) -> Result:
     def is_wrong(connection: http.client.HTTPConnection, number: int) -> int:
         return request(connection, "GET", f"/v1/kv/{key_of(number)}", b"") != value_of(number, VALUE_BYTES)
 
-    began = time.monotonic()
+    started = time.monotonic()
     wrong = in_parallel(cluster, cluster.founders, numbers, is_wrong)
     size_bytes = len(numbers) * VALUE_BYTES
-    rate = size_bytes / (time.monotonic() - began) / 1e6
+    rate = size_bytes / (time.monotonic() - started) / 1e6
     detail = f"{size_bytes / GIB:.3g} GiB in {len(numbers):,} values, {rate:.0f} MB/s"
     return Result(title, wrong, 0, detail)
 
@@ -343,7 +344,7 @@ def paused_osd(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
             ThreadPoolExecutor(len(cluster.founders)) as pool,
         ):
             cold = pool.map(read_cold, cluster.founders)
-            while (began := time.monotonic()) < deadline:
+            while (started := time.monotonic()) < deadline:
                 number = len(latencies) % requests.KEYS
                 try:
                     request(connection, "PUT", f"/v1/kv/small/{number}", b"value")
@@ -351,7 +352,7 @@ def paused_osd(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
                     failed += found != value_of(number, COLD_BYTES)
                 except RuntimeError:
                     failed += 1
-                latencies.append(time.monotonic() - began)
+                latencies.append(time.monotonic() - started)
                 time.sleep(0.01)
             list(cold)
     finally:
@@ -393,9 +394,7 @@ class Ceph:
 
 @contextmanager
 def running_ceph(size_bytes: int) -> Iterator[Ceph]:
-    parent = Path(
-        tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp")
-    )  # The paths of its sockets must be short.
+    parent = Path(tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp"))  # socket paths must be short
     ceph = Ceph(parent / "c", size_bytes)
     try:
         ceph.run("start")

@@ -1,7 +1,7 @@
-"""Watches of raftkv beside etcd's: `scripts/bench.py --watch`.
+"""Compares raftkv's watches with etcd's: `scripts/bench.py --watch`.
 
-Each round starts each system in turn, on fresh data, and plays the same to both. Load and watchers are on the
-leader, and speak the bare protocol (`go/watch/main.go`), so that neither side pays for a client library.
+Each round runs the same scenarios against each system, on fresh data. Writers and watchers connect to the
+leader and speak the wire protocol directly (`go/watch/main.go`), so neither side pays for a client library.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from statistics import median
 
 from loadtest.bench import load
 from loadtest.bench.campaign import FAILURES
-from loadtest.bench.probes import memory_bytes, probe
-from loadtest.bench.processes import cpu_seconds
+from loadtest.bench.probes import probe
+from loadtest.bench.processes import cpu_seconds, memory_bytes
 from loadtest.bench.results import markdown
 from loadtest.bench.systems import EtcdGateway, Raftkv, System, package_missing
 
@@ -33,8 +33,8 @@ class Measure:
     more_is_better: bool = False
 
 
-DELIVERED = {n: Measure(f"changes told to {WATCHERS[n]}", "/s", more_is_better=True) for n in WATCHERS}
-# At 1,000 writes a second: the field of the client's answer, and how many watch.
+DELIVERED = {n: Measure(f"events delivered to {WATCHERS[n]}", "/s", more_is_better=True) for n in WATCHERS}
+# Measured at 1,000 writes per second. The keys are the field in the client's report and the watcher count.
 LAGS = {
     ("p50_us", 1): Measure("from acknowledgement to arrival, 1 watcher, p50", "ms"),
     ("p99_us", 1): Measure("from acknowledgement to arrival, 1 watcher, p99", "ms"),
@@ -42,15 +42,15 @@ LAGS = {
     ("sent_p99_us", 100): Measure("from sending a write to arrival, 100 watchers, p99", "ms"),
 }
 IDLE_MEMORY = Measure(f"memory of an idle watch, of {IDLE:,}", "KiB")
-IDLE_PUTS = Measure(f"PUT beside {IDLE:,} idle watches", "/s", more_is_better=True)
-IDLE_CPU = Measure(f"CPU time of a PUT beside {IDLE:,} idle watches", "µs")
+IDLE_PUTS = Measure(f"PUT with {IDLE:,} idle watches", "/s", more_is_better=True)
+IDLE_CPU = Measure(f"CPU time of a PUT with {IDLE:,} idle watches", "µs")
 PUTS = Measure("PUT without watches", "/s", more_is_better=True)
 CPU = Measure("CPU time of a PUT without watches", "µs")
 MEASURES = (*DELIVERED.values(), *LAGS.values(), PUTS, CPU, IDLE_MEMORY, IDLE_PUTS, IDLE_CPU)
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Measurement:
     system: str
     round: int
     measure: str
@@ -64,20 +64,20 @@ class WatchedRaftkv(Raftkv):
 SYSTEMS: dict[str, type[System]] = {"raftkv": WatchedRaftkv, "etcd": EtcdGateway}
 
 
-class Player:
-    """Plays every situation to one system that has started."""
+class Runner:
+    """Runs every scenario against one started system."""
 
     def __init__(self, name: str, system: System, program: Path, number: int, seconds: int) -> None:
-        self.seen: list[Seen] = []
+        self.samples: list[Measurement] = []
         self._name = name
         self._system = system
         self._program = program
         self._number = number
         self._seconds = seconds
 
-    def play(self) -> None:
+    def run_scenarios(self) -> None:
         self._run(0)  # warm-up
-        self._note(PUTS, CPU)
+        self._measure_writes(PUTS, CPU)
         for watchers in WATCHERS:
             report = self._run(watchers)
             self._add(DELIVERED[watchers], report["changes"] * 1e6 / report["changes_us"])
@@ -89,17 +89,17 @@ class Player:
         before = sum(memory_bytes(self._system.pids))
         with self._idle():
             self._add(IDLE_MEMORY, (sum(memory_bytes(self._system.pids)) - before) / IDLE / 1024)
-            self._note(IDLE_PUTS, IDLE_CPU)
+            self._measure_writes(IDLE_PUTS, IDLE_CPU)
 
-    def _note(self, puts: Measure, cpu: Measure) -> None:
+    def _measure_writes(self, puts: Measure, cpu: Measure) -> None:
         """Records the write-only rate and the cost of one write across all nodes."""
         before = cpu_seconds(self._system.pids)
         report = self._run(0)
         self._add(puts, report["writes"] * 1e6 / report["write_us"])
         self._add(cpu, (cpu_seconds(self._system.pids) - before) * 1e6 / report["writes"])
 
-    def _run(self, watchers: int, *words: str) -> dict[str, float]:
-        command = [*self._command(watchers), "-seconds", str(self._seconds), *words]
+    def _run(self, watchers: int, *arguments: str) -> dict[str, float]:
+        command = [*self._command(watchers), "-seconds", str(self._seconds), *arguments]
         report, _ = load.output(command, self._seconds)
         if report["wrong"]:
             raise load.LoadFailed(
@@ -113,7 +113,7 @@ class Player:
 
     @contextmanager
     def _idle(self) -> Iterator[None]:
-        """Holds the idle watches, from when all of them stand."""
+        """Opens the idle watches, and yields once all are established."""
         command = [*self._command(IDLE), "-hold"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             try:
@@ -125,8 +125,8 @@ class Player:
                 process.kill()
 
     def _add(self, measure: Measure, value: float) -> None:
-        self.seen.append(Seen(self._name, self._number, measure.name, value))
-        say(f"{self._number}  {self._name:7} {measure.name:58} {value:>12,.2f} {measure.unit}")
+        self.samples.append(Measurement(self._name, self._number, measure.name, value))
+        log(f"{self._number}  {self._name:7} {measure.name:58} {value:>12,.2f} {measure.unit}")
 
 
 # --- the run ---------------------------------------------------------------------------------------------
@@ -136,76 +136,85 @@ def run(rounds: int, seconds: int, directory: Path) -> int:
     """Prints the results, saves `watch.json`, then probes the history's cost without watchers. Returns 1 if
     an event was missed or raftkv did not win."""
     programs = directory / "programs"
-    lacking = missing(programs)
-    if lacking:
-        print(lacking)
+    reason = missing(programs)
+    if reason:
+        print(reason)
         return 2
-    seen: list[Seen] = []
+    samples: list[Measurement] = []
     problems: list[str] = []
     with tempfile.TemporaryDirectory(prefix="data-", dir=directory) as data:
         for number in range(1, rounds + 1):
             for name, kind in SYSTEMS.items():
-                home = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=data))
+                data_directory = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=data))
                 try:
-                    seen += play(name, kind(programs), home, programs / "watch", number, seconds)
+                    samples += run_scenarios(
+                        name, kind(programs), data_directory, programs / "watch", number, seconds
+                    )
                 except FAILURES as error:
                     problems.append(f"{name}, round {number}: {error}")
-                    say(problems[-1])
-    document = {"rounds": rounds, "seconds": seconds, "problems": problems, "seen": list(map(asdict, seen))}
+                    log(problems[-1])
+    document = {
+        "rounds": rounds,
+        "seconds": seconds,
+        "problems": problems,
+        "seen": list(map(asdict, samples)),
+    }
     (directory / "watch.json").write_text(json.dumps(document, indent=1) + "\n")
     cost = probe("history", rounds, seconds, directory)
-    print(f"{table(seen)}\n")
+    print(f"{table(samples)}\n")
     print("\n".join(["FAILED", *problems]) if problems else "every watcher got every change once, in order")
-    return 1 if problems or cost or not all(is_better(seen, each) for each in MEASURES) else 0
+    return 1 if problems or cost or not all(is_better(samples, each) for each in MEASURES) else 0
 
 
 def missing(programs: Path) -> str | None:
     """Builds the client and reports what must be installed."""
-    lacking = package_missing("etcd", "etcd-server") or package_missing("wrk", "wrk")
-    if lacking is None:
+    reason = package_missing("etcd", "etcd-server") or package_missing("wrk", "wrk")
+    if reason is None:
         try:
             load.build("watch", programs)
         except load.LoadFailed as error:
             return str(error)
-    return lacking
+    return reason
 
 
-def play(name: str, system: System, home: Path, program: Path, number: int, seconds: int) -> list[Seen]:
-    player = Player(name, system, program, number, seconds)
+def run_scenarios(
+    name: str, system: System, data_directory: Path, program: Path, number: int, seconds: int
+) -> list[Measurement]:
+    runner = Runner(name, system, program, number, seconds)
     try:
-        system.start(home)
-        player.play()
+        system.start(data_directory)
+        runner.run_scenarios()
     finally:
         system.stop()
-    return player.seen
+    return runner.samples
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     print(text, flush=True)
 
 
-# --- what came of it; PURE ---------------------------------------------------------------------------------
+# --- results (pure) ----------------------------------------------------------------------------------------
 
 
-def middle(seen: Sequence[Seen], system: str, measure: Measure) -> float | None:
-    """Over the rounds; None where it was not measured."""
-    values = [each.value for each in seen if (each.system, each.measure) == (system, measure.name)]
+def median_of(samples: Sequence[Measurement], system: str, measure: Measure) -> float | None:
+    """Returns the median over the rounds, or None if it was not measured."""
+    values = [each.value for each in samples if (each.system, each.measure) == (system, measure.name)]
     return median(values) if values else None
 
 
-def is_better(seen: Sequence[Seen], measure: Measure) -> bool | None:
-    ours, theirs = (middle(seen, system, measure) for system in SYSTEMS)
+def is_better(samples: Sequence[Measurement], measure: Measure) -> bool | None:
+    ours, theirs = (median_of(samples, system, measure) for system in SYSTEMS)
     if ours is None or theirs is None:
         return None
     return ours > theirs if measure.more_is_better else ours < theirs
 
 
-def table(seen: Sequence[Seen]) -> str:
-    """Medians over the rounds."""
+def table(samples: Sequence[Measurement]) -> str:
+    """Returns a Markdown table of the medians over the rounds."""
     rows = []
     for measure in MEASURES:
-        values = [middle(seen, system, measure) for system in SYSTEMS]
+        values = [median_of(samples, system, measure) for system in SYSTEMS]
         cells = ["not measured" if each is None else f"{each:,.{0 if each > 100 else 2}f}" for each in values]
-        better = {True: "yes", False: "NO", None: ""}[is_better(seen, measure)]
+        better = {True: "yes", False: "NO", None: ""}[is_better(samples, measure)]
         rows.append((measure.name, measure.unit, *cells, better))
     return markdown(("", "", *SYSTEMS, "raftkv is better"), rows)

@@ -1,7 +1,7 @@
--- Sends the requests of a file round and round, as they stand; prints one line of JSON at the end.
---   wrk … -s wrk.lua URL -- FILE         FILE: each request as its length, a newline, its bytes
--- Nothing is looked at per answer but what wrk does itself (status above 399, socket errors): a response
--- callback would make the load generator the bottleneck. The caller checks the rest on the server.
+-- Cycles through the requests in a file, and prints one line of JSON at the end.
+--   wrk … -s wrk.lua URL -- FILE         FILE holds each request as its length, a newline and its bytes
+-- Only wrk's own checks apply (status above 399, socket errors), because a response callback would make the
+-- load generator the bottleneck. The caller verifies the rest on the server.
 local list, count, position = {}, 0, nil
 
 function init(args)
@@ -17,7 +17,7 @@ function init(args)
 end
 
 function request()
-  -- wrk asks for one request before it starts, to count its parts, and never sends it: so the first twice.
+  -- Before it starts, wrk fetches one request to inspect and never sends it, so return the first one twice.
   position = position and position % count + 1 or 0
   if position == 0 then return list[1] end
   return list[position]

@@ -1,6 +1,6 @@
-// Writes at a fixed rate, each of a key of its own, and says which of them were acknowledged: a point of the metric
-// `acknowledged` with the key as its tag. An attempt that fails is made again at the next node. The runner
-// (loadtest/demo/failover.py) kills the leader meanwhile and reads every acknowledged key back.
+// Writes distinct keys at a fixed rate, retrying failures on the next node. Each acknowledged write adds a
+// point to the metric `acknowledged`, tagged with its key. Meanwhile loadtest/demo/failover.py kills the
+// leader, and afterwards it reads every acknowledged key back.
 import http from 'k6/http';
 import { sleep } from 'k6';
 import exec from 'k6/execution';
@@ -34,8 +34,8 @@ export default function () {
   const key = `${PREFIX}${exec.scenario.iterationInTest}`;
   const params = { redirects: 0, timeout: '3s', responseCallback: anyStatus, tags: { name: 'PUT' } };
   for (let tries = 0, node = __VU; tries < TRIES_MAX; tries++, node++) {
-    const answer = http.put(`${urls[node % urls.length]}/v1/kv/${key}`, `value of ${key}`, params);
-    if (answer.status === 200 || answer.status === 201) {
+    const response = http.put(`${urls[node % urls.length]}/v1/kv/${key}`, `value of ${key}`, params);
+    if (response.status === 200 || response.status === 201) {
       acknowledged.add(1, { key });
       return;
     }

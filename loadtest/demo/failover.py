@@ -1,8 +1,8 @@
-"""The leader's container is killed under load, and every write that was acknowledged is read back.
+"""Kills the leader's container under load, and reads back every acknowledged write.
 
-k6 writes at a fixed rate to all three nodes of docker-compose.cluster.yml, each key once. After a third of
-the time the leader's container is killed with SIGKILL, and after two thirds started again. Then each
-node must return every acknowledged write in a linearizable read.
+k6 writes distinct keys at a fixed rate to the three nodes of docker-compose.cluster.yml. The leader's
+container gets SIGKILL after a third of the run, and is restarted after two thirds. Finally, each node must
+return every acknowledged write in a linearizable read.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "loadtest" / "demo" / "acknowledged.js"
 NAMES = ("n1", "n2", "n3")
 PORTS = {"n1": 8400, "n2": 8410, "n3": 8420}
-UP_SECONDS_MAX = 900.0  # the first time, the image is built
+UP_SECONDS_MAX = 900.0  # the first run builds the image
 READY_SECONDS_MAX = 60.0
 OVERRUN_SECONDS_MAX = 90.0  # for k6's startup, graceful stop and exit
 
@@ -50,30 +50,30 @@ class Acknowledged:
 
 
 def acknowledged_of(lines: Iterable[str]) -> list[Acknowledged]:
-    """Those in k6's JSON output, in order of time."""
-    found = []
+    """Returns the acknowledged writes in k6's JSON output, in time order."""
+    writes = []
     for line in lines:
         if '"metric":"acknowledged","type":"Point"' in line:
             data = json.loads(line)["data"]
-            found.append(Acknowledged(data["tags"]["key"], datetime.fromisoformat(data["time"])))
-    return sorted(found, key=lambda each: each.at)
+            writes.append(Acknowledged(data["tags"]["key"], datetime.fromisoformat(data["time"])))
+    return sorted(writes, key=lambda each: each.at)
 
 
 def longest_gap_s(writes: Sequence[Acknowledged]) -> float:
-    """Between two that follow each other."""
+    """Returns the longest time between two consecutive writes."""
     return max(((b.at - a.at).total_seconds() for a, b in pairwise(writes)), default=0.0)
 
 
-def lost(writes: Iterable[Acknowledged], there: Mapping[str, str]) -> list[str]:
-    """The keys of acknowledged writes whose value is not there."""
-    return [each.key for each in writes if there.get(each.key) != f"value of {each.key}"]
+def lost(writes: Iterable[Acknowledged], stored: Mapping[str, str]) -> list[str]:
+    """Returns the keys of acknowledged writes whose value is missing or wrong."""
+    return [each.key for each in writes if stored.get(each.key) != f"value of {each.key}"]
 
 
 # --- the run ---------------------------------------------------------------------------------------------
 
 
 class Compose:
-    """The three nodes, by way of `docker compose` or docker-compose 1.29, whichever is there."""
+    """Controls the three nodes through `docker compose` or docker-compose 1.29."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._command = [*command, "--file", str(ROOT / "docker-compose.cluster.yml")]
@@ -82,9 +82,9 @@ class Compose:
             for name in NAMES
         }
 
-    def run(self, *words: str, timeout_s: float = 60.0) -> None:
-        done = subprocess.run(
-            [*self._command, *words],
+    def run(self, *arguments: str, timeout_s: float = 60.0) -> None:
+        result = subprocess.run(
+            [*self._command, *arguments],
             cwd=ROOT,
             text=True,
             stdout=subprocess.PIPE,
@@ -92,8 +92,8 @@ class Compose:
             timeout=timeout_s,
             check=False,
         )
-        if done.returncode != 0:
-            raise DemoFailed(f"{' '.join([*self._command, *words])}:\n{done.stdout}")
+        if result.returncode != 0:
+            raise DemoFailed(f"{' '.join([*self._command, *arguments])}:\n{result.stdout}")
 
     def start(self) -> None:
         """Starts the nodes and waits until each is ready."""
@@ -135,19 +135,19 @@ def compose_command(environment: Mapping[str, str]) -> list[str]:
     if environment.get("RAFTKV_COMPOSE"):
         return environment["RAFTKV_COMPOSE"].split()
     if shutil.which("docker"):
-        asked = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False)
-        if asked.returncode == 0:
+        result = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False)
+        if result.returncode == 0:
             return ["docker", "compose"]
     if shutil.which("docker-compose"):
         return ["docker-compose"]
-    raise DemoFailed("neither `docker compose` nor docker-compose is here: see docs/containers.md")
+    raise DemoFailed("neither `docker compose` nor docker-compose is installed: see docs/containers.md")
 
 
 def demonstrate(compose: Compose, duration_s: int, rate: int) -> bool:
     """Prints its steps and findings, and returns whether no write was lost."""
     prefix = f"demo/{secrets.token_hex(4)}/"
     compose.start()
-    click.echo(f"three nodes are ready; k6 writes {rate} keys a second for {duration_s} s")
+    click.echo(f"three nodes are ready; k6 writes {rate} keys per second for {duration_s} s")
     with tempfile.TemporaryDirectory() as directory:
         points = Path(directory) / "points.json"
         load = _start_k6(compose, points, prefix, duration_s, rate)
@@ -159,11 +159,11 @@ def demonstrate(compose: Compose, duration_s: int, rate: int) -> bool:
                 load.kill()
                 load.wait()
         if load.returncode != 0:
-            raise DemoFailed(f"k6 ended with {load.returncode}:\n{(Path(directory) / 'k6.log').read_text()}")
+            raise DemoFailed(f"k6 exited with {load.returncode}:\n{(Path(directory) / 'k6.log').read_text()}")
         with points.open() as lines:
             writes = acknowledged_of(lines)
     compose.wait_ready()
-    missing = {name: lost(writes, _there(url, prefix)) for name, url in compose.urls.items()}
+    missing = {name: lost(writes, _read_all(url, prefix)) for name, url in compose.urls.items()}
     _clear(compose, prefix)
     return _report(writes, missing)
 
@@ -177,13 +177,13 @@ def _start_k6(
         "DURATION": f"{duration_s}s",
         "RATE": str(rate),
     }
-    words = [word for name, value in settings.items() for word in ("--env", f"{name}={value}")]
+    arguments = [word for name, value in settings.items() for word in ("--env", f"{name}={value}")]
     k6 = Path(sys.executable).parent / "k6"
     if not k6.exists():
         raise DemoFailed("k6 is not installed; run: scripts/venv --dev")
     with (points.parent / "k6.log").open("wb") as log:
         return subprocess.Popen(
-            [str(k6), "run", "--quiet", "--out", f"json={points}", *words, str(SCRIPT)],
+            [str(k6), "run", "--quiet", "--out", f"json={points}", *arguments, str(SCRIPT)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,
@@ -192,14 +192,14 @@ def _start_k6(
 
 
 def _fail_over(compose: Compose, duration_s: int, load: subprocess.Popen[bytes]) -> None:
-    began = time.monotonic()
-    _sleep_until(began + duration_s / 3, load)
+    started = time.monotonic()
+    _sleep_until(started + duration_s / 3, load)
     leader = compose.leader()
     compose.run("kill", leader)
-    click.echo(f"killed {leader}, which led, after {time.monotonic() - began:.1f} s")
-    _sleep_until(began + duration_s * 2 / 3, load)
+    click.echo(f"killed the leader {leader} after {time.monotonic() - started:.1f} s")
+    _sleep_until(started + duration_s * 2 / 3, load)
     compose.run("start", leader)
-    click.echo(f"started {leader} again after {time.monotonic() - began:.1f} s; {compose.leader()} leads")
+    click.echo(f"restarted {leader} after {time.monotonic() - started:.1f} s; {compose.leader()} leads")
 
 
 def _sleep_until(moment: float, load: subprocess.Popen[bytes]) -> None:
@@ -209,7 +209,7 @@ def _sleep_until(moment: float, load: subprocess.Popen[bytes]) -> None:
         time.sleep(min(left_s, 0.2))
 
 
-def _there(url: str, prefix: str) -> dict[str, str]:
+def _read_all(url: str, prefix: str) -> dict[str, str]:
     """Reads one node's data linearizably."""
     with SyncClient(url, timeout_s=30) as client:
         items = (json.loads(line) for line in client.export_lines(prefix))
@@ -233,13 +233,16 @@ def _report(writes: Sequence[Acknowledged], missing: Mapping[str, Sequence[str]]
 
 
 @click.command()
-@click.option("--seconds", type=click.IntRange(6, 600), default=20, show_default=True, help="Of load.")
-@click.option("--rate", type=click.IntRange(1, 2000), default=100, show_default=True, help="Writes a second.")
+@click.option("--seconds", type=click.IntRange(6, 600), default=20, show_default=True, help="Duration.")
+@click.option(
+    "--rate", type=click.IntRange(1, 2000), default=100, show_default=True, help="Writes per second."
+)
 def main(seconds: int, rate: int) -> None:
     """Kill the leader's container under k6 load; count lost writes and the longest gap between writes.
 
-    Starts the nodes of docker-compose.cluster.yml where they don't run, and leaves them running. Exit code 1
-    where a write was lost."""
+    Starts the nodes of docker-compose.cluster.yml if needed, and leaves them running. Exits with 1 if a write
+    was lost.
+    """
     try:
         compose = Compose(compose_command(os.environ), os.environ)
         sys.exit(0 if demonstrate(compose, seconds, rate) else 1)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(
     ("name", "duration", "words"),
     [
         ("smoke", "2s", "smoke: passed"),
-        ("failover", "5s", "led and was killed"),
+        ("failover", "5s", "killed the leader"),
         pytest.param("cas", "5s", "cas: passed", marks=pytest.mark.soak),
         pytest.param("redirect", "5s", "redirect: passed", marks=pytest.mark.soak),
     ],

@@ -14,7 +14,7 @@ import pytest
 from loadtest.bench import campaign, chart, results, watching
 from loadtest.bench.load import Load, parse
 from loadtest.bench.loadtest import DURATIONS
-from loadtest.bench.probes import LOADS, PROBES, Bound, Seen, bounds_table, holds, knee_of, under_way
+from loadtest.bench.probes import LOADS, PROBES, Bound, Measurement, bounds_table, holds, in_flight, knee_of
 from loadtest.bench.probes import table as probes_table
 from loadtest.bench.requests import (
     KEYS,
@@ -23,7 +23,7 @@ from loadtest.bench.requests import (
     Dialect,
     Operation,
     key,
-    operations_a_request,
+    operations_per_request,
     pack,
     requests,
     value,
@@ -85,7 +85,7 @@ def test_a_batch_is_one_body_of_bounded_size(size: int, count: int) -> None:
     case = Case("batch", size, 4)
     (request,) = requests("raftkv", case, "tag")
     lines = [json.loads(line) for line in parsed(request)[2].splitlines()]
-    assert len(lines) == operations_a_request(case) == count
+    assert len(lines) == operations_per_request(case) == count
     assert writes_expected(case, 3) == 3 * count
     assert lines[7] == {"op": "put", "key": key(7), "value": value(7, "tag", size)}
 
@@ -201,21 +201,23 @@ def test_load_counts_every_kind_of_failure() -> None:
         "connect": 1, "read": 2, "write": 3, "status": 4, "timeout": 5,
     }  # fmt: skip
     load = parse(document, 0.25)
-    assert (load.errors, load.seconds, load.p50_ms, load.bytes_an_answer) == (15, 2.0, 1.5, 100.0)
+    assert (load.errors, load.seconds, load.p50_ms, load.bytes_per_response) == (15, 2.0, 1.5, 100.0)
 
 
 # --- probes ------------------------------------------------------------------------------------------------
 
 
-def seen(situation: str, *rates: float) -> list[Seen]:
-    return [Seen(situation, number, rate, 1.0, 2.0, 10.0, 0, 0.0) for number, rate in enumerate(rates, 1)]
+def seen(situation: str, *rates: float) -> list[Measurement]:
+    return [
+        Measurement(situation, number, rate, 1.0, 2.0, 10.0, 0, 0.0) for number, rate in enumerate(rates, 1)
+    ]
 
 
 def test_knee_is_where_doubling_the_load_gains_little() -> None:
     rates = dict(zip(LOADS, (100, 190, 350, 600, 650, 660, 600, 500), strict=True))
-    samples = [sample for load, rate in rates.items() for sample in seen(under_way(load), rate)]
+    samples = [sample for load, rate in rates.items() for sample in seen(in_flight(load), rate)]
     assert knee_of(samples) == 128
-    rising = [sample for load in LOADS for sample in seen(under_way(load), load)]
+    rising = [sample for load in LOADS for sample in seen(in_flight(load), load)]
     assert knee_of(rising) == LOADS[-2]
 
 
@@ -235,9 +237,9 @@ def test_bound_compares_medians_and_reports_violations() -> None:
 
 
 def test_watch_table_favors_higher_rates_and_lower_costs() -> None:
-    def seen(measure: watching.Measure, ours: float, theirs: float) -> list[watching.Seen]:
+    def seen(measure: watching.Measure, ours: float, theirs: float) -> list[watching.Measurement]:
         pair = {"raftkv": ours, "etcd": theirs}
-        return [watching.Seen(system, 1, measure.name, value) for system, value in pair.items()]
+        return [watching.Measurement(system, 1, measure.name, value) for system, value in pair.items()]
 
     samples = [*seen(watching.PUTS, 2_000.0, 1_000.0), *seen(watching.CPU, 2.0, 1.0)]
     rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in watching.table(samples).splitlines()]
@@ -271,9 +273,9 @@ def wrong_results() -> Iterator[tuple[str, Case, Load, FakeSystem]]:
     correct = value(0, "tag", 128)
     yield "3 requests failed", PUT, make_load(errors=3), FakeSystem(11, correct)
     yield "no request", PUT, make_load(requests=0), FakeSystem(11, correct)
-    yield "1 writes were acknowledged, 0 were made", PUT, make_load(), FakeSystem(10, correct)
+    yield "1 writes were acknowledged, 0 were applied", PUT, make_load(), FakeSystem(10, correct)
     yield "holds 'other", PUT, make_load(), FakeSystem(11, "other")
-    yield "an answer has 90 bytes", GET, make_load(bytes_an_answer=90.0), FakeSystem(10, correct)
+    yield "a response has 90 bytes", GET, make_load(bytes_per_response=90.0), FakeSystem(10, correct)
 
 
 @pytest.mark.parametrize(("words", "case", "load", "system"), list(wrong_results()))

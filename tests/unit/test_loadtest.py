@@ -39,7 +39,7 @@ def test_a_summary_may_omit_the_dropped_iterations_metric() -> None:
 
 def test_a_run_that_drops_over_one_percent_misses_its_rate() -> None:
     assert not run().kept_rate
-    assert any("left out 11" in note for note in run().notes())
+    assert any("dropped 11" in note for note in run().notes())
 
 
 @pytest.mark.parametrize(("k6", "nodes"), [(8.5, 9.0), (3.0, 2.0)])

@@ -1,7 +1,7 @@
 // A load generator for etcd through its own Go client (gRPC). Prints one line of JSON.
 //
 // Debian 12: apt-get install --no-install-recommends golang-etcd-server-dev golang-1.19-go; loadtest/bench/load.py
-// builds it. Each client asks one thing at a time; clients share -conns connections.
+// builds it. Each client has one request in flight, and the clients share -conns connections.
 package main
 
 import (
@@ -21,7 +21,7 @@ const keys = 1000
 
 func key(number int) string { return fmt.Sprintf("bench/%05d", number) }
 
-// As requests.value: exactly size characters, another text for each key and tag.
+// value matches requests.value: exactly size characters, different for each key and tag.
 func value(number int, tag string, size int) string {
 	text := fmt.Sprintf("%s:%05d.", tag, number)
 	return strings.Repeat(text, size/len(text)+1)[:size]
@@ -30,11 +30,11 @@ func value(number int, tag string, size int) string {
 func main() {
 	endpoint := flag.String("endpoint", "127.0.0.1:2379", "host:port")
 	connections := flag.Int("conns", 16, "gRPC connections, shared by the clients")
-	clients := flag.Int("clients", 64, "requests under way at once")
-	seconds := flag.Int("seconds", 5, "")
+	clients := flag.Int("clients", 64, "requests in flight")
+	seconds := flag.Int("seconds", 5, "duration")
 	operation := flag.String("operation", "put", "put, get, stale or mix")
-	size := flag.Int("value-bytes", 128, "")
-	tag := flag.String("tag", "x", "begins each value")
+	size := flag.Int("value-bytes", 128, "size of each value")
+	tag := flag.String("tag", "x", "prefix of each value")
 	flag.Parse()
 
 	var pool []*clientv3.Client
@@ -50,7 +50,7 @@ func main() {
 	failures := make([]int, *clients)
 	var position int
 	var lock sync.Mutex
-	next := func() int { // the list goes round and round, as wrk.lua's does
+	next := func() int { // cycles through the keys, like wrk.lua
 		lock.Lock()
 		defer lock.Unlock()
 		number := position
@@ -74,9 +74,9 @@ func main() {
 				if *operation == "put" || (*operation == "mix" && number%10 == 0) {
 					_, err = client.Put(deadline, key(number), value(number, *tag, *size))
 				} else if *operation == "stale" {
-					err = got(client.Get(deadline, key(number), clientv3.WithSerializable()))
+					err = requireKey(client.Get(deadline, key(number), clientv3.WithSerializable()))
 				} else {
-					err = got(client.Get(deadline, key(number)))
+					err = requireKey(client.Get(deadline, key(number)))
 				}
 				if err != nil {
 					failures[i]++
@@ -90,7 +90,7 @@ func main() {
 	report(latencies, failures, time.Since(began))
 }
 
-func got(response *clientv3.GetResponse, err error) error {
+func requireKey(response *clientv3.GetResponse, err error) error {
 	if err == nil && len(response.Kvs) != 1 {
 		return fmt.Errorf("no such key")
 	}

@@ -1,4 +1,4 @@
-// NATS's server of the release that go.mod names: nats-server FILE, which is its configuration.
+// Runs the NATS server version that go.mod pins. Its one argument is the configuration file.
 package main
 
 import (

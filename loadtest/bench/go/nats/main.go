@@ -1,6 +1,6 @@
 // A load generator for NATS JetStream's key-value store, through its own Go client. Prints one line of JSON.
 //
-// Each client asks one thing at a time, on a connection of its own.
+// Each client has its own connection and one request in flight.
 package main
 
 import (
@@ -24,7 +24,7 @@ const keys = 1000
 
 func key(number int) string { return fmt.Sprintf("bench/%05d", number) }
 
-// As requests.value: exactly size characters, another text for each key and tag.
+// value matches requests.value: exactly size characters, different for each key and tag.
 func value(number int, tag string, size int) []byte {
 	text := fmt.Sprintf("%s:%05d.", tag, number)
 	return []byte(strings.Repeat(text, size/len(text)+1)[:size])
@@ -56,19 +56,19 @@ func bucket(context context.Context, endpoint string, create bool) jetstream.Key
 
 func main() {
 	endpoint := flag.String("endpoint", "127.0.0.1:4222", "host:port")
-	clients := flag.Int("clients", 64, "requests under way at once")
-	seconds := flag.Int("seconds", 5, "")
-	operation := flag.String("operation", "put", "put or stale; or once: create, store, fetch, leader")
-	size := flag.Int("value-bytes", 128, "")
-	tag := flag.String("tag", "x", "begins each value")
+	clients := flag.Int("clients", 64, "requests in flight")
+	seconds := flag.Int("seconds", 5, "duration")
+	operation := flag.String("operation", "put", "a load (put, stale) or a single action (create, store, fetch, leader)")
+	size := flag.Int("value-bytes", 128, "size of each value")
+	tag := flag.String("tag", "x", "prefix of each value")
 	number := flag.Int("key", 0, "for fetch")
-	patience := flag.Duration("patience", 10*time.Second, "after the time of the load, or for what is done once")
+	timeout := flag.Duration("timeout", 10*time.Second, "deadline of a single action, or grace after a load")
 	flag.Parse()
 	load := time.Duration(0)
 	if *operation == "put" || *operation == "stale" {
 		load = time.Duration(*seconds) * time.Second
 	}
-	background, cancel := context.WithTimeout(context.Background(), load+*patience)
+	background, cancel := context.WithTimeout(context.Background(), load+*timeout)
 	defer cancel()
 
 	switch *operation {
@@ -78,7 +78,7 @@ func main() {
 	case "store":
 		store, lines := bucket(background, *endpoint, false), bufio.NewScanner(os.Stdin)
 		lines.Buffer(nil, 1<<20)
-		for lines.Scan() { // each is a number, a space and the value
+		for lines.Scan() { // each line is a key number, a space and the value
 			number, content, _ := strings.Cut(lines.Text(), " ")
 			index, err := strconv.Atoi(number)
 			check(err)
@@ -114,7 +114,7 @@ func main() {
 		go func() {
 			defer group.Done()
 			for time.Now().Before(end) {
-				number := int(position.Add(1)-1) % keys // the list goes round and round, as wrk.lua's does
+				number := int(position.Add(1)-1) % keys // cycles through the keys, like wrk.lua
 				start := time.Now()
 				var err error
 				if *operation == "put" {

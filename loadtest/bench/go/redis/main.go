@@ -1,7 +1,7 @@
 // A load generator for redis: SET and WAIT 1 in one packet, or GET. Prints one line of JSON.
 //
-// redis-benchmark can't follow a SET with a WAIT, so it would measure writes that one server alone has.
-// Needs nothing but Go's own library; loadtest/bench/load.py builds it.
+// redis-benchmark can't follow a SET with a WAIT, so it would measure unreplicated writes. This program needs
+// only the standard library. loadtest/bench/load.py builds it.
 package main
 
 import (
@@ -22,7 +22,7 @@ const keys = 1000
 
 func key(number int) string { return fmt.Sprintf("bench/%05d", number) }
 
-// As requests.value: exactly size characters, another text for each key and tag.
+// value matches requests.value: exactly size characters, different for each key and tag.
 func value(number int, tag string, size int) string {
 	text := fmt.Sprintf("%s:%05d.", tag, number)
 	return strings.Repeat(text, size/len(text)+1)[:size]
@@ -36,7 +36,7 @@ func command(words ...string) string {
 	return text
 }
 
-// One reply: its first line without the end, and the bulk that follows where there is one.
+// reply reads one reply and returns its first line, discarding any bulk string that follows.
 func reply(reader *bufio.Reader) (string, error) {
 	line, err := reader.ReadString('\n')
 	if err != nil {
@@ -56,11 +56,11 @@ func reply(reader *bufio.Reader) (string, error) {
 
 func main() {
 	endpoint := flag.String("endpoint", "127.0.0.1:6379", "host:port")
-	clients := flag.Int("clients", 64, "connections, with one request under way on each")
-	seconds := flag.Int("seconds", 5, "")
+	clients := flag.Int("clients", 64, "connections, with one request in flight on each")
+	seconds := flag.Int("seconds", 5, "duration")
 	operation := flag.String("operation", "put", "put, get or mix")
-	size := flag.Int("value-bytes", 128, "")
-	tag := flag.String("tag", "x", "begins each value")
+	size := flag.Int("value-bytes", 128, "size of each value")
+	tag := flag.String("tag", "x", "prefix of each value")
 	flag.Parse()
 
 	puts, gets := make([]string, keys), make([]string, keys)
@@ -97,9 +97,9 @@ func main() {
 				number := next()
 				write := *operation == "put" || (*operation == "mix" && number%10 == 0)
 				start := time.Now()
-				if !ask(connection, reader, write, number, puts, gets) {
+				if !roundTrip(connection, reader, write, number, puts, gets) {
 					failures[i]++
-					return // what follows on this connection answers something else
+					return // the connection is out of sync
 				}
 				latencies[i] = append(latencies[i], time.Since(start).Microseconds())
 			}
@@ -109,8 +109,8 @@ func main() {
 	report(latencies, failures, time.Since(began))
 }
 
-// True where the value is on two servers, or was read.
-func ask(connection net.Conn, reader *bufio.Reader, write bool, number int, puts, gets []string) bool {
+// roundTrip reports whether the value was read, or written to both servers.
+func roundTrip(connection net.Conn, reader *bufio.Reader, write bool, number int, puts, gets []string) bool {
 	if !write {
 		if _, err := io.WriteString(connection, gets[number]); err != nil {
 			return false

@@ -1,10 +1,11 @@
-// Watches of raftkv and of etcd, measured alike. Prints one line of JSON; loadtest/bench/load.py builds it.
+// Measures raftkv's and etcd's watches in the same way, and prints one line of JSON. loadtest/bench/load.py
+// builds it.
 //
-// Each watcher and each writer has a connection of its own. A watcher notes the revision of every change that
-// it gets, and a writer that of every write that was acknowledged. Neither side's client library takes part, so
-// reading a change costs the same few instructions, whether it comes in HTTP/1.1 or in gRPC.
+// Each watcher and writer has its own connection. Watchers record the revision of every event, and writers
+// that of every acknowledged write. No client library is used, so that reading an event costs about the same
+// over HTTP/1.1 and gRPC.
 //
-// With -hold the watches have a key each, and stay open until standard input ends.
+// With -hold, each watch is on its own key and stays open until standard input ends.
 package main
 
 import (
@@ -29,15 +30,15 @@ const (
 	keys        = 1000
 	catchUp     = 10 * time.Second // after the last write, for watchers that are behind
 	openAtOnce  = 64
-	bufferBytes = 16 << 10 // of each connection; no message is longer
+	bufferBytes = 16 << 10 // per connection; no message is longer
 )
 
 // client is one connection, to either system.
 type client interface {
-	// watch returns once changes of start <= key < end would be told.
+	// watch returns once a watch on start <= key < end is established.
 	watch(start, end string) error
-	// changes tells the revision of each, until the connection ends.
-	changes(told func(revision int64)) error
+	// changes calls onChange with each event's revision until the connection ends.
+	changes(onChange func(revision int64)) error
 	// put returns the revision of the write.
 	put(key, value string) (int64, error)
 }
@@ -46,7 +47,7 @@ type watcher struct {
 	client   client
 	last     atomic.Int64 // revision
 	count    atomic.Int64
-	wrong    atomic.Int64 // changes that were not the next one
+	wrong    atomic.Int64 // events that were out of sequence
 	arrivals []arrival
 }
 
@@ -63,12 +64,12 @@ type written struct {
 func main() {
 	system := flag.String("system", "raftkv", "raftkv or etcd")
 	endpoint := flag.String("endpoint", "127.0.0.1:8400", "host:port")
-	watching := flag.Int("watchers", 1, "of one prefix, which is written to")
-	writing := flag.Int("writers", 64, "one write at a time each")
-	rate := flag.Int("rate", 0, "writes a second, and then latencies are taken; 0: as many as there may be")
-	seconds := flag.Int("seconds", 5, "of writing")
-	size := flag.Int("value-bytes", 128, "")
-	hold := flag.Bool("hold", false, "only open the watches, each of another key")
+	watching := flag.Int("watchers", 1, "watchers of the prefix that is written")
+	writing := flag.Int("writers", 64, "writers, each with one write in flight")
+	rate := flag.Int("rate", 0, "writes per second, which also records latencies; 0 is unlimited")
+	seconds := flag.Int("seconds", 5, "duration of the writes")
+	size := flag.Int("value-bytes", 128, "size of each value")
+	hold := flag.Bool("hold", false, "only open the watches, each on its own key")
 	flag.Parse()
 
 	dial := func() client { return connect(*system, *endpoint) }
@@ -88,23 +89,23 @@ func main() {
 	report(watchers, writes, wrote, time.Since(began), caughtUp)
 }
 
-func open(count int, dial func() client, apart bool) []*watcher {
+func open(count int, dial func() client, distinctKeys bool) []*watcher {
 	watchers := make([]*watcher, count)
 	var group sync.WaitGroup
-	places := make(chan struct{}, openAtOnce)
+	slots := make(chan struct{}, openAtOnce)
 	for i := range watchers {
 		group.Add(1)
-		places <- struct{}{}
+		slots <- struct{}{}
 		go func(i int) {
 			defer group.Done()
 			start, end := "watched/", "watched0"
-			if apart {
+			if distinctKeys {
 				start = fmt.Sprintf("idle/%05d", i)
 				end = start + "\x00"
 			}
 			watchers[i] = &watcher{client: dial()}
 			check(watchers[i].client.watch(start, end))
-			<-places
+			<-slots
 		}(i)
 	}
 	group.Wait()
@@ -125,7 +126,7 @@ func (w *watcher) follow(timed bool) {
 	check(fmt.Errorf("a watch ended: %w", err))
 }
 
-func write(writers int, dial func() client, rate int, lasting time.Duration, value string) []written {
+func write(writers int, dial func() client, rate int, duration time.Duration, value string) []written {
 	found := make([][]written, writers)
 	clients := make([]client, writers)
 	for i := range clients {
@@ -137,7 +138,7 @@ func write(writers int, dial func() client, rate int, lasting time.Duration, val
 		group.Add(1)
 		go func(i int) {
 			defer group.Done()
-			for number := i; time.Since(began) < lasting; number += writers {
+			for number := i; time.Since(began) < duration; number += writers {
 				if rate > 0 {
 					time.Sleep(time.Until(began.Add(time.Duration(number) * time.Second / time.Duration(rate))))
 				}
@@ -166,7 +167,7 @@ func newest(writes []written) int64 {
 	return last
 }
 
-// wait returns false where some watcher has not got that revision in time.
+// wait reports whether all watchers reached the revision in time.
 func wait(watchers []*watcher, revision int64) bool {
 	deadline := time.Now().Add(catchUp)
 	for _, each := range watchers {
@@ -204,7 +205,7 @@ func report(watchers []*watcher, writes []written, wrote, took time.Duration, ca
 	fmt.Println(string(line))
 }
 
-// lags returns how long after that moment of its write each change arrived, in µs, sorted.
+// lags returns the sorted delays in µs from since(write) to each event's arrival.
 func lags(watchers []*watcher, writes []written, since func(written) time.Time) (found []int64) {
 	began := make(map[int64]time.Time, len(writes))
 	for _, each := range writes {
@@ -258,8 +259,8 @@ func (p *plain) watch(start, end string) error {
 
 func escaped(key string) string { return strings.ReplaceAll(key, "\x00", "%00") }
 
-// changes takes each line that is a message, and passes over the chunks' own lines.
-func (p *plain) changes(told func(revision int64)) error {
+// changes parses the lines that are messages, and skips the chunk framing.
+func (p *plain) changes(onChange func(revision int64)) error {
 	begins, goesOn := []byte(`{"revision":`), []byte(`,"changes"`)
 	for {
 		line, err := p.reader.ReadSlice('\n')
@@ -274,7 +275,7 @@ func (p *plain) changes(told func(revision int64)) error {
 			revision = revision*10 + int64(line[at]-'0')
 		}
 		if bytes.HasPrefix(line[at:], goesOn) {
-			told(revision)
+			onChange(revision)
 		}
 	}
 }
@@ -293,12 +294,12 @@ func (p *plain) put(key, value string) (int64, error) {
 	if _, err = io.ReadFull(p.reader, body); err != nil {
 		return 0, err
 	}
-	var answer struct{ Revision int64 }
-	err = json.Unmarshal(body, &answer)
-	return answer.Revision, err
+	var response struct{ Revision int64 }
+	err = json.Unmarshal(body, &response)
+	return response.Revision, err
 }
 
-// head reads one, and returns the length of the body that it names.
+// head reads the response headers and returns the Content-Length.
 func (p *plain) head() (int, error) {
 	length := 0
 	first, err := p.reader.ReadString('\n')
@@ -309,14 +310,14 @@ func (p *plain) head() (int, error) {
 		}
 	}
 	if err == nil && !strings.HasPrefix(first, "HTTP/1.1 20") {
-		err = fmt.Errorf("answered %q", first)
+		err = fmt.Errorf("unexpected status %q", first)
 	}
 	return length, err
 }
 
 // --- etcd: gRPC, which is HTTP/2 and protobuf ---------------------------------------------------------------
 
-// Types of frames (RFC 9113, section 6), and their flags.
+// Frame types and flags (RFC 9113, section 6).
 const (
 	dataFrame, headersFrame, resetFrame, settingsFrame, pingFrame, goAwayFrame, windowFrame = 0, 1, 3, 4, 6, 7, 8
 
@@ -328,13 +329,13 @@ type grpc struct {
 	reader     *bufio.Reader
 	host       string
 	stream     uint32 // of the last request
-	ended      bool   // that stream
-	rest       []byte // of what came, until a message is whole
+	ended      bool   // whether that stream has ended
+	rest       []byte // received bytes that do not yet form a message
 }
 
 func newGrpc(connection net.Conn, reader *bufio.Reader, host string) *grpc {
 	g := &grpc{connection: connection, reader: reader, host: host}
-	// The largest windows there are, for the stream and the connection: the server never waits for this side.
+	// Open the stream and connection windows fully, so that flow control never blocks the server.
 	check(g.send([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
 		frame(settingsFrame, 0, 0, []byte{0, 4, 0x7f, 0xff, 0xff, 0xff}),
 		frame(windowFrame, 0, 0, []byte{0x7f, 0xff, 0, 0})))
@@ -343,14 +344,14 @@ func newGrpc(connection net.Conn, reader *bufio.Reader, host string) *grpc {
 
 func (g *grpc) watch(start, end string) error {
 	create := append(field(1, []byte(start)), field(2, []byte(end))...)
-	if err := g.ask("/etcdserverpb.Watch/Watch", field(1, create), 0); err != nil {
+	if err := g.call("/etcdserverpb.Watch/Watch", field(1, create), 0); err != nil {
 		return err
 	}
-	_, err := g.message() // it says that the watch stands
+	_, err := g.message() // the "created" response
 	return err
 }
 
-func (g *grpc) changes(told func(revision int64)) error {
+func (g *grpc) changes(onChange func(revision int64)) error {
 	for {
 		response, err := g.message()
 		if err != nil {
@@ -358,7 +359,7 @@ func (g *grpc) changes(told func(revision int64)) error {
 		}
 		fields(response, func(number int, _ uint64, event []byte) {
 			if number == 11 { // WatchResponse.events
-				told(integer(inner(event, 2), 3)) // Event.kv, KeyValue.mod_revision
+				onChange(integer(inner(event, 2), 3)) // Event.kv, KeyValue.mod_revision
 			}
 		})
 	}
@@ -366,7 +367,7 @@ func (g *grpc) changes(told func(revision int64)) error {
 
 func (g *grpc) put(key, value string) (int64, error) {
 	request := append(field(1, []byte(key)), field(2, []byte(value))...)
-	if err := g.ask("/etcdserverpb.KV/Put", request, endsStream); err != nil {
+	if err := g.call("/etcdserverpb.KV/Put", request, endsStream); err != nil {
 		return 0, err
 	}
 	response, err := g.message()
@@ -380,8 +381,8 @@ func (g *grpc) put(key, value string) (int64, error) {
 	return revision, err
 }
 
-func (g *grpc) ask(path string, message []byte, flags byte) error {
-	if g.stream++; g.stream%2 == 0 { // a client's are odd
+func (g *grpc) call(path string, message []byte, flags byte) error {
+	if g.stream++; g.stream%2 == 0 { // client stream ids are odd
 		g.stream++
 	}
 	g.ended = false
@@ -400,7 +401,7 @@ func (g *grpc) send(parts ...[]byte) error {
 	return err
 }
 
-// message returns the next one of the stream. It is good until the next call.
+// message returns the stream's next message, which is valid until the next call.
 func (g *grpc) message() ([]byte, error) {
 	for {
 		if len(g.rest) >= 5 {
@@ -411,7 +412,7 @@ func (g *grpc) message() ([]byte, error) {
 			}
 		}
 		if g.ended {
-			return nil, fmt.Errorf("the call ended without an answer")
+			return nil, fmt.Errorf("the call ended without a response")
 		}
 		if err := g.receive(); err != nil {
 			return nil, err
@@ -419,7 +420,7 @@ func (g *grpc) message() ([]byte, error) {
 	}
 }
 
-// receive takes one frame.
+// receive reads and handles one frame.
 func (g *grpc) receive() error {
 	var head [9]byte
 	if _, err := io.ReadFull(g.reader, head[:]); err != nil {
@@ -457,13 +458,13 @@ func frame(kind, flags byte, stream uint32, payload []byte) []byte {
 	return append(binary.BigEndian.AppendUint32(head, stream), payload...)
 }
 
-// field is one of bytes.
+// field encodes a length-delimited protobuf field.
 func field(number int, value []byte) []byte {
 	head := binary.AppendUvarint([]byte{byte(number<<3 | 2)}, uint64(len(value)))
 	return append(head, value...)
 }
 
-// fields tells each field of a message: its number, and what it is or holds.
+// fields calls found with each field's number, and its varint value or its bytes.
 func fields(message []byte, found func(number int, value uint64, inner []byte)) {
 	for len(message) > 0 {
 		tag, size := binary.Uvarint(message)
