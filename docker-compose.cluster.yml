@@ -1,28 +1,28 @@
-# Three nodes on this machine, for trying raftkv and for working on what uses it: see docs/containers.md.
+# A three-node cluster on this machine, for trying raftkv and developing against it. See docs/containers.md.
 #
 #   docker compose -f docker-compose.cluster.yml up -d --wait      (docker-compose 1.29: without --wait)
 #
-# Any node takes any request, at http://127.0.0.1:8400, :8410 and :8420; a follower passes writes on to the
-# leader, since the addresses by which nodes know each other mean nothing outside of their network.
+# The nodes listen on http://127.0.0.1:8400, :8410 and :8420. Any node accepts any request. Followers forward
+# writes instead of redirecting them, because the nodes' own addresses are unreachable from the host.
 #
 # Profiles, alone or together:
-#   --profile ceph          a Ceph of one monitor and one OSD. Snapshots and the log go there with
+#   --profile ceph          a Ceph with one monitor and one OSD. Snapshots and the log go there with
 #                           RAFTKV_SNAPSHOTS=rados://raftkv/cluster in the environment, or in .env.
 #                           With RAFTKV_VALUES_IN_STORE=true it also holds large and cold values
 #   --profile monitoring    Prometheus at http://127.0.0.1:9090, Grafana at http://127.0.0.1:3000
 #
-# Compose reads from the environment, or from .env beside this file: RAFTKV_IMAGE, RAFTKV_SNAPSHOTS,
+# Compose reads these from the environment, or from .env next to this file: RAFTKV_IMAGE, RAFTKV_SNAPSHOTS,
 # RAFTKV_VALUES_IN_STORE, RAFTKV_PORT_N1, _N2, _N3, PROMETHEUS_PORT, GRAFANA_PORT.
 #
-# No `version` and no `name`: so that docker-compose 1.29 and docker compose 2 both take this file.
+# `version` and `name` are omitted so that both docker-compose 1.29 and docker compose 2 accept this file.
 
 x-node: &node
   image: ${RAFTKV_IMAGE:-raftkv:dev}
   build:
     context: .
     dockerfile: cluster/Dockerfile
-  # The nodes share one secret, which nobody knows beforehand: the first of them to get there makes it, in a
-  # volume. Only one can create the link; `sync` comes before it, so that no crash leaves a name without bytes.
+  # The first node to start generates the cluster secret in a shared volume. Only one `ln` can succeed, and
+  # the `sync` before it ensures that a crash never leaves an empty secret.
   entrypoint:
     - tini
     - --
@@ -39,7 +39,7 @@ x-node: &node
       fi
       exec raftkv serve "$$@"
     - serve
-  # Ready, not only alive: `up --wait` and `depends_on` then mean a cluster that takes writes.
+  # Check readiness, so that `up --wait` and `depends_on` wait until the cluster accepts writes.
   healthcheck:
     test: ["CMD", "raftkv", "probe", "readyz"]
     interval: 5s
@@ -47,7 +47,7 @@ x-node: &node
     retries: 3
     start_period: 60s
   restart: unless-stopped
-  stop_grace_period: 15s  # a node is gone 10 s after SIGTERM at the latest
+  stop_grace_period: 15s  # a node exits within 10 s of SIGTERM
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
@@ -86,8 +86,8 @@ services:
     ports: ["127.0.0.1:${RAFTKV_PORT_N3:-8420}:8400"]
     volumes: ["n3:/var/lib/raftkv", "secret:/run/raftkv", "ceph-client:/run/ceph-client:ro"]
 
-  # Makes its pool, its user and that user's keyring the first time. Nodes that were started before it publish
-  # as soon as it is there: a store that is away stops no write.
+  # Creates its pool, user and keyring on first start. Nodes don't wait for it: an unavailable store blocks no
+  # write, and they start publishing once it is up.
   ceph:
     profiles: [ceph]
     image: ${RAFTKV_CEPH_IMAGE:-raftkv-ceph:dev}
@@ -120,7 +120,7 @@ services:
     profiles: [monitoring]
     image: grafana/grafana:11.6.0
     environment:
-      GF_AUTH_ANONYMOUS_ENABLED: "true"  # to look; the port is on this machine's loopback alone
+      GF_AUTH_ANONYMOUS_ENABLED: "true"  # read-only, and the port is bound to loopback
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"

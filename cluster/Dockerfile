@@ -1,18 +1,18 @@
-# One raftkv node, or any other `raftkv` command. Built from the root of the repository:
+# Runs a raftkv node, or any other `raftkv` command. Build it from the repository's root:
 #
 #   scripts/image                                       raftkv:dev and raftkv:<version>, with labels
 #   docker build -f cluster/Dockerfile -t raftkv:dev .  the same by hand, on any system
 #
-# Nothing here needs BuildKit, so that docker-compose 1.29 builds it as well.
+# It uses no BuildKit features, so that docker-compose 1.29 can build it too.
 
 # --- the files: see scripts/image_build/__init__.py ------------------------------------------------------------------
-# Nothing of this stage is in the image. `docker pull debian:bookworm-slim` prints the digest of the newest one.
+# This stage is not part of the image. `docker pull debian:bookworm-slim` prints the latest digest.
 ARG BASE=debian:bookworm-slim@sha256:99c0b25c46d0214d5a2091092e7908907dcaecd6a962cde0ac700acee222b6f3
 FROM $BASE AS build
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends binutils ca-certificates python3-pip
 
-# Where TLS connections are opened on the way: see cluster/images/build-ca/README.
+# For proxies that intercept TLS: see cluster/images/build-ca/README.
 COPY cluster/images/build-ca /build-ca
 RUN cat /etc/ssl/certs/ca-certificates.crt $(find /build-ca -name '*.crt') >/build-ca/bundle.pem
 ENV PIP_CERT=/build-ca/bundle.pem SSL_CERT_FILE=/build-ca/bundle.pem
@@ -24,11 +24,11 @@ COPY pyproject.toml README.md LICENSE ./
 COPY raftkv raftkv
 COPY cluster cluster
 COPY scripts/image_build scripts/image_build
-# --newest: with Debian's packages of today
+# Set this to --newest for Debian's current packages.
 ARG PACKAGES=
 RUN python3 -m scripts.image_build $PACKAGES --files /image
 
-# --- the image. scripts/image reads what it needs to know about containers here, too ---------------------------
+# --- the image: scripts/image also parses this stage for the container's configuration -------------------------------
 FROM scratch
 COPY --from=build /image /
 
@@ -56,8 +56,8 @@ WORKDIR /var/lib/raftkv
 VOLUME /var/lib/raftkv
 EXPOSE 8400 8401 8402
 
-# Alive, not ready: what restarts unhealthy containers must not restart every node because the quorum is lost.
-# Compose, which waits for its nodes, asks for /readyz instead.
+# Check liveness, not readiness, so that losing the quorum does not get every node restarted. The compose file
+# overrides this with /readyz.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=30s --retries=3 CMD ["raftkv", "probe", "livez"]
 ENTRYPOINT ["tini", "--", "raftkv"]
 CMD ["serve"]

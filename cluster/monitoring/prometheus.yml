@@ -1,5 +1,5 @@
-# Prometheus for the nodes of docker-compose.cluster.yml, profile "monitoring". For nodes elsewhere, put their
-# --ops-listen addresses (or their API addresses, where these speak plain HTTP) in place of the targets.
+# Prometheus for the "monitoring" profile of docker-compose.cluster.yml. For other nodes, replace the targets
+# with their --ops-listen addresses, or their API addresses if those serve plain HTTP.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

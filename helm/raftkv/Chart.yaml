@@ -20,4 +20,4 @@ annotations:
     - kind: added
       description: Ingress and Gateway API for HTTP and gRPC, dual stack, backup drills, recipes for Argo CD, Flux, Istio and OpenShift
     - kind: changed
-      description: UPGRADING.md says what changed its name
+      description: UPGRADING.md lists what was renamed or changed

@@ -1,5 +1,5 @@
-# Values of the raftkv chart. Those that are here are all there are: values.schema.json refuses any other.
-# README.md has them as a table, made from this file.
+# Values of the raftkv chart. values.schema.json rejects any value that is not listed here. scripts/chart.py
+# generates the table in README.md from this file.
 
 # Number of members. Three survive the loss of one, five the loss of two; an even number adds no safety. Change it
 # with `helm upgrade`, never with `kubectl scale`: only the upgrade adds and removes members.
@@ -10,7 +10,7 @@ image:
   repository: raftkv
   # The image's tag. Empty: the chart's appVersion.
   tag: ""
-  # The image's digest, as in sha256:0123…. It wins over the tag.
+  # The image's digest, as in sha256:0123…. It takes precedence over the tag.
   digest: ""
   # IfNotPresent, Always or Never.
   pullPolicy: IfNotPresent
@@ -44,13 +44,13 @@ ipFamilies: []
 listenHost: ""
 
 service:
-  # ClusterIP, NodePort or LoadBalancer. Any pod takes any request.
+  # ClusterIP, NodePort or LoadBalancer. Any pod accepts any request.
   type: ClusterIP
   # Port of the client Service.
   port: 8400
   # Port for clients of etcd's API. Proxies and meshes use HTTP/2 there, which gRPC needs.
   grpcPort: 2379
-  # Port on the machines, with NodePort or LoadBalancer. 0: Kubernetes chooses.
+  # Port on the Kubernetes nodes, with NodePort or LoadBalancer. 0: Kubernetes chooses.
   nodePort: 0
   # Annotations of the client Service, for example for a load balancer.
   annotations: {}
@@ -95,7 +95,7 @@ persistence:
   # Annotations of the volume claims.
   annotations: {}
   # Retain or Delete: what to do with the volume of a member that was removed by scaling down. With Retain, the member
-  # goes on with it if it returns.
+  # reuses it if it returns.
   whenScaled: Retain
   # Replace a member automatically if its volume is new. The others have its data. Kubernetes gives a pod a new volume
   # only if its claim was deleted.
@@ -168,15 +168,15 @@ restore:
   newClusterId: ""
 
 drill:
-  # Regularly restore the newest backup in scratch processes and compare it. The Job fails if the backup is not good.
+  # Regularly restore the newest backup in scratch processes and compare it. The Job fails if the backup is invalid.
   enabled: false
-  # When to do so, in cron's format.
+  # Schedule of the drill, in cron format.
   schedule: "17 3 * * *"
-  # Which cluster's backup, by the beginning of its id, if the store has several.
+  # Prefix of the cluster id to restore, if the store holds several clusters.
   cluster: ""
   # Disk space for one copy of the data and its log, including values in the store.
   size: 10Gi
-  # Resources of that pod. It needs as much memory as a node.
+  # Resources of the drill's pod. It needs as much memory as a node.
   resources:
     requests:
       cpu: 200m
@@ -184,9 +184,9 @@ drill:
     limits:
       memory: 1Gi
 
-# Resources of a member. A node takes 62 MiB when idle, and about 400 bytes for each key with a value of 128 bytes, so
-# 400,000 such keys fit into 256Mi. The limit leaves room for snapshots, requests and idempotency keys: keys and values
-# may have about a third of it. For more, raise it: the chart sets config.memory_bytes_max to nine tenths of it. There
+# Resources of a member. A node uses 62 MiB when idle, and about 400 bytes per key with a 128-byte value, so
+# 400,000 such keys fit in 256Mi. Keys and values may use about a third of the limit; the rest is for
+# snapshots, requests and idempotency keys. The chart sets config.memory_bytes_max to 90% of the limit. There
 # is no CPU limit, because a throttled node loses its leadership.
 resources:
   requests:
@@ -217,7 +217,7 @@ serviceAccount:
   create: true
   # Name of the ServiceAccount. Empty: the release's, or `default` if none is created.
   name: ""
-  # Its annotations.
+  # Annotations of the ServiceAccount.
   annotations: {}
 
 # Keep members on different machines: soft (if possible), hard or off.
@@ -232,7 +232,7 @@ affinity: {}
 # Your own constraints, instead of zoneSpread.
 topologySpreadConstraints: []
 
-# Labels that the machines must have.
+# Labels that a Kubernetes node must have to run the pods.
 nodeSelector: {}
 
 # Tolerations of the pods.
@@ -282,31 +282,31 @@ extraInitContainers: []
 # Additional volumes of the pods.
 extraVolumes: []
 
-# Where to mount them.
+# Mounts for extraVolumes.
 extraVolumeMounts: []
 
 # Additional objects of the release, such as an ExternalSecret or a Certificate. They may contain templates.
 extraObjects: []
 
-# Seconds that a stopping pod keeps serving after it has handed over leadership, until all machines know that it
-# leaves the Service. After that it stops within 10 seconds.
+# Seconds that a stopping pod keeps serving after it has handed over leadership, so that its removal from the
+# Service can propagate. After that it stops within 10 seconds.
 leaveSeconds: 5
 
 startupProbe:
-  # Seconds between two checks whether the pod has been ready once.
+  # Seconds between startup checks, which pass once the pod has been ready.
   periodSeconds: 2
   # Restart the container after this many failures in a row. The default is an hour: reading a large journal takes
   # minutes, and a restart doesn't help a node that waits for others.
   failureThreshold: 1800
 
 readinessProbe:
-  # Seconds between two checks whether the node can answer linearizable reads.
+  # Seconds between readiness checks, which pass if the node can serve linearizable reads.
   periodSeconds: 3
   # Take the pod out of the Service after this many failures in a row. An election takes about a second.
   failureThreshold: 3
 
 livenessProbe:
-  # Seconds between two checks whether the process works. They don't depend on other members.
+  # Seconds between liveness checks, which don't depend on other members.
   periodSeconds: 10
   # Restart the container after this many failures in a row.
   failureThreshold: 6
@@ -314,11 +314,11 @@ livenessProbe:
 membership:
   # Let `helm upgrade` run the job that adds and removes members, so that they match the pods.
   enabled: true
-  # Longest time for that job, in seconds.
+  # Deadline of that job, in seconds.
   timeoutSeconds: 300
 
 jobs:
-  # Labels of the pods of jobs and of `helm test`. The default keeps out Istio's sidecar, which would never end.
+  # Labels of the pods of jobs and of `helm test`. The default keeps out Istio's sidecar, which would never exit.
   podLabels:
     sidecar.istio.io/inject: "false"
   # Annotations of these pods. The default keeps out Linkerd's sidecar.
@@ -336,9 +336,9 @@ monitoring:
   serviceMonitor:
     # Create a ServiceMonitor for the Prometheus operator.
     enabled: false
-    # Time between two reads of the metrics.
+    # Scrape interval.
     interval: 15s
-    # Labels by which Prometheus finds it.
+    # Labels that Prometheus selects the ServiceMonitor by.
     labels: {}
   prometheusRule:
     # Create a PrometheusRule with raftkv's alert rules, for this release only.
@@ -348,11 +348,11 @@ monitoring:
     # Address of your copy of docs/operations.md, as in https://wiki.example/raftkv/operations.html. Alerts link to
     # it.
     runbookUrl: ""
-    # Labels by which Prometheus finds it.
+    # Labels that Prometheus selects the PrometheusRule by.
     labels: {}
   dashboards:
     # Create a ConfigMap with raftkv's dashboard for Grafana's sidecar.
     enabled: false
-    # Labels by which the sidecar finds it.
+    # Labels that the sidecar selects the ConfigMap by.
     labels:
       grafana_dashboard: "1"

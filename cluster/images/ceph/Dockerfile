@@ -1,11 +1,11 @@
-# A Ceph of one monitor and one OSD in one container, from Debian's packages, for the compose file beside the
-# root of this repository: to work with, not to keep data in. scripts/ceph-dev.sh does what there is to do.
+# A Ceph with one monitor and one OSD in one container, for docker-compose.cluster.yml. It is for development
+# only. scripts/ceph-dev.sh does the setup.
 FROM debian:bookworm-slim
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ceph-mon ceph-osd tini \
  && rm -rf /var/lib/apt/lists/* /var/log/*
 
-# The same user as raftkv's: what it leaves in the client's volume, a node may read.
+# Use raftkv's uid, so that nodes can read the files in the client volume.
 RUN useradd --system --uid 10001 --user-group --no-create-home --home-dir /var/lib/raftkv-ceph \
       --shell /usr/sbin/nologin raftkv \
  && install -d -o 10001 -g 10001 -m 0700 /var/lib/raftkv-ceph /run/ceph-client

@@ -1,5 +1,5 @@
-# Argo CD renders charts where it can't see what is there: the cluster's secret has to be yours, or each rendering would
-# make another one. Before each sync it runs the chart's membership job.
+# Argo CD renders charts without access to the cluster, so you must supply the cluster secret. Otherwise each
+# rendering would generate a new one. Argo CD runs the chart's membership job before each sync.
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:
@@ -18,7 +18,7 @@ spec:
       releaseName: kv
       valuesObject:
         clusterSecret:
-          existingSecret: kv-cluster  # made from `openssl rand -hex 32`, under the key `secret`
+          existingSecret: kv-cluster  # generate it with `openssl rand -hex 32`, under the key `secret`
         monitoring:
           serviceMonitor: {enabled: true}
           prometheusRule: {enabled: true}

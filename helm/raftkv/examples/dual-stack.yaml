@@ -1,4 +1,4 @@
-# Pods and Services with addresses of both families, reached through a Gateway.
+# Dual-stack pods and Services, exposed through a Gateway.
 ipFamilyPolicy: PreferDualStack
 ipFamilies: [IPv6, IPv4]
 gateway:

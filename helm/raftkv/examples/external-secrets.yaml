@@ -1,5 +1,5 @@
-# Every secret comes from a vault, by way of the External Secrets operator; backups go to Ceph, and are restored once a
-# night to see that they can be.
+# All secrets come from a vault through the External Secrets operator. Backups go to Ceph, and a nightly drill
+# verifies that they can be restored.
 clusterSecret:
   existingSecret: kv-secrets
   key: cluster

@@ -1,5 +1,5 @@
-# Flux installs with Helm itself, hooks and rollbacks too. A failed upgrade is rolled back, a failed install repeated on
-# the same volumes.
+# Flux runs Helm itself, including hooks and rollbacks. A failed upgrade is rolled back, and a failed install
+# is retried on the same volumes.
 apiVersion: helm.toolkit.fluxcd.io/v2
 kind: HelmRelease
 metadata:
@@ -7,11 +7,11 @@ metadata:
   namespace: prod
 spec:
   interval: 10m
-  timeout: 15m  # longer than the membership job may take, and a restart of every pod
+  timeout: 15m  # must cover the membership job and a restart of every pod
   chart:
     spec:
       chart: ./helm/raftkv
-      reconcileStrategy: Revision  # each commit, also where the chart's version stays
+      reconcileStrategy: Revision  # on every commit, even if the chart's version is unchanged
       sourceRef: {kind: GitRepository, name: raftkv, namespace: flux-system}
   install:
     remediation: {retries: 3}

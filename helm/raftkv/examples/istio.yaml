@@ -1,5 +1,5 @@
-# A mesh that wants mutual TLS everywhere. Members keep their links to themselves: they authenticate each other, and with
-# peerTls encrypt what they say. The membership job has no sidecar, so the API takes plain connections too.
+# A mesh with strict mutual TLS. Raft traffic bypasses the mesh: members authenticate each other, and peerTls
+# encrypts it. The membership job has no sidecar, so the API port also accepts plaintext.
 peerTls:
   enabled: true
 podLabels:
@@ -7,7 +7,7 @@ podLabels:
 podAnnotations:
   traffic.sidecar.istio.io/excludeInboundPorts: "8401,8402"
   traffic.sidecar.istio.io/excludeOutboundPorts: "8401"
-  # The sidecar goes last: a node hands over and answers what it has taken until then.
+  # The sidecar must outlive the node, which hands over leadership and finishes its requests.
   proxy.istio.io/config: '{"holdApplicationUntilProxyStarts": true, "terminationDrainDuration": "30s"}'
 extraObjects:
   - apiVersion: security.istio.io/v1

@@ -1,4 +1,4 @@
-# One zone, three machines: no two members on one of them.
+# One zone with three machines, and at most one member on each.
 antiAffinity: hard
 zoneSpread: "off"
 persistence:

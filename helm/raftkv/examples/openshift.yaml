@@ -1,4 +1,4 @@
-# OpenShift gives each namespace user and group ids of its own, and refuses pods that ask for others.
+# OpenShift assigns user and group ids per namespace, and rejects pods that request others.
 podSecurityContext:
   runAsUser: null
   runAsGroup: null

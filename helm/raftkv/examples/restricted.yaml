@@ -1,5 +1,5 @@
-# A namespace that enforces the Pod Security Standard "restricted", with an image by its digest and every port closed to
-# strangers.
+# For a namespace that enforces the "restricted" Pod Security Standard. The image is pinned by digest, and
+# every port is limited to known clients.
 image:
   repository: registry.example/platform/raftkv
   digest: sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef

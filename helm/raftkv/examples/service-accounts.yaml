@@ -1,5 +1,6 @@
-# Pods show the token of their service account, so they need no secret. `raftkv token create --issuer … --subject …` says
-# what each may do. The nodes read the keys for it from the API server, which wants to know who asks.
+# Pods authenticate with their service account tokens, so they need no secret. Grant permissions with `raftkv
+# token create --issuer … --subject …`. The nodes fetch the signing keys from the API server, which requires a
+# token of its own.
 auth:
   enabled: true
 config:

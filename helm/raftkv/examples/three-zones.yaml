@@ -1,11 +1,11 @@
-# Three zones, a member in each: a zone may fail. Clients are served by a pod of their own zone where there is one.
+# One member in each of three zones, so one zone may fail. Clients prefer a pod in their own zone.
 replicas: 3
 antiAffinity: hard
 zoneSpread: hard
 persistence:
   storageClass: zonal-ssd  # with volumeBindingMode: WaitForFirstConsumer
 config:
-  # The lower one is well above the slowest round trip between zones.
+  # The minimum must be well above the slowest round trip between zones.
   election_timeout_ms_min: 1000
   election_timeout_ms_max: 2000
 service:

@@ -1,4 +1,4 @@
-# TLS on both ports with certificates of cert-manager, which renews them; pods take new ones by themselves.
+# TLS on both ports, with certificates that cert-manager issues and renews. Pods reload them automatically.
 tls:
   enabled: true
   existingSecret: kv-api-tls

@@ -1,5 +1,5 @@
-# Requests need a token, and reach the cluster from outside through an Ingress. The first token, an administrator's, is
-# in the Secret kv-raftkv-admin-token; make others with it.
+# Requests need a token, and come in through an Ingress. The first admin token is in the Secret
+# kv-raftkv-admin-token. Use it to create others.
 auth:
   enabled: true
 ingress:

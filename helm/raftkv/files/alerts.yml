@@ -1,15 +1,15 @@
-# Prometheus alert rules for raftkv. What to do about each is in docs/operations.md, at the anchor that `runbook` names.
-# tests/unit/test_alerts.py shows each firing and staying silent, also on recordings of real nodes.
+# Prometheus alert rules for raftkv. `runbook` points to each alert's section in docs/operations.md.
+# tests/unit/test_alerts.py checks when each one fires, also against recordings of real nodes.
 #
-# A cluster is one scrape job. The first rule looks for nodes that are gone, so it needs the job's name: change
-# job=~".*raftkv.*" where yours has no raftkv in it. The chart selects its own release there, and in all rules.
+# A cluster is one scrape job. The first rule detects missing nodes, so it needs the job's name: change
+# job=~".*raftkv.*" if yours does not contain raftkv. The chart restricts all rules to its own release.
 #
-# critical wakes somebody up: clients are hurt, or soon will be, and only a person can help. It never fires because
-# nodes are restarted or drained one after the other. warning waits for the morning, info is something to know.
+# critical pages: clients are affected, or soon will be, and an operator must act. It never fires for a
+# rolling restart or drain. warning can wait until the morning, and info needs no action.
 groups:
   - name: raftkv
     rules:
-      # --- is it there -----------------------------------------------------------------------------------
+      # --- availability ----------------------------------------------------------------------------------
       - alert: RaftkvUnavailable
         expr: >-
           max by (namespace, job) (raftkv_is_leader) == 0
@@ -23,8 +23,8 @@ groups:
         annotations:
           summary: "raftkv {{ $labels.job }} is down"
           description: >-
-            No node leads, or fewer than a majority of the members respond, or none is there at all. Writes and
-            linearizable reads fail.
+            There is no leader, or fewer than a majority of the members respond. Writes and linearizable reads
+            fail.
           runbook: docs/operations.md#alert-raftkvunavailable
 
       - alert: RaftkvQuorumAtRisk
@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} can't lose another node"
           description: >-
-            Two or more voting members of {{ $labels.job }} are away. With one less it stops.
+            Two or more voting members of {{ $labels.job }} are unreachable. Losing one more stops it.
           runbook: docs/operations.md#alert-raftkvquorumatrisk
 
       - alert: RaftkvMemberAway
@@ -46,10 +46,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.peer }} is away"
+          summary: "{{ $labels.peer }} is unreachable"
           description: >-
-            No other member of {{ $labels.job }} has reached {{ $labels.peer }} for a quarter of an hour. The cluster
-            works without it; one of three members stops when it loses another.
+            No other member of {{ $labels.job }} has reached {{ $labels.peer }} for 15 minutes. The cluster
+            still works, but a three-member cluster stops if it loses another.
           runbook: docs/operations.md#alert-raftkvmemberaway
 
       - alert: RaftkvNodeNotReady
@@ -62,7 +62,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not ready"
           description: >-
-            The cluster works, and {{ $labels.instance }} has taken no part for a quarter of an hour.
+            The cluster has a leader, but {{ $labels.instance }} has not been ready for 15 minutes.
             /readyz?verbose=true on that node says why.
           runbook: docs/operations.md#alert-raftkvnodenotready
 
@@ -83,8 +83,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Leaders of {{ $labels.job }} don't last
-          description: "{{ $labels.job }} had {{ $value | humanize }} changes of leader in 30 minutes."
+          summary: The leader of {{ $labels.job }} changes frequently
+          description: "{{ $labels.job }} had {{ $value | humanize }} leader changes in 30 minutes."
           runbook: docs/operations.md#alert-raftkvleaderflapping
 
       - alert: RaftkvPeerUnreachable
@@ -97,8 +97,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't reach {{ $labels.peer }}"
           description: >-
-            The raft connection from {{ $labels.instance }} to {{ $labels.peer }} has been down for ten minutes, and
-            others reach {{ $labels.peer }}.
+            The Raft connection from {{ $labels.instance }} to {{ $labels.peer }} has been down for ten minutes,
+            although other members can reach {{ $labels.peer }}.
           runbook: docs/operations.md#alert-raftkvpeerunreachable
 
       - alert: RaftkvClientUrlFailing
@@ -132,7 +132,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} holds other data than its leader"
+          summary: "{{ $labels.instance }} has diverged from its leader"
           description: >-
             The hash of the state of {{ $labels.instance }} differed from the leader's at the same index.
             Keep both data directories.
@@ -148,7 +148,7 @@ groups:
           severity: warning
         annotations:
           summary: The disk of {{ $labels.instance }} is slow
-          description: One fsync in a hundred takes {{ $value | humanizeDuration }} or longer. Every write waits for one.
+          description: The p99 fsync latency is {{ $value | humanizeDuration }}. Every write waits for an fsync.
           runbook: docs/operations.md#alert-raftkvfsyncslow
 
       - alert: RaftkvDiskLow
@@ -159,7 +159,7 @@ groups:
           severity: critical
         annotations:
           summary: The disk of {{ $labels.instance }} is nearly full
-          description: Less is free than the next snapshot and the journal may need. A full disk stops the node.
+          description: The free space may not hold the next snapshot and the journal. A full disk stops the node.
           runbook: docs/operations.md#alert-raftkvdisklow
 
       - alert: RaftkvDiskFilling
@@ -170,8 +170,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} fills up
-          description: At the rate of the last hour it is full in less than four hours.
+          summary: The disk of {{ $labels.instance }} is filling up
+          description: At the last hour's rate, it will be full in less than four hours.
           runbook: docs/operations.md#alert-raftkvdiskfilling
 
       - alert: RaftkvSnapshotFailing
@@ -181,8 +181,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} can't make snapshots"
-          description: The last local snapshot of {{ $labels.instance }} failed, so its journal only grows.
+          summary: "{{ $labels.instance }} can't take snapshots"
+          description: The last local snapshot of {{ $labels.instance }} failed, so its journal keeps growing.
           runbook: docs/operations.md#alert-raftkvsnapshotfailing
 
       - alert: RaftkvBackupFailing
@@ -195,10 +195,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Backups of {{ $labels.job }} fail
+          summary: Backups of {{ $labels.job }} are failing
           description: >-
-            {{ $labels.instance }} has not brought snapshots, or the log, to the backup store for five minutes. Writes
-            go on.
+            {{ $labels.instance }} has failed to upload snapshots or the log to the backup store for five minutes.
+            Writes are not affected.
           runbook: docs/operations.md#alert-raftkvbackupfailing
 
       - alert: RaftkvBackupOld
@@ -212,7 +212,7 @@ groups:
           severity: warning
         annotations:
           summary: Backups of {{ $labels.job }} are old
-          description: With all disks lost now, what was written in {{ $value | humanizeDuration }} would be lost.
+          description: If all disks failed now, the last {{ $value | humanizeDuration }} of writes would be lost.
           runbook: docs/operations.md#alert-raftkvbackupold
 
       - alert: RaftkvDrillFailing
@@ -260,7 +260,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} takes no writes that grow"
+          summary: "{{ $labels.job }} rejects writes that add data"
           description: The leader {{ $labels.instance }} rejects them with 507, for lack of {{ $labels.what }}.
           runbook: docs/operations.md#alert-raftkvnoroom
 
@@ -300,10 +300,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} fails requests"
+          summary: "{{ $labels.job }} has a high error rate"
           description: >-
-            {{ $value | humanizePercentage }} of requests, and more than 50, ended in 5xx over 5 minutes, although a
-            node leads.
+            {{ $value | humanizePercentage }} of requests, and more than 50, returned 5xx over 5 minutes, although
+            there is a leader.
           runbook: docs/operations.md#alert-raftkvhigherrorrate
 
       - alert: RaftkvOverloaded
@@ -313,8 +313,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses requests"
-          description: "{{ $labels.instance }} responds with 429 to {{ $value | humanize }} requests a second: a bound is reached."
+          summary: "{{ $labels.instance }} is overloaded"
+          description: "{{ $labels.instance }} rejects {{ $value | humanize }} requests per second with 429."
           runbook: docs/operations.md#alert-raftkvoverloaded
 
       - alert: RaftkvWritesSlow
@@ -327,7 +327,7 @@ groups:
           severity: warning
         annotations:
           summary: Writes to {{ $labels.job }} are slow
-          description: One write in a hundred takes {{ $value | humanizeDuration }} or longer.
+          description: The p99 write latency is {{ $value | humanizeDuration }}.
           runbook: docs/operations.md#alert-raftkvwritesslow
 
       # --- the process -----------------------------------------------------------------------------------
@@ -340,7 +340,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has too little CPU"
-          description: Its loop is {{ $value | humanizeDuration }} late once in a hundred times; every request waits for it.
+          description: The p99 event loop lag is {{ $value | humanizeDuration }}, which delays every request.
           runbook: docs/operations.md#alert-raftkvloopblocked
 
       - alert: RaftkvMemoryNear
@@ -350,8 +350,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} is short of memory"
-          description: "{{ $value | humanizePercentage }} of what it may use is left; after that the kernel kills it."
+          summary: "{{ $labels.instance }} is low on memory"
+          description: "{{ $value | humanizePercentage }} of its memory limit is left. At the limit, the kernel kills it."
           runbook: docs/operations.md#alert-raftkvmemorynear
 
       - alert: RaftkvFilesNear
@@ -361,8 +361,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} is short of open files"
-          description: It has {{ $value | humanizePercentage }} of the files open that it may; connections are files.
+          summary: "{{ $labels.instance }} is low on file descriptors"
+          description: It uses {{ $value | humanizePercentage }} of its file descriptors. Each connection needs one.
           runbook: docs/operations.md#alert-raftkvfilesnear
 
       # --- security --------------------------------------------------------------------------------------
@@ -374,9 +374,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A certificate of {{ $labels.instance }} expires
+          summary: A certificate of {{ $labels.instance }} expires soon
           description: >-
-            The certificate for {{ $labels.use }} ends in {{ $value | humanizeDuration }}. Then nobody connects.
+            The certificate for {{ $labels.use }} expires in {{ $value | humanizeDuration }}. Then connections fail.
           runbook: docs/operations.md#alert-raftkvcertificateexpiring
 
       - alert: RaftkvCertificateReloadFailing
@@ -387,7 +387,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't read its new certificates or keys"
-          description: The files on disk are wrong and the old ones still serve; a restart would find the wrong ones.
+          description: The files on disk are invalid. The old ones remain in use, but only until the next restart.
           runbook: docs/operations.md#alert-raftkvcertificatereloadfailing
 
       - alert: RaftkvIssuerFailing
@@ -419,8 +419,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} turns requests away"
-          description: "{{ $value | humanize }} requests a second are refused as {{ $labels.code }}."
+          summary: "{{ $labels.job }} is denying requests"
+          description: "{{ $value | humanize }} requests per second are denied with {{ $labels.code }}."
           runbook: docs/operations.md#alert-raftkvdenials
 
       - alert: RaftkvSecurityOff
@@ -431,5 +431,5 @@ groups:
           severity: info
         annotations:
           summary: "{{ $labels.job }} runs without {{ $labels.what }}"
-          description: On at least one node {{ $labels.what }} is off. Fine on a laptop, and nowhere else.
+          description: At least one node has {{ $labels.what }} turned off. That is only safe for development.
           runbook: docs/operations.md#alert-raftkvsecurityoff

@@ -1,4 +1,4 @@
-{{/* Names. A StatefulSet's name ends up in labels with a hash behind it: 52 characters leave room. */}}
+{{/* Truncated to 52 characters, because Kubernetes appends a hash to a StatefulSet's name in a label. */}}
 {{- define "raftkv.fullname" -}}
 {{- $name := default .Chart.Name .Values.nameOverride -}}
 {{- if .Values.fullnameOverride -}}
@@ -29,7 +29,7 @@ app.kubernetes.io/version: {{ .Values.image.tag | default .Chart.AppVersion | tr
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 
-{{/* Of every object. Call with (dict "root" $ "name" N), and "labels" and "annotations" of its own. */}}
+{{/* An object's metadata. Call with (dict "root" $ "name" N), and optionally "labels" and "annotations". */}}
 {{- define "raftkv.metadata" -}}
 name: {{ .name | quote }}
 namespace: {{ .root.Release.Namespace | quote }}
@@ -51,14 +51,14 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end -}}
 {{- end -}}
 
-{{/* Where things are. ".svc" without the cluster's domain: the pods' search list has it, whatever it is. */}}
+{{/* Addresses end in ".svc". The pods' DNS search list supplies the cluster domain. */}}
 {{- define "raftkv.scheme" -}}{{ ternary "https" "http" .Values.tls.enabled }}{{- end -}}
 
 {{- define "raftkv.url" -}}
 {{ include "raftkv.scheme" . }}://{{ include "raftkv.fullname" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}
 {{- end -}}
 
-{{/* A pod and a member by their ordinal. Call with (dict "root" $ "ordinal" N). */}}
+{{/* A pod's addresses, by ordinal. Call with (dict "root" $ "ordinal" N). */}}
 {{- define "raftkv.podHost" -}}
 {{ include "raftkv.fullname" .root }}-{{ .ordinal }}.{{ include "raftkv.headless" .root }}.{{ .root.Release.Namespace }}.svc
 {{- end -}}
@@ -71,7 +71,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{ include "raftkv.fullname" .root }}-{{ .ordinal }}={{ include "raftkv.podHost" . }}:8401,{{ include "raftkv.podUrl" . }}
 {{- end -}}
 
-{{/* What every address of a pod is: IPv4 ones alone, unless there may be others. */}}
+{{/* The wildcard address to listen on: IPv4 only, unless IPv6 may be in use. */}}
 {{- define "raftkv.listenHost" -}}
 {{- if .Values.listenHost -}}
 {{ .Values.listenHost }}
@@ -91,7 +91,7 @@ ipFamilies: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{/* Secrets, and what the pods find of them under /etc/raftkv. */}}
+{{/* The names of the Secrets, which pods mount under /etc/raftkv. */}}
 {{- define "raftkv.clusterSecret" -}}
 {{ .Values.clusterSecret.existingSecret | default (include "raftkv.fullname" .) }}
 {{- end -}}
@@ -108,27 +108,27 @@ ipFamilies: {{- toYaml . | nindent 2 }}
 {{ .Values.peerTls.existingSecret | default (printf "%s-peer-tls" (include "raftkv.fullname" .)) }}
 {{- end -}}
 
-{{/* An object as it is there now, as JSON; {} where there is none, and where Helm does not look (helm template, a
-dry run). Call with (dict "root" $ "version" V "kind" K "name" N). */}}
-{{- define "raftkv.there" -}}
+{{/* The live object as JSON, or {} if it does not exist or Helm has no cluster access (helm template, a dry run).
+Call with (dict "root" $ "version" V "kind" K "name" N). */}}
+{{- define "raftkv.existing" -}}
 {{- toJson (lookup .version .kind .root.Release.Namespace .name) -}}
 {{- end -}}
 
-{{/* How many replicas there are now; nothing where that is not known. */}}
-{{- define "raftkv.replicasNow" -}}
+{{/* The current number of replicas, or empty if it is unknown. */}}
+{{- define "raftkv.currentReplicas" -}}
 {{- $name := include "raftkv.fullname" . -}}
-{{- $there := include "raftkv.there" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" $name) | fromJson -}}
-{{- if $there -}}{{ int $there.spec.replicas }}{{- end -}}
+{{- $existing := include "raftkv.existing" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" $name) | fromJson -}}
+{{- if $existing -}}{{ int $existing.spec.replicas }}{{- end -}}
 {{- end -}}
 
-{{/* The data of a Secret that is to be made once, if it was made. Call with (dict "root" $ "name" SECRET). */}}
-{{- define "raftkv.kept" -}}
-{{- $there := include "raftkv.there" (dict "root" .root "version" "v1" "kind" "Secret" "name" .name) | fromJson -}}
-{{- toJson ($there.data | default dict) -}}
+{{/* The data of a generated Secret, if it already exists. Call with (dict "root" $ "name" SECRET). */}}
+{{- define "raftkv.existingData" -}}
+{{- $existing := include "raftkv.existing" (dict "root" .root "version" "v1" "kind" "Secret" "name" .name) | fromJson -}}
+{{- toJson ($existing.data | default dict) -}}
 {{- end -}}
 
-{{/* The settings of a node, as flags. They are part of the pods' template, and in no ConfigMap: a container that is
-started again has the settings of its pod, whatever an upgrade has brought meanwhile. */}}
+{{/* A node's settings, as flags. They are in the pod template rather than a ConfigMap, so that a restarted container
+keeps its pod's settings during an upgrade. */}}
 {{- define "raftkv.config.settings" -}}
 - --drain-seconds={{ .Values.leaveSeconds }}s
 {{- if .Values.persistence.replaceLost }}
@@ -164,8 +164,8 @@ started again has the settings of its pod, whatever an upgrade has brought meanw
 {{- include "raftkv.config" .Values.config }}
 {{- end -}}
 
-{{/* Nine tenths of the container's memory, unless `config` says how much. A node that knows only the limit fills it with
-data, and is killed while it takes a snapshot; so are the others, which have the same data. */}}
+{{/* Limits the node to 90% of the container's memory, unless `config` sets a limit. Without headroom, a full node is
+OOM-killed during a snapshot, and so are the others, which hold the same data. */}}
 {{- define "raftkv.memory" -}}
 {{- $limit := include "raftkv.text" (dig "limits" "memory" "" .Values.resources) -}}
 {{- $number := regexFind "^[0-9]+([.][0-9]+)?" $limit -}}
@@ -173,7 +173,7 @@ data, and is killed while it takes a snapshot; so are the others, which have the
 {{- $unit := trimPrefix $number $limit -}}
 {{- if and $number (hasKey $units $unit) (not (hasKey .Values.config "memory_bytes_max")) -}}
 {{- $bytes := mulf $number (get $units $unit) 0.9 | int64 -}}
-{{- if ge $bytes 268435456 }}{{/* a node takes no less */}}
+{{- if ge $bytes 268435456 }}{{/* the minimum that a node accepts */}}
 - --memory-bytes-max={{ $bytes }}
 {{- end }}
 {{- end }}
@@ -194,18 +194,17 @@ data, and is killed while it takes a snapshot; so are the others, which have the
 {{- end }}
 {{- end -}}
 
-{{/* A number from values.yaml is a float, and prints as 1e+06. */}}
+{{/* Prints whole numbers as integers. Helm parses them as floats, which print as 1e+06. */}}
 {{- define "raftkv.text" -}}
 {{- if and (kindIs "float64" .) (eq . (floor .)) -}}{{ int64 . }}{{- else -}}{{ . }}{{- end -}}
 {{- end -}}
 
-{{/* Whether a pod has the administrator's token: those of jobs always, nodes only if auth.inPods says so. */}}
+{{/* Whether a pod gets the admin token. Jobs always do, and nodes only with auth.inPods. */}}
 {{- define "raftkv.hasToken" -}}
 {{- if and .root.Values.auth.enabled (or (not .node) .root.Values.auth.inPods) }}yes{{ end -}}
 {{- end -}}
 
-{{/* What a client in a pod of the chart needs: how to show who it is. Call with (dict "root" $), and "node" in the pods
-of nodes. */}}
+{{/* The environment with a client's credentials. Call with (dict "root" $), plus "node" for a node's pod. */}}
 {{- define "raftkv.clientEnv" -}}
 {{- if include "raftkv.hasToken" . }}
 - name: RAFTKV_TOKEN_FILE
@@ -223,7 +222,7 @@ of nodes. */}}
 {{- end }}
 {{- end -}}
 
-{{/* What whoever opens the store of snapshots needs. */}}
+{{/* The environment for opening the backup store. */}}
 {{- define "raftkv.storeEnv" -}}
 {{- if .Values.snapshots.ceph.existingSecret }}
 - name: RAFTKV_CEPH_CONF
@@ -243,7 +242,7 @@ of nodes. */}}
 {{- end }}
 {{- end -}}
 
-{{/* Sources of a projected volume, for each of the two. */}}
+{{/* The projected volume sources for the files that raftkv.storeEnv names. */}}
 {{- define "raftkv.storeFiles" -}}
 {{- with .Values.snapshots.ceph.existingSecret }}
 - secret:
@@ -259,8 +258,8 @@ of nodes. */}}
 {{- end }}
 {{- end -}}
 
-{{/* Call as raftkv.clientEnv, and with "optional" for a job that runs before an upgrade makes what it turns on. A client
-gets the private key only where it has to show a certificate. */}}
+{{/* The projected volume sources for raftkv.clientEnv, called the same way. Add "optional" for a job that runs before
+the upgrade creates the Secrets. A client gets the private key only if it must present a certificate. */}}
 {{- define "raftkv.clientFiles" -}}
 {{- $values := .root.Values -}}
 {{- if include "raftkv.hasToken" . }}

@@ -1,4 +1,4 @@
-{{/* What pods of every kind have: who they are to Kubernetes, and where they may run. */}}
+{{/* The security and scheduling fields that all pods share. */}}
 {{- define "raftkv.podSpec" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -30,7 +30,7 @@ securityContext: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{/* Labels and annotations of pods that run a command and end. Call with (dict "root" $ "component" NAME). */}}
+{{/* Labels and annotations of one-shot pods. Call with (dict "root" $ "component" NAME). */}}
 {{- define "raftkv.commandLabels" -}}
 {{- include "raftkv.selector" .root }}
 app.kubernetes.io/component: {{ .component }}
@@ -46,8 +46,8 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{/* A pod that asks the cluster something and ends. Call with (dict "root" $ "name" N "account" A "run" R "env" E), where R
-is its `command` or `args`; also "first", a container before it, and "optional" as for raftkv.clientFiles. */}}
+{{/* A one-shot client pod. Call with (dict "root" $ "name" N "account" A "run" R "env" E), where R holds its `command` or
+`args`. Optionally add "first", an init container, and "optional" as for raftkv.clientFiles. */}}
 {{- define "raftkv.commandPod" -}}
 {{- $files := include "raftkv.clientFiles" . | trim -}}
 restartPolicy: Never

@@ -1,5 +1,5 @@
-{{/* Fills an empty volume from the store. The store keeps which state the pods agreed on, and which of them were
-filled: a pod whose volume is lost later starts with an empty one, and its member is replaced. */}}
+{{/* Restores an empty volume from the store. The store records which state the pods agreed on, and which pods were
+restored. A pod that loses its volume later therefore starts empty, and its member is replaced. */}}
 {{- define "raftkv.restore" -}}
 - name: restore
   {{- include "raftkv.containerImage" . | nindent 2 }}

@@ -1,15 +1,15 @@
-{{- /* What the schema can't say of values together. Renders nothing. */}}
+{{- /* Checks combinations of values that the schema can't express. Renders nothing. */}}
 {{- with .Values.restore }}
 {{- if .enabled }}
 {{- if not .newClusterId }}
-{{- fail "restore.newClusterId is empty: give 32 hex digits that were never used before, as `openssl rand -hex 16` makes them" }}
+{{- fail "restore.newClusterId is empty: set it to 32 new hex digits, such as from `openssl rand -hex 16`" }}
 {{- end }}
 {{- if not (or .from $.Values.snapshots.url) }}
 {{- fail "restore.from and snapshots.url are empty: give the store to restore from, as in rados://raftkv/prod" }}
 {{- end }}
-{{- $now := include "raftkv.replicasNow" $ }}
-{{- if and $now (ne (int $now) (int $.Values.replicas)) }}
-{{- fail (printf "restore.enabled is true and replicas go from %s to %d: a new member gets its data from the others, so turn restore off first" $now (int $.Values.replicas)) }}
+{{- $current := include "raftkv.currentReplicas" $ }}
+{{- if and $current (ne (int $current) (int $.Values.replicas)) }}
+{{- fail (printf "restore.enabled is true and replicas go from %s to %d: a new member gets its data from the others, so turn restore off first" $current (int $.Values.replicas)) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -22,7 +22,7 @@
 {{- fail "auth.inPods is false and persistence.replaceLost is true: a pod needs the administrator's token to replace a lost member, so turn replaceLost off too" }}
 {{- end }}
 {{- if and .Values.ingress.enabled (not .Values.ingress.hosts) }}
-{{- fail "ingress.enabled is true and ingress.hosts is empty: name the hosts that it answers to, as in [kv.example.org]" }}
+{{- fail "ingress.enabled is true and ingress.hosts is empty: list its host names, as in [kv.example.org]" }}
 {{- end }}
 {{- if and .Values.gateway.enabled (not .Values.gateway.parentRefs) }}
 {{- fail "gateway.enabled is true and gateway.parentRefs is empty: name your Gateway, as in [{name: public}]" }}
@@ -34,7 +34,7 @@
 {{- fail "config.values_in_store and config.mirror need a store, and snapshots.url is empty: give one, as in rados://raftkv/prod" }}
 {{- end }}
 {{- if eq (int .Values.service.port) (int .Values.service.grpcPort) }}
-{{- fail (printf "service.port and service.grpcPort are both %d: give two ports" (int .Values.service.port)) }}
+{{- fail (printf "service.port and service.grpcPort are both %d: they must differ" (int .Values.service.port)) }}
 {{- end }}
 {{- if and .Values.service.nodePort (eq .Values.service.type "ClusterIP") }}
 {{- fail (printf "service.nodePort is %d, and service.type is ClusterIP: set NodePort or LoadBalancer, or leave the port at 0" (int .Values.service.nodePort)) }}

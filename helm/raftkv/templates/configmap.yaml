@@ -1,5 +1,5 @@
-# The members that pods are started with. A change of scale changes them, and must not restart the pods that stay. The
-# membership job learns from here which pods there are before an upgrade.
+# The members that pods start with. They are in a ConfigMap so that scaling does not restart the remaining
+# pods. The membership job also reads it to learn which pods exist before an upgrade.
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "raftkv.metadata" (dict "root" . "name" (include "raftkv.fullname" .)) | nindent 2 }}

@@ -1,4 +1,4 @@
-{{- /* A backup is one if it can be restored: this restores it, in scratch processes in a pod of its own, and compares. */}}
+{{- /* Tests the backup by restoring it into scratch processes in a separate pod, and comparing the result. */}}
 {{- with .Values.drill }}
 {{- if .enabled }}
 apiVersion: batch/v1

@@ -1,6 +1,6 @@
-{{- /* Any pod takes any request. Long ones (watches, exports, batches) need a proxy that neither collects answers before
-it sends them on nor ends them after a minute: ingress.annotations say so to ingress-nginx, and a Gateway's route by
-itself. gRPC also needs HTTP/2 up to the pod, so its paths have a rule of their own. */}}
+{{- /* Any pod accepts any request. Long ones (watches, exports, batches) need a proxy that neither buffers responses nor
+times out after a minute: ingress.annotations configure that for ingress-nginx, and the HTTPRoute sets it itself. gRPC
+also needs HTTP/2 all the way to the pod, so its paths have their own rule. */}}
 {{- $full := include "raftkv.fullname" . }}
 {{- $grpc := list }}
 {{- range list "KV" "Watch" "Lease" "Cluster" "Maintenance" "Auth" }}
@@ -10,8 +10,8 @@ itself. gRPC also needs HTTP/2 up to the pod, so its paths have a rule of their 
 {{- with .Values.ingress }}
 {{- if .enabled }}
 {{- $plain := dict "name" $full "port" "api" "paths" (list "/") "protocol" "HTTP" }}
-{{- $calls := dict "name" (printf "%s-grpc" $full) "port" "grpc" "paths" $grpc "protocol" "GRPC" }}
-{{- range $each := list $plain $calls }}
+{{- $rpc := dict "name" (printf "%s-grpc" $full) "port" "grpc" "paths" $grpc "protocol" "GRPC" }}
+{{- range $each := list $plain $rpc }}
 {{- $protocol := dict "nginx.ingress.kubernetes.io/backend-protocol" (printf "%s%s" $each.protocol (ternary "S" "" $.Values.tls.enabled)) }}
 ---
 apiVersion: networking.k8s.io/v1
@@ -60,7 +60,7 @@ spec:
         {{- range $paths }}
         - path: {type: PathPrefix, value: {{ . }}}
         {{- end }}
-      # None: a watch lasts as long as its client wants.
+      # No timeout, because a watch lasts as long as its client wants.
       timeouts: {request: 0s, backendRequest: 0s}
       backendRefs:
         - name: {{ $full | quote }}

@@ -1,12 +1,10 @@
-{{- /* Before pods come or go, the cluster's members become the pods that there will be. A pod that is scaled away
-without that would leave a member behind that counts and never answers; a pod that comes without it is refused
-by the others and tries again until it was added.
+{{- /* Before pods are added or removed, this job changes the cluster's members to match. Without it, a removed pod would
+leave a member that counts toward the quorum but never responds, and the others would reject a new pod until it is added.
 
-The job decides by what it finds when it runs, not by what was known when it was rendered: `helm rollback` runs the one
-of the older revision, and Argo CD runs it before every sync, the first one too. For that first one it needs nothing
-that the chart makes. */}}
+The job acts on the state at run time, not at render time, because `helm rollback` runs the older revision's job, and
+Argo CD runs it before every sync. That includes the first sync, so the job depends on nothing that the chart creates. */}}
 {{- if .Values.membership.enabled }}
-{{- /* Where it refuses, Helm shows what it said. */}}
+{{- /* If the job fails, Helm prints its log. */}}
 {{- $hooks := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded"
   "helm.sh/hook-output-log-policy" "hook-failed" }}
 {{- $name := printf "%s-membership" (include "raftkv.fullname" .) }}
@@ -14,7 +12,7 @@ apiVersion: batch/v1
 kind: Job
 metadata: {{- include "raftkv.metadata" (dict "root" . "name" $name "annotations" $hooks) | nindent 2 }}
 spec:
-  # The command tries again by itself. Another pod might change the members after Helm has heard a refusal.
+  # The command retries by itself. A second pod could change the members after Helm has seen the failure.
   backoffLimit: 0
   activeDeadlineSeconds: {{ .Values.membership.timeoutSeconds }}
   template:
@@ -30,8 +28,8 @@ spec:
         "optional" true
       ) | nindent 6 }}
 {{- end }}
-{{- /* Settings that a node would refuse end the upgrade before it has begun. Some need others that the chart sets itself.
-The file of the audit key is in a volume that only nodes have. */}}
+{{- /* Validates the settings, so that invalid ones fail the upgrade before it starts. Some depend on flags that the chart
+sets itself. The audit key's file is omitted, because only nodes mount it. */}}
 {{- define "raftkv.check" }}
 - name: settings
   {{- include "raftkv.containerImage" . | nindent 2 }}
@@ -55,8 +53,8 @@ The file of the audit key is in a volume that only nodes have. */}}
       value: none is needed here
   resources: {{- toYaml .Values.jobs.resources | nindent 4 }}
 {{- end }}
-{{- /* At its deadline, a job loses its running pod, and with it the reason. So a third of the time is for fetching the image
-and starting. */}}
+{{- /* A job that hits its deadline loses its pod, and with it the log. So the command gets two thirds of the time, which
+leaves the rest for pulling the image and starting. */}}
 {{- define "raftkv.reconcile" }}
 args:
   - member
@@ -68,7 +66,7 @@ args:
   {{- end }}
 {{- end }}
 {{- define "raftkv.reconcileEnv" }}
-# Pods that are not ready are in no Service, and know the members all the same.
+# The Service omits pods that are not ready, but they still know the members.
 - name: RAFTKV_ENDPOINTS
   value: {{ include "raftkv.url" . }}{{ range $ordinal := until (int .Values.replicas) }},{{ include "raftkv.podUrl" (dict "root" $ "ordinal" $ordinal) }}{{ end }}
 - name: RAFTKV_RUNNING

@@ -6,7 +6,7 @@ kind: ServiceMonitor
 metadata: {{- include "raftkv.metadata" (dict "root" $ "name" (include "raftkv.fullname" $) "labels" .labels) | nindent 2 }}
 spec:
   jobLabel: app.kubernetes.io/instance
-  # Every pod, ready or not: a node that is not ready is the one to look at.
+  # Scrape through the headless Service, which includes pods that are not ready.
   selector:
     matchLabels:
       {{- include "raftkv.selector" $ | nindent 6 }}
@@ -19,7 +19,7 @@ spec:
       scheme: http
       interval: {{ .interval }}
       relabelings:
-        # Alerts and graphs then name pods, not their addresses, and a pod that comes back is the same line.
+        # Label series by pod name instead of address, so that they continue across restarts.
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
 {{- end }}
 {{- end }}
@@ -44,8 +44,7 @@ data:
     {{- $.Files.Get "files/dashboard.json" | trim | nindent 4 }}
 {{- end }}
 {{- end }}
-{{- /* The project's rules for this release alone: another one has rules of its own. Each metric gets the labels that
-the ServiceMonitor gives the release's nodes. */}}
+{{- /* Restricts the alert rules to this release, by adding the ServiceMonitor's labels to every metric selector. */}}
 {{- define "raftkv.rules" -}}
 {{- $selector := printf "namespace=%q, job=%q" .Release.Namespace .Release.Name -}}
 {{- $rules := .Files.Get "files/alerts.yml" | replace "job=~\".*raftkv.*\"" "SELECTOR" -}}
@@ -60,7 +59,7 @@ the ServiceMonitor gives the release's nodes. */}}
 {{- end -}}
 {{- $rules | fromYaml | toYaml -}}
 {{- end }}
-{{- /* The nodes know only of their own drills. kube-state-metrics tells of the chart's. */}}
+{{- /* Nodes report only their own drills. The CronJob's status comes from kube-state-metrics. */}}
 {{- define "raftkv.drillRule" -}}
 {{- $drill := printf "{namespace=%q, cronjob=\"%s-drill\"}" .Release.Namespace (include "raftkv.fullname" .) -}}
 - alert: RaftkvDrillFailing

@@ -36,7 +36,7 @@ spec:
       ports:
         - {port: api, protocol: TCP}
         - {port: raft, protocol: TCP}
-    # Name servers: some clusters have one on each machine, which no selector finds.
+    # DNS is open to any address, because no selector matches a node-local resolver.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}

@@ -1,11 +1,10 @@
-{{- /* Made once. `keep` leaves them when the release is uninstalled, and `lookup` finds them when it is upgraded
-or installed again. All are immutable: a rendering that could not look is refused by Kubernetes instead of replacing what
-every member counts on. */}}
+{{- /* These Secrets are generated once. `keep` preserves them on uninstall, and `lookup` finds them on upgrade or
+reinstall. They are immutable, so that a rendering without cluster access is rejected instead of replacing them. */}}
 {{- $root := . }}
 {{- $keep := dict "helm.sh/resource-policy" "keep" }}
 {{- $full := include "raftkv.fullname" . }}
 {{- if not .Values.clusterSecret.existingSecret }}
-{{- $there := include "raftkv.kept" (dict "root" $root "name" (include "raftkv.clusterSecret" .)) | fromJson }}
+{{- $existing := include "raftkv.existingData" (dict "root" $root "name" (include "raftkv.clusterSecret" .)) | fromJson }}
 ---
 apiVersion: v1
 kind: Secret
@@ -13,10 +12,10 @@ metadata: {{- include "raftkv.metadata" (dict "root" . "name" (include "raftkv.c
 type: Opaque
 immutable: true
 data:
-  {{ .Values.clusterSecret.key }}: {{ index $there .Values.clusterSecret.key | default (randAlphaNum 48 | b64enc) | quote }}
+  {{ .Values.clusterSecret.key }}: {{ index $existing .Values.clusterSecret.key | default (randAlphaNum 48 | b64enc) | quote }}
 {{- end }}
 {{- if and .Values.auth.enabled (not .Values.auth.existingSecret) }}
-{{- $there := include "raftkv.kept" (dict "root" $root "name" (include "raftkv.authSecret" .)) | fromJson }}
+{{- $existing := include "raftkv.existingData" (dict "root" $root "name" (include "raftkv.authSecret" .)) | fromJson }}
 ---
 apiVersion: v1
 kind: Secret
@@ -24,7 +23,7 @@ metadata: {{- include "raftkv.metadata" (dict "root" . "name" (include "raftkv.a
 type: Opaque
 immutable: true
 data:
-  {{ .Values.auth.key }}: {{ index $there .Values.auth.key | default (printf "rkv_%s_%s" (randAlphaNum 12 | lower) (randAlphaNum 48) | b64enc) | quote }}
+  {{ .Values.auth.key }}: {{ index $existing .Values.auth.key | default (printf "rkv_%s_%s" (randAlphaNum 12 | lower) (randAlphaNum 48) | b64enc) | quote }}
 {{- end }}
 {{- if and .Values.tls.enabled (not .Values.tls.existingSecret) }}
 {{- $pods := printf "*.%s" (include "raftkv.headless" .) }}
@@ -44,20 +43,20 @@ data:
 {{ include "raftkv.certificate" (dict "root" $root "name" (include "raftkv.peerTlsSecret" .) "annotations" $keep "common" (printf "%s peers" $full) "names" $names) }}
 {{- end }}
 {{- define "raftkv.certificate" -}}
-{{- $there := include "raftkv.kept" (dict "root" .root "name" .name) | fromJson -}}
+{{- $existing := include "raftkv.existingData" (dict "root" .root "name" .name) | fromJson -}}
 apiVersion: v1
 kind: Secret
 metadata: {{- include "raftkv.metadata" . | nindent 2 }}
 type: kubernetes.io/tls
 immutable: true
 data:
-  {{- if index $there "tls.crt" }}
-  {{- toYaml $there | nindent 2 }}
+  {{- if index $existing "tls.crt" }}
+  {{- toYaml $existing | nindent 2 }}
   {{- else }}
   {{- $ca := genCA (printf "%s CA" .common) 3650 }}
-  {{- $made := genSignedCert .common (list "127.0.0.1") .names 3650 $ca }}
-  tls.crt: {{ $made.Cert | b64enc }}
-  tls.key: {{ $made.Key | b64enc }}
+  {{- $certificate := genSignedCert .common (list "127.0.0.1") .names 3650 $ca }}
+  tls.crt: {{ $certificate.Cert | b64enc }}
+  tls.key: {{ $certificate.Key | b64enc }}
   ca.crt: {{ $ca.Cert | b64enc }}
   {{- end }}
 {{- end }}

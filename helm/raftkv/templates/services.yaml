@@ -1,5 +1,6 @@
 {{- $full := include "raftkv.fullname" . }}
-# For members: every pod has a name of its own, ready or not, or none would ever get ready.
+# The headless Service for members. It publishes pods that are not ready, because they need each other to
+# become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -17,7 +18,7 @@ spec:
     - {name: raft, port: 8401, targetPort: raft, protocol: TCP, appProtocol: tcp}
     - {name: ops, port: 8402, targetPort: ops, protocol: TCP, appProtocol: http}
 ---
-# For clients: pods that are ready.
+# The Service for clients, which has only ready pods.
 apiVersion: v1
 kind: Service
 metadata:
@@ -40,7 +41,7 @@ spec:
       {{- if and .Values.service.nodePort (ne .Values.service.type "ClusterIP") }}
       nodePort: {{ .Values.service.nodePort }}
       {{- end }}
-    # The same port of the pods, for proxies that have to be told where to use HTTP/2.
+    # The same target port, for proxies that need a separate port to use HTTP/2.
     - name: grpc
       port: {{ .Values.service.grpcPort }}
       targetPort: api

@@ -5,7 +5,7 @@ metadata: {{- include "raftkv.metadata" (dict "root" . "name" $full) | nindent 2
 spec:
   serviceName: {{ include "raftkv.headless" . | quote }}
   replicas: {{ .Values.replicas }}
-  # A new cluster forms when all are there, so none may wait for another. Updates go one by one all the same.
+  # A new cluster needs all pods to form, so they must start in parallel. Updates are still one at a time.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -25,14 +25,14 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        # What `kubectl exec` and `kubectl logs` mean where there are other containers.
+        # The default for `kubectl exec` and `kubectl logs` if there are sidecars.
         kubectl.kubernetes.io/default-container: raftkv
         {{- with merge dict .Values.podAnnotations .Values.commonAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       serviceAccountName: {{ include "raftkv.serviceAccount" . | quote }}
-      # The time to serve on, the ten seconds that a node takes at most, and some to spare.
+      # The drain time, plus at most ten seconds to stop, plus a margin.
       terminationGracePeriodSeconds: {{ add .Values.leaveSeconds 25 }}
       {{- include "raftkv.podSpec" . | nindent 6 }}
       {{- include "raftkv.spread" . | nindent 6 }}
@@ -164,7 +164,7 @@ spec:
 {{ toYaml . }}
 {{- end }}
 {{- end }}
-{{- /* Away from each other: `affinity` and `topologySpreadConstraints` replace what the two short values make. */}}
+{{- /* Spreads the pods. `affinity` overrides `antiAffinity`, and `topologySpreadConstraints` overrides `zoneSpread`. */}}
 {{- define "raftkv.spread" -}}
 {{- $nodes := dict "matchLabels" (include "raftkv.nodeSelector" . | fromYaml) -}}
 {{- $host := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $nodes -}}

@@ -1,4 +1,4 @@
-{{- /* `helm test`: what a client does, through the client Service. */}}
+{{- /* `helm test`: writes, reads and deletes a key through the client Service. */}}
 {{- define "raftkv.roundTrip" -}}
 key="raftkv-helm-test/$HOSTNAME"
 raftkv status
