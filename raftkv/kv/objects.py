@@ -3,16 +3,17 @@
 Objects never change. The log assigns their numbers, and never reuses one. Each goes through these states:
 
     reserved    It may be written, up to its size and until its reservation expires.
-    live        Keys refer to it, or the history may. `live` counts the bytes that keys refer to.
+    live        Keys refer to it, or the history or stored outcomes may. `live` counts the keys' bytes.
     retired     Nothing has referred to it since `retired_index`. Readers and backups may still do so.
     condemned   It is being deleted. Afterwards it is forgotten.
 
-An object that is never used goes from reserved to retired. So every object that can exist in the store is in
-this table, and garbage collection needs no listing.
+An object that is never used goes from reserved to retired. So every object that may be written is in this
+table, and no listing of the store decides what is garbage.
 
     table   "hold" member                -> msgpack [index, until_ms]
             "mode"                       -> msgpack "on", "draining" or "off"
             "next"                       -> msgpack of the next object's number
+            "node" member                -> msgpack [move, stall], the member's marks (`values/mover.py`)
             "object" number u64 big endian -> msgpack of `StoredObject`
 """
 
@@ -33,7 +34,7 @@ from raftkv.kv.table import Table
 Mode = Literal["off", "on", "draining"]
 State = Literal["reserved", "live", "retired", "condemned"]
 
-_HOLD, _MODE, _NEXT, _OBJECT = b"hold", b"mode", b"next", b"object"
+_HOLD, _MODE, _NEXT, _NODE, _OBJECT = b"hold", b"mode", b"next", b"node", b"object"
 _NUMBER = struct.Struct(">Q")
 _SCANNED_AT_ONCE: Final = 250
 
@@ -65,7 +66,7 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_object = msgspec.msgpack.Decoder(StoredObject).decode
-_decode_hold = msgspec.msgpack.Decoder(tuple[int, int]).decode
+_decode_pair = msgspec.msgpack.Decoder(tuple[int, int]).decode
 _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 
 
@@ -97,6 +98,13 @@ class ObjectTable:
         stored = self.table.get(_OBJECT + _NUMBER.pack(number))
         return None if stored is None else _decode_object(stored)
 
+    def has_forgotten(self, number: int) -> bool:
+        return 0 < number < self.next_number and self.get(number) is None
+
+    def marks(self, member: str) -> tuple[int, int] | None:
+        stored = self.table.get(_NODE + member.encode())
+        return None if stored is None else _decode_pair(stored)
+
     def scan(self, after: int = 0) -> Iterator[StoredObject]:
         """Yields the objects with a higher number, in order. The table may change in between."""
         start: bytes | None = _OBJECT + _NUMBER.pack(after + 1)
@@ -110,7 +118,7 @@ class ObjectTable:
 
     def _holds(self) -> list[tuple[bytes, int, int]]:
         keys, rows, _ = self.table.read(_HOLD, _MODE, self.table.count)
-        return [(key, *_decode_hold(row)) for key, row in zip(keys, rows, strict=True)]
+        return [(key, *_decode_pair(row)) for key, row in zip(keys, rows, strict=True)]
 
     def load(self) -> None:
         """Recomputes the mode and the totals after the table was filled. Raises ValueError."""
@@ -127,6 +135,9 @@ class ObjectTable:
     def set_mode(self, mode: Mode) -> None:
         self.mode = mode
         self.table.set(_MODE, _encode(mode))
+
+    def set_marks(self, member: str, move: int, stall: int) -> None:
+        self.table.set(_NODE + member.encode(), _encode((move, stall)))
 
     def reserve(self, size: int, expires_ms: int) -> int:
         """Returns the new object's number."""

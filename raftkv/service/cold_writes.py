@@ -134,7 +134,7 @@ class Throttle:
 
     def __init__(self, machine: Callable[[], Machine], stall_bytes: int) -> None:
         self._machine = machine
-        self._stall_bytes = stall_bytes
+        self.stall_bytes = stall_bytes
         self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
 
     def applies(self, command: Command) -> bool:
@@ -147,7 +147,7 @@ class Throttle:
 
     def _is_stalled(self) -> bool:
         machine = self._machine()
-        return machine.objects.mode == "on" and machine.bytes > self._stall_bytes
+        return machine.objects.mode == "on" and machine.bytes > self.stall_bytes
 
     def hold(self, done: Done, deadline: float, outcome: Outcome) -> None:
         """Calls `done` once the mover has caught up, and in any case well before the deadline."""

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from raftkv.backup.restorable import Restorable
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.operations import Command
-from raftkv.kv.operations.values import SetValueMode
+from raftkv.kv.operations.values import SetMarks, SetValueMode
 from raftkv.model import Applied, Result
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
@@ -51,6 +52,7 @@ class StoredValues:
         self._writes = writes
         self._capacity = capacity
         self._store = store
+        self._name = name
         self._marks = marks
         self._failures: dict[str, str] = {}  # the code of the last error of each job that is failing
 
@@ -140,8 +142,21 @@ class StoredValues:
             await asyncio.sleep(POLL_S if store.enabled else RETRY_S)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.holds.run())
+            tasks.create_task(self._share_marks(store, mover))
             tasks.create_task(self._move(mover))
             tasks.create_task(self._collect(collector, mover))
+
+    async def _share_marks(self, store: ValueStore, mover: Mover) -> None:
+        """Publishes this member's marks, and adopts the lowest ones of all members."""
+        own = self._marks.move, self._marks.stall
+        while True:
+            objects = self._consensus.machine.objects
+            mover.marks = Marks(*min([own, *filter(None, map(objects.marks, store.members))]))
+            self._writes.throttle.stall_bytes = mover.marks.stall
+            if objects.mode == "on" and objects.marks(self._name) != own:
+                with suppress(RaftkvError):
+                    await self.propose(SetMarks(self._name, *own))
+            await asyncio.sleep(RETRY_S)
 
     def _makes_room(self, mover: Mover) -> bool:
         works = self._is_responsible() and self._consensus.machine.objects.mode == "on"

@@ -3,13 +3,17 @@
     needed by             is kept by
     a key                 the object's live bytes
     the history           the last revision that removed a reference to it
-    a short read, or a    `GRACE_MS`, which outlasts the deadline of a request and the time for which an
-    stored outcome        idempotency key is promised
+    a stored outcome      a search of the outcomes, before the object is retired
+    a short read          `GRACE_MS`, which outlasts the deadline of a request
     a long read           a hold in the log, which the reader's node renews (`Holds`)
     a restorable moment   `backup/restorable.py`
 
 The leader finds the candidates. The state machine checks them again, and only an object that a committed
 entry has condemned is deleted. So a deposed leader that goes on collecting does no harm.
+
+A writer that was paused can write a part after its object was deleted, and die before it reports that. So the
+leader also lists the store every hour, and deletes the parts of objects that the table has forgotten. Such an
+object was condemned before, and its number is never reused, so nothing can need it.
 """
 
 from __future__ import annotations
@@ -17,8 +21,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -31,6 +35,7 @@ from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects, HoldObjects, RetireObjects, TrimHistory
 from raftkv.model import Result
 from raftkv.values.objects import PART_BYTES, Objects
+from raftkv.values.resolver import cold_items
 from raftkv.values.store import CALL_S, ValueStore
 
 log = logging.getLogger("raftkv.values")
@@ -41,7 +46,19 @@ Propose = Callable[[Command], asyncio.Future[Result]]
 GRACE_MS: Final = 300_000
 RENEWALS: Final = 10  # of a hold in each grace period, so that most of them may fail
 OBJECTS_AT_ONCE: Final = 250
+SWEEP_MS: Final = 3_600_000
+LISTING_S: Final = 600.0  # RADOS lists the whole namespace.
 REMOVAL_S: Final = 0.5  # is added to the timeout of a deletion for each part
+
+
+async def scan_objects(machine: Callable[[], Machine]) -> AsyncIterator[list[StoredObject]]:
+    """Yields the table in batches, and lets other tasks run in between. The node may replace its machine
+    meanwhile, so each batch comes from the current one."""
+    after = 0
+    while found := list(islice(machine().objects.scan(after), OBJECTS_AT_ONCE)):
+        after = found[-1].number
+        yield found
+        await asyncio.sleep(0)
 
 
 class Holds:
@@ -92,26 +109,44 @@ class Collector:
         self._propose = propose
         self._restorable = restorable
         self._log_time_ms = log_time_ms
+        self._sweep_at_ms = 0
 
     async def collect(self) -> None:
         """Moves each object as far towards deletion as it can go. Raises the errors of the store or log."""
-        after = 0
-        while found := list(islice(self._machine().objects.scan(after), OBJECTS_AT_ONCE)):
-            after = found[-1].number
-            await self._retire(found)
+        unused: list[int] = []
+        async for found in scan_objects(self._machine):
+            await self._age_history(found)
+            floor, now_ms = self._machine().history.floor, self._log_time_ms()
+            unused += (each.number for each in found if each.is_unused(floor, now_ms))
             await self._condemn(found)
             await self._delete(found)
-            await asyncio.sleep(0)
+        if unused:
+            await self._retire(unused)
+        if self._log_time_ms() >= self._sweep_at_ms and self._machine().objects.next_number > 1:
+            await self._sweep()
+            self._sweep_at_ms = self._log_time_ms() + SWEEP_MS
 
-    async def _retire(self, found: list[StoredObject]) -> None:
-        history, now_ms = self._machine().history, self._log_time_ms()
+    async def _age_history(self, found: list[StoredObject]) -> None:
+        """The history ages only when an entry changes something, which never happens in an idle cluster."""
+        history = self._machine().history
         if any(each.state == "live" and not each.live for each in found) and history.window is not None:
-            # The history ages only when an entry changes something, which never happens in an idle cluster.
             oldest = next(history.after(history.floor), None)
-            if oldest is not None and oldest.times[0] < now_ms - history.window.age_ms:
+            if oldest is not None and oldest.times[0] < self._log_time_ms() - history.window.age_ms:
                 await self._propose(TrimHistory(oldest.revisions[0]))
-        if unused := tuple(each.number for each in found if each.is_unused(history.floor, now_ms)):
-            await self._propose(RetireObjects(unused))
+
+    async def _retire(self, unused: list[int]) -> None:
+        """Spares the objects that a retry under an idempotency key may read. No new outcome can refer to an
+        unused object, so the state machine does not have to repeat this search."""
+        needed: set[int] = set()
+        with closing(self._machine().outcomes_with_references()) as batches:
+            for results in batches:
+                needed.update(reference.object for reference in cold_items(results))
+                await asyncio.sleep(0)
+        numbers = [number for number in unused if number not in needed]
+        for at in range(0, len(numbers), OBJECTS_AT_ONCE):
+            await self._propose(RetireObjects(tuple(numbers[at : at + OBJECTS_AT_ONCE])))
+        if not numbers and self._machine().idempotency_due_ms <= self._log_time_ms():
+            await self._propose(RetireObjects(()))  # Outcomes expire only while commands are applied.
 
     async def _condemn(self, found: list[StoredObject]) -> None:
         now_ms, restorable = self._log_time_ms(), self._restorable()
@@ -139,3 +174,15 @@ class Collector:
     def _remove(self, garbage: StoredObject, objects: Objects) -> None:
         self._store.check_identity(objects)  # Deleting from a directory that is not mounted would succeed.
         objects.remove(garbage.number, garbage.size)
+
+    async def _sweep(self) -> None:
+        parts = await self._store.background.submit(Objects.list_parts, timeout_s=LISTING_S)
+        orphans: list[tuple[int, int]] = []
+        for count, number in enumerate(parts, 1):
+            if self._machine().objects.has_forgotten(number):
+                orphans += ((number, part) for part in parts[number])
+            if count % OBJECTS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        if orphans:
+            await self._store.background.submit(lambda objects: objects.remove_parts(orphans))
+            log.info("garbage_collected orphaned_parts=%d", len(orphans))

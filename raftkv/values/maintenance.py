@@ -24,6 +24,7 @@ from raftkv.errors import RaftkvError, StoreFenced
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership, StoreIdentity
 from raftkv.system.futures import callback_for
+from raftkv.values.garbage import scan_objects
 from raftkv.values.mirror import Inventory, ValueMirror
 from raftkv.values.objects import Objects
 from raftkv.values.scrub import Round, Scrub
@@ -36,7 +37,6 @@ T = TypeVar("T")
 PERIOD_S: Final = 5.0  # between rounds, and so about the time by which the mirror lags
 POLL_S: Final = 0.5  # while this node is not the leader
 STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
-SCANNED_AT_ONCE: Final = 1_000  # objects, before other tasks get the event loop
 
 
 class Member(Protocol):
@@ -115,20 +115,16 @@ class Maintenance:
 
     async def _inventory(self, catalogue: Catalogue) -> Inventory:
         """A retired object must exist only if a backup refers to it. A restore does not copy the others."""
-        table, restorable, oldest = (
-            self._member.machine.objects,
-            Restorable.of(catalogue),
-            oldest_index(catalogue),
-        )
-        inventory = Inventory({}, set(), table.next_number)
-        for count, each in enumerate(table.scan(), 1):
-            backed_up = each.retired_index > oldest and restorable.needs(each.first_index, each.retired_index)
-            if each.state == "live" or (each.state == "retired" and backed_up):
-                inventory.sizes[each.number] = each.size
-            else:
-                inventory.others.add(each.number)
-            if count % SCANNED_AT_ONCE == 0:
-                await asyncio.sleep(0)
+        restorable, oldest = Restorable.of(catalogue), oldest_index(catalogue)
+        inventory = Inventory({}, set(), self._member.machine.objects.next_number)
+        async for found in scan_objects(lambda: self._member.machine):
+            for each in found:
+                first, end = each.first_index, each.retired_index
+                is_backed_up = each.state == "retired" and end > oldest and restorable.needs(first, end)
+                if each.state == "live" or is_backed_up:
+                    inventory.sizes[each.number] = each.size
+                else:
+                    inventory.others.add(each.number)
         return inventory
 
     # --- the scrub ---------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from raftkv.errors import ValueLost
 from raftkv.values.copying import copy_part
-from raftkv.values.objects import Objects, parse_part_name, parts_in
+from raftkv.values.objects import Objects, parts_in
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +56,10 @@ class ValueMirror:
         present = self._parts()
         for number in list(filter(inventory.has_forgotten, present)):
             self._step()
-            self._mirror.bucket.remove(self._mirror.part_name(number, part) for part in present[number])
+            self._mirror.remove_parts((number, part) for part in present[number])
             del present[number]
 
     def _parts(self) -> dict[int, set[int]]:
         if self._present is None:
-            names = self._mirror.bucket.names(self._mirror.prefix)
-            self._present = {}
-            for _, number, part in filter(None, map(parse_part_name, names)):
-                self._present.setdefault(number, set()).add(part)
+            self._present = self._mirror.list_parts()
         return self._present

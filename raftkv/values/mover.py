@@ -8,6 +8,8 @@ half alive. They are written in key order into a new pack, which is read back be
     3/4        large writes are slowed down, and the history is shortened if its values have to move
     1/2        the mark
 
+Every member holds the same data, so the lowest quota of any member decides when values move.
+
 The mover keeps no state that a new leader would need. If it fails halfway, its reservation becomes garbage.
 """
 
@@ -38,7 +40,7 @@ from raftkv.kv.operations.values import (
 )
 from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
-from raftkv.values.garbage import Propose
+from raftkv.values.garbage import Propose, scan_objects
 from raftkv.values.objects import Objects
 from raftkv.values.resolver import filled
 from raftkv.values.store import ValueStore
@@ -112,7 +114,7 @@ class Mover:
         self._store = store
         self._machine = machine
         self._propose = propose
-        self._marks = marks
+        self.marks = marks
         self._memory_is_low = memory_is_low
         self._round = _Round()
         self._exhausted = False
@@ -123,7 +125,7 @@ class Mover:
 
     @property
     def is_pressed(self) -> bool:
-        return self._machine().bytes > self._marks.move or self._memory_is_low()
+        return self._machine().bytes > self.marks.move or self._memory_is_low()
 
     @property
     def is_exhausted(self) -> bool:
@@ -140,12 +142,10 @@ class Mover:
 
     async def find_sparse_packs(self) -> None:
         """Call this now and then. It also gives lost objects another try."""
-        objects, sparse = self._machine().objects, set[int]()
-        for count, each in enumerate(objects.scan() if objects.garbage_bytes else (), 1):
-            if each.state == "live" and 0 < 2 * each.live < each.size:
-                sparse.add(each.number)
-            if count % KEYS_AT_ONCE == 0:
-                await asyncio.sleep(0)
+        sparse: set[int] = set()
+        if self._machine().objects.garbage_bytes:
+            async for found in scan_objects(self._machine):
+                sparse.update(each.number for each in found if 0 < 2 * each.live < each.size)
         self._sparse, self._lost = frozenset(sparse), set()
 
     async def step(self) -> None:
@@ -163,7 +163,7 @@ class Mover:
         if not busy:
             machine = self._machine()
             self._rest_until = asyncio.get_running_loop().time() + REST_S_MIN + machine.keys * REST_S_PER_KEY
-            self._rest_below = machine.bytes + min(PACK_BYTES, self._marks.move // 8) + 1
+            self._rest_below = machine.bytes + min(PACK_BYTES, self.marks.move // 8) + 1
 
     # --- choosing ----------------------------------------------------------------------------------
 
@@ -237,7 +237,7 @@ class Mover:
         machine = self._machine()
         if ended.moved_bytes >= PACK_BYTES:
             return True
-        if not ended.too_new or not (machine.bytes > self._marks.stall or self._memory_is_low()):
+        if not ended.too_new or not (machine.bytes > self.marks.stall or self._memory_is_low()):
             return False
         history = machine.history
         revisions = [segment.revisions for segment in history.after(history.floor)]

@@ -23,7 +23,7 @@ import hashlib
 import re
 import struct
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from raftkv.backup.bucket import Bucket
@@ -74,6 +74,17 @@ class Objects:
         """Removes every part that an object of up to `size` bytes can have. Missing parts are ignored."""
         self.bucket.remove(self.part_names(number, size))
 
+    def remove_parts(self, parts: Iterable[tuple[int, int]]) -> None:
+        """Removes each `(object number, part number)`."""
+        self.bucket.remove(self.part_name(number, part) for number, part in parts)
+
+    def list_parts(self) -> dict[int, set[int]]:
+        """Returns the part numbers of each object in the store. The listing may be incomplete."""
+        parts: dict[int, set[int]] = {}
+        for _, number, part in filter(None, map(parse_part_name, self.bucket.names(self.prefix))):
+            parts.setdefault(number, set()).add(part)
+        return parts
+
     def read(self, number: int, offset: int, length: int) -> bytes:
         """Returns a range that lies inside the object."""
         return b"".join(piece for span in _spans(offset, length) for piece in self._verified(number, *span))
@@ -81,11 +92,6 @@ class Objects:
     def read_part(self, number: int, part: int, size: int) -> bytes:
         """Returns one part of an object of `size` bytes."""
         return self.read(number, part * PART_BYTES, min(PART_BYTES, size - part * PART_BYTES))
-
-    def verify(self, number: int, size: int) -> None:
-        """Reads the whole object, one part at a time."""
-        for part in range(parts_in(size)):
-            self.read_part(number, part, size)
 
     def read_value(self, number: int, offset: int, length: int, digest: bytes) -> bytes:
         """Returns the value at this range, whose SHA-256 must be `digest`."""

@@ -95,7 +95,7 @@ class Resolver:
 
     async def items(self, found: T, timeout_s: float) -> T:
         """Resolves an item, or all items in a result or a sequence."""
-        references = list(_cold_items(found))
+        references = list(cold_items(found))
         if not references:
             return found
         resolved: T = _with_values(found, await self.fetch(references, timeout_s))
@@ -212,10 +212,10 @@ def batches(records: Iterable[Record]) -> Iterator[list[Record]]:
 def has_cold_value(result: Result) -> bool:
     if type(result) is Written and result.previous is None:  # nearly every write
         return False
-    return next(_cold_items(result), None) is not None
+    return next(cold_items(result), None) is not None
 
 
-def _cold_items(found: Any) -> Iterator[Reference]:
+def cold_items(found: Any) -> Iterator[Reference]:
     """Walks the fields of any result, so that a new operation needs no change here."""
     if type(found) is Item:
         if found.reference is not None and not found.reference.large:
@@ -223,7 +223,7 @@ def _cold_items(found: Any) -> Iterator[Reference]:
     elif isinstance(found, _CONTAINERS):
         for each in msgspec.structs.astuple(found) if isinstance(found, Result) else found:
             if each.reference is not None if type(each) is Item else isinstance(each, _CONTAINERS):
-                yield from _cold_items(each)
+                yield from cold_items(each)
 
 
 def _with_values(found: Any, values: Values) -> Any:

@@ -60,6 +60,11 @@ class ValueStore:
         return self._store.url
 
     @property
+    def members(self) -> tuple[str, ...]:
+        membership = self._membership()
+        return () if membership is None else membership.names
+
+    @property
     def ready(self) -> bool:
         """Whether objects may be written: the cluster supports references, and has recorded this store."""
         membership = self._membership()

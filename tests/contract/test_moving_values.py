@@ -11,13 +11,15 @@ import pytest
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.store import BackupStore
 from raftkv.errors import BadRequest, Overloaded, QuotaExceeded, RaftkvError, StoreUnavailable
-from raftkv.kv.operations import Append, Compare, Delete, Get, Put, Transaction
-from raftkv.kv.operations.values import PutReference, ReserveObject, TrimHistory
-from raftkv.model import Membership, Reference
+from raftkv.kv import idempotency
+from raftkv.kv.operations import Append, Compare, Delete, Get, Idempotency, Put, Transaction
+from raftkv.kv.operations.values import PutReference, ReserveObject, SetMarks, TrimHistory
+from raftkv.model import Member, Membership, Reference
 from raftkv.service import cold_writes, stored_values
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.values import garbage, mover
+from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
 from tests.contract.local import LocalConsensus
 from tests.sim.program.store import Store
@@ -35,7 +37,8 @@ class Node:
         self.consensus.keep_history(level=5)
         self.machine = self.consensus.machine
         backups = BackupStore(self.store)
-        membership = Membership("c" * 32, (), (), level=5, store=backups.identify("c" * 32, None))
+        members = tuple(Member(name, "", "") for name in ("n1", "n2"))
+        membership = Membership("c" * 32, members, (), level=5, store=backups.identify("c" * 32, None))
         values = ValueStore(backups, self._run, lambda: membership, enabled=True, cache_bytes_max=0)
         self.service = KVService(
             self.consensus,
@@ -213,6 +216,64 @@ async def test_garbage_is_retained_while_it_is_referenced(node, monkeypatch, nee
 
     await node.forget_history()
     await node.collect_until(lambda: not node.parts and not node.machine.objects.count)
+
+
+@pytest.mark.parametrize("key", [b"plain", b"client/1"])
+async def test_an_object_is_kept_as_long_as_a_stored_outcome_refers_to_it(node, monkeypatch, key):
+    monkeypatch.setattr(idempotency, "KEEP_MS", 1000 * garbage.GRACE_MS)
+    await node.fill()
+    delete = Delete(b"k000", return_previous=True, idempotency=Idempotency(key, bytes(16)))
+    await node.write(delete)
+    await node.write(Transaction((), tuple(map(Delete, VALUES)), ()))
+    await node.forget_history()
+    await node.collect_until(lambda: len(node.parts) <= 1)
+    await node.collect_twice()
+
+    assert (await node.write(delete)).previous.value == VALUES[b"k000"]
+    node.consensus.log_time_ms += 2 * idempotency.KEEP_MS
+    await node.collect_until(lambda: not node.parts)
+
+
+async def test_only_the_parts_of_forgotten_objects_are_swept(node, monkeypatch):
+    monkeypatch.setattr(garbage, "SWEEP_MS", garbage.GRACE_MS)
+    await node.fill()
+    forgotten = (await node.write(ReserveObject(9, 0))).object
+    reserved = (await node.write(ReserveObject(9, 1 << 50))).object
+    await node.collect_until(lambda: node.machine.objects.get(forgotten) is None)
+    own, other = Objects(node.store.intact, "c" * 32), Objects(node.store.intact, "d" * 32)
+    kept = {*node.parts, own.part_name(reserved, 0), own.part_name(1 << 40, 0), other.part_name(forgotten, 0)}
+    for objects, number, part in (
+        (own, reserved, 0),
+        (own, 1 << 40, 0),
+        (other, forgotten, 0),
+        (own, forgotten, 7),
+    ):
+        objects.write_part(number, part, b"late")
+
+    await node.collect_until(lambda: own.part_name(forgotten, 7) not in node.parts)
+
+    assert kept <= set(node.parts)
+
+
+async def test_a_scan_of_the_objects_survives_the_replacement_of_the_machine(node, monkeypatch):
+    monkeypatch.setattr(garbage, "OBJECTS_AT_ONCE", 1)
+    numbers = [(await node.write(ReserveObject(9, 60_000))).object for _ in range(3)]
+    machines, scanned = [node.machine.copy() for _ in range(4) if node.machine.state_hash], []
+    async for found in garbage.scan_objects(lambda: machines[-1]):
+        scanned += [each.number for each in found]
+        machines.pop().discard()
+
+    assert scanned == numbers
+
+
+async def test_values_move_at_the_marks_of_the_member_with_the_least_memory(node):
+    await until(lambda: node.machine.objects.marks("n1") == (QUOTA // 2, QUOTA * 3 // 4))
+    await node.write(SetMarks("removed", 0, 0))
+    await node.write(SetMarks("n2", 10_000, 15_000))
+    await until(lambda: node.service.writes.throttle.stall_bytes == 15_000)
+    await node.fill(20)
+
+    assert node.machine.bytes <= 15_000
 
 
 async def test_an_idle_cluster_frees_objects_of_expired_history(node):

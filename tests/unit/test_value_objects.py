@@ -70,7 +70,7 @@ def test_a_damaged_part_is_an_error_and_never_a_wrong_value(objects, raw, damage
     for read in (
         lambda: objects.read(7, PART_BYTES, 1000),
         lambda: objects.read_value(7, PART_BYTES, 1000, digest(DATA[PART_BYTES:][:1000])),
-        lambda: objects.verify(7, len(DATA)),
+        lambda: objects.read_part(7, 1, len(DATA)),
     ):
         with pytest.raises(ValueLost, match=name) as caught:
             read()

@@ -199,6 +199,19 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
 # --- moving values -------------------------------------------------------------------------------------
 
 
+class SetMarks(ValueCommand, frozen=True, tag="Vk"):
+    """Tells the other members from which sizes of data `member` needs values to move, and writes to slow."""
+
+    member: str
+    move: Unsigned
+    stall: Unsigned
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        machine.objects.set_marks(self.member, self.move, self.stall)
+        return ObjectsChanged(1)
+
+
 class Move(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The value that `key` got at `revision`, and its place in a pack."""
 
@@ -413,6 +426,7 @@ ValueCommands = (
     | ExtendReservation
     | AbandonObject
     | PutReference
+    | SetMarks
     | MoveValues
     | RecallValues
     | TrimHistory

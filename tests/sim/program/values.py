@@ -3,7 +3,7 @@
 The checker finds wrong values, because no client can tell where a value is. The rest is checked here:
 
 - No dangling reference: every reference that is committed can be read from the store, and no part is deleted
-  while a key, the history or a moment that the store offers to restore refers to it.
+  while a key, the history, a stored outcome or a moment that the store offers to restore refers to it.
 - No orphan: in the end the store has exactly the parts of the objects in use, and their live bytes are right.
 """
 
@@ -28,6 +28,7 @@ from raftkv.service import cold_writes, reservations, stored_values
 from raftkv.values import garbage, maintenance, mover
 from raftkv.values import objects as object_format
 from raftkv.values.objects import Objects, parse_part_name
+from raftkv.values.resolver import cold_items
 from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.history import Failure, Violation
 from tests.model.protocol import Attempt
@@ -92,6 +93,7 @@ class ValueShape:
                 (garbage, "OBJECTS_AT_ONCE", self.at_once),
                 (maintenance, "PERIOD_S", 1.0),
                 (garbage, "GRACE_MS", self.grace_ms),
+                (garbage, "SWEEP_MS", 1_000),
                 (stored_values, "COLLECT_S", 0.2),
                 (stored_values, "RETRY_S", 0.2),
                 (cold_writes, "DELAY_S", 0.03),
@@ -164,9 +166,7 @@ class StoredValues:
         self._verified: set[Reference] = set()
         self._referenced: dict[int, tuple[int, int]] = {}  # The first and the last index, by object.
         self._current: set[int] = set()
-        self._late: set[str] = set()
         world.store.before_removal = self._check_removal
-        world.store.before_write = self._note_write
 
     @property
     def _objects(self) -> Objects:
@@ -196,6 +196,7 @@ class StoredValues:
         for segment in machine.history.after(machine.history.floor):
             records += (stored for stored in (*segment.olds, *segment.news) if stored and not is_gone(stored))
         references = set(filter(None, map(record.reference, records)))
+        references.update(cold_items(list(machine.outcomes_with_references())))
         for reference in references - self._verified:
             self._verify(reference)
             self._world.counts["large value" if reference.large else "moved value"] += 1
@@ -225,26 +226,23 @@ class StoredValues:
                 f"moment from {catalogue.values_floor} on, and {snapshots}",
             )
 
-    def _note_write(self, name: str) -> None:
-        """A fault can delay a write for longer than the grace period, which is minutes in a real cluster."""
-        if (number := self._own_object(name)) is None:
-            return
-        entry, now = self._machine.objects.get(number), self._world.scheduler.now
-        deleted = number < self._machine.objects.next_number and (entry is None or entry.state == "condemned")
-        if deleted and not self._world.history.is_calm(now, now):
-            self._late.add(name)
+    def _stored_parts(self) -> set[str]:
+        return set(filter(self._own_object, self._objects.bucket.names("values.")))
 
     def is_collected(self) -> bool:
-        """Whether every object is needed by a key or the history."""
-        return {entry.number for entry in self._machine.objects.scan()} == self._current
+        """Whether every object is needed, and the sweep has removed the parts that were written late."""
+        objects = self._machine.objects
+        if {entry.number for entry in objects.scan()} != self._current:
+            return False
+        return not any(objects.has_forgotten(self._own_object(name)) for name in self._stored_parts())
 
     def check_end(self) -> None:
         machine, objects, history = self._machine, self._objects, self._world.history
         expected = {
             name for entry in machine.objects.scan() for name in objects.part_names(entry.number, entry.size)
         }
-        stored = set(filter(self._own_object, objects.bucket.names("values.")))
-        if orphans := stored - expected - self._late:
+        stored = self._stored_parts()
+        if orphans := stored - expected:
             raise Violation("orphan", f"no object has the parts {sorted(orphans)}")
         if missing := expected - stored:
             raise Violation("dangling reference", f"the store lacks {sorted(missing)}")
