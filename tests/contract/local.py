@@ -188,7 +188,7 @@ class LocalConsensus:
             await asyncio.sleep(0)
 
     async def _fail_to_confirm(self, timeout_s: float) -> None:
-        raise NotReady(f"no majority within {timeout_s:g} s; consistency=stale answers from this node alone")
+        raise NotReady(f"no majority within {timeout_s:g} s; consistency=stale reads from this node alone")
 
     def _start(self, work: Coroutine[Any, Any, Any], done: Callable[[Any], None]) -> None:
         async def run() -> None:
@@ -252,7 +252,7 @@ class LocalConsensus:
         return self.membership
 
     async def transfer_leadership(self, to: str | None) -> None:
-        raise TransferFailed("there is nobody to hand over to")
+        raise TransferFailed("no member can take over")
 
 
 class LocalSnapshots:

@@ -367,8 +367,10 @@ async def test_each_caller_gets_exactly_the_access_that_it_was_granted(guarded: 
     assert not mismatches
 
 
-@pytest.mark.parametrize("who", ["none", "basic", "garbage", "unknown", "wrong", "revoked", "expired", "cut"])
-async def test_requests_without_a_token_are_rejected(guarded: Node, who: str) -> None:
+@pytest.mark.parametrize(
+    "caller_kind", ["none", "basic", "garbage", "unknown", "wrong", "revoked", "expired", "cut"]
+)
+async def test_requests_without_a_token_are_rejected(guarded: Node, caller_kind: str) -> None:
     admin = admit(make(("admin", b"")), guarded)
     revoked = admit(make(("admin", b"")), guarded)
     expired = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) - 1), guarded)
@@ -383,7 +385,7 @@ async def test_requests_without_a_token_are_rejected(guarded: Node, who: str) ->
         "revoked": revoked.headers,
         "expired": expired.headers,
         "cut": {"Authorization": "Bearer " + admin.text[:-1]},
-    }[who]
+    }[caller_kind]
     revision = guarded.consensus.machine.revision
     for case in CASES:
         reply = await send_case(guarded.http, case, headers)
@@ -392,7 +394,9 @@ async def test_requests_without_a_token_are_rejected(guarded: Node, who: str) ->
             continue
         assert reply.status == 401, case
         assert reply.headers["www-authenticate"].startswith('Bearer realm="raftkv"')
-        assert ("invalid_token" in reply.headers["www-authenticate"]) == (who not in ("none", "basic"))
+        assert ("invalid_token" in reply.headers["www-authenticate"]) == (
+            caller_kind not in ("none", "basic")
+        )
         assert case.method == "HEAD" or error_code(reply) == "unauthenticated"
     assert guarded.consensus.machine.revision == revision
     assert not guarded.consensus.proposed
@@ -839,7 +843,7 @@ async def test_denials_and_admin_actions_are_audited_by_route_only(
     caplog.set_level("INFO", "raftkv.audit")
     admin = admit(make(("admin", b""), name="boss"), guarded)
     reader = admit(make(("read", b"app/"), name="reader"), guarded)
-    who, root = f"{reader.record.id}:reader", f"{admin.record.id}:boss"
+    caller_kind, root = f"{reader.record.id}:reader", f"{admin.record.id}:boss"
     line = b'{"key": "planted-key", "value": "planted-value"}'
     await guarded.http("GET", "/v1/kv/planted-key", headers=reader.headers)
     await guarded.http("PUT", "/v1/kv/planted-key?prev=true", b"planted-value", reader.headers)
@@ -852,11 +856,11 @@ async def test_denials_and_admin_actions_are_audited_by_route_only(
     messages = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
     denials = [message.split(" request_id=")[0] for message in messages if message.startswith("denied")]
     assert denials == [
-        f'denied who={who} what="GET /v1/kv/{{key}}" code=forbidden',
-        f'denied who={who} what="PUT /v1/kv/{{key}}" code=forbidden',
+        f'denied who={caller_kind} what="GET /v1/kv/{{key}}" code=forbidden',
+        f'denied who={caller_kind} what="PUT /v1/kv/{{key}}" code=forbidden',
         'denied who=- what="GET /v1/kv" code=unauthenticated',
-        f'denied who={who} what="POST /v1/batch" code=forbidden',
-        f'denied who={who} what="DELETE /v1/cluster/members/{{id}}" code=forbidden',
+        f'denied who={caller_kind} what="POST /v1/batch" code=forbidden',
+        f'denied who={caller_kind} what="DELETE /v1/cluster/members/{{id}}" code=forbidden',
     ]
     actions = [message for message in messages if message.startswith("admin_action")]
     assert len(actions) == 2

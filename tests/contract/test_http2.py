@@ -264,7 +264,7 @@ async def test_a_header_bomb_ends_the_connection(client: Client) -> None:
     assert await client.closed() in (ENHANCE_YOUR_CALM, None)
 
 
-async def test_too_many_streams_are_refused_one_by_one(node: Node, client: Client) -> None:
+async def test_excess_streams_are_refused_individually(node: Node, client: Client) -> None:
     node.api.grpc = Grpc({"/t/Never": lambda stream, body: None})
     numbers = range(1, 2 * STREAMS_MAX + 11, 2)
     client.writer.write(b"".join(frames.header_frames(number, BLOCK, ends=True) for number in numbers))

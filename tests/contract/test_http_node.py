@@ -333,7 +333,7 @@ async def test_a_timed_out_write_can_be_retried(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, idempotency_bytes_max=1)])
-async def test_keyed_writes_are_refused_where_their_outcomes_would_not_fit(node: Node) -> None:
+async def test_idempotent_writes_are_rejected_if_their_outcomes_would_not_fit(node: Node) -> None:
     assert (await node.http("PUT", "/v1/kv/a", b"1", {"Idempotency-Key": "k1"})).status == 201
     reply = await node.http("PUT", "/v1/kv/a", b"1", {"Idempotency-Key": "k2"})
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (429, "overloaded", "not_applied")

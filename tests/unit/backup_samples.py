@@ -55,8 +55,8 @@ class Source:
     def machine(self, index: int) -> Machine:
         machine = Machine()
         machine.advance(FOUNDED_INDEX)
-        for at in range(2, index + 1):
-            apply_entry(machine, at, self.log[at][1])
+        for entry_index in range(2, index + 1):
+            apply_entry(machine, entry_index, self.log[entry_index][1])
         return machine
 
     def publish(self, index: int, store_time_s: float | None = None) -> Manifest:

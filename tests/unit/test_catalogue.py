@@ -75,7 +75,6 @@ def test_state_at_the_start_of_the_window_is_retained() -> None:
 
 
 def test_snapshots_next_to_a_log_gap_are_retained() -> None:
-    """From 900 on, everything up to 1000 is close enough together."""
     minutes = (0, 400, 500, 600, 1000)
     assert pruned_minutes(make_catalogue(*minutes), 100_000, 20_000) == [400, 500, 600]
     # Without the entries of minutes 410 to 450, later states are reachable only from 500.
@@ -98,10 +97,10 @@ def test_large_snapshot_is_uploaded_unless_the_log_is_cheaper() -> None:
     """The previous snapshot was taken at minute 10, at log entry 101."""
     large = 100 << 20
     log = Stretch(2, (Section(2, 101, 0, 0, 0, large), Section(102, 150, 0, 0, 0, large // 2 - 1)))
-    more = replace(log, sections=(*log.sections, Section(151, 160, 0, 0, 0, 1)))
+    longer = replace(log, sections=(*log.sections, Section(151, 160, 0, 0, 0, 1)))
     new, catalogue = make_snapshot(20, bytes=large), make_catalogue(10, log=(log,))
     assert not is_worth_sending(catalogue, new, log_index=201)
-    assert is_worth_sending(replace(catalogue, log=(more,)), new, log_index=201), "much has changed"
+    assert is_worth_sending(replace(catalogue, log=(longer,)), new, log_index=201), "much has changed"
     assert is_worth_sending(catalogue, new, log_index=200), "the log is behind"
     assert is_worth_sending(replace(catalogue, log=()), new, log_index=201), "there is no log"
     assert is_worth_sending(replace(catalogue, log=(log, Stretch(103))), new, log_index=201), "a gap"

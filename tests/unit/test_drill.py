@@ -96,7 +96,7 @@ def read_result(request: Request) -> bytes:
         return process.stdout.readline()
 
 
-async def test_drill_that_times_out_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_drill_reports_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drill_schedule, "SECONDS_MAX", 0)
     engine = SimpleNamespace(name="n1", compaction=SimpleNamespace(request=lambda done: None))
     drills = Drills(DrillSettings(1.0, "file:///store", {}, (), lambda: None), engine)

@@ -16,9 +16,9 @@ from tests.unit.test_cli import node, run_against, terminal
 __all__ = ["terminal"]
 
 
-def stored(value: str, **more: object) -> Reply:
+def stored(value: str, **fields: object) -> Reply:
     """Returns the response to a transaction that reads the key."""
-    item = {"key": "k", "value": value, "content_type": "text/plain", "mod_revision": 7, **more}
+    item = {"key": "k", "value": value, "content_type": "text/plain", "mod_revision": 7, **fields}
     return Reply(200, json.dumps({"succeeded": True, "revision": 9, "responses": [item]}).encode())
 
 

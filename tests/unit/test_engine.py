@@ -138,10 +138,10 @@ class SharedStore:
 
     def __init__(self) -> None:
         self.chunks: dict[tuple[str, int], bytes] = {}
-        self.asked: list[tuple[str, int]] = []
+        self.requests: list[tuple[str, int]] = []
 
     def read_chunk(self, snapshot: str, number: int) -> bytes:
-        self.asked.append((snapshot, number))
+        self.requests.append((snapshot, number))
         return self.chunks[snapshot, number]
 
     def publish(self, node: Node) -> None:
@@ -920,7 +920,7 @@ def test_snapshot_is_fetched_from_the_shared_store_if_available() -> None:
     trio.reconnect()
     trio.wait(1)
     assert lagging.engine.machine.keys == 40
-    assert shared.asked
+    assert shared.requests
     assert parts_for(trio, lagging) == [], "the leader must send no parts"
 
 
@@ -967,7 +967,7 @@ def test_leader_sends_what_the_shared_store_lacks(defect: str) -> None:
         shared.chunks = {name: bytes(len(data)) for name, data in shared.chunks.items()}
     trio.reconnect()
     trio.wait(2.5)
-    assert len(shared.asked) == 1
+    assert len(shared.requests) == 1
     assert parts_for(trio, lagging)
     assert lagging.engine.machine.keys == 40
 

@@ -278,7 +278,7 @@ def test_all_members_form_the_same_cluster(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_restarts_and_lost_connections_leave_nobody_behind(count: int) -> None:
+def test_all_members_join_despite_restarts_and_lost_connections(count: int) -> None:
     for seed in range(40):
         simulation = Simulation(seed, count)
         simulation.run(800, faults=True)

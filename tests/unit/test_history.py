@@ -139,8 +139,13 @@ def test_recorder_marks_unfinished_operations_as_unknown(tmp_path: Path) -> None
     first = recorder.begin("c1", "register/a", "put", value="x")
     recorder.begin("c2", "register/a", "get")
     recorder.end(first, "ok", result=True, revision=1, nodes=["n1", "n2"])
-    done, pending = recorder.records()
-    assert (done.invoked, done.completed, done.outcome, done.nodes) == (0, 2, "ok", ("n1", "n2"))
+    completed, pending = recorder.records()
+    assert (completed.invoked, completed.completed, completed.outcome, completed.nodes) == (
+        0,
+        2,
+        "ok",
+        ("n1", "n2"),
+    )
     assert (pending.invoked, pending.completed, pending.outcome) == (1, None, "unknown")
     path = tmp_path / "history.ndjson"
     history.save(path, recorder.records())

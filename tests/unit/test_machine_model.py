@@ -309,9 +309,9 @@ def test_machine_agrees_with_the_model(first: list[Step], steps: list[tuple[obje
     check(machine, model)
     assert dump(machine) == dump(replica)
     assert machine.state() == replica.state()
-    for image, left in images:
-        while left:
-            check_next_page(image, left, 4)
+    for image, remaining in images:
+        while remaining:
+            check_next_page(image, remaining, 4)
         pages(image)
         assert image.kept == 0
 

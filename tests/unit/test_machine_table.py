@@ -175,7 +175,7 @@ def test_extend_rejects_unsorted_keys(keys: list[bytes], values: list[bytes]) ->
 
 
 @pytest.mark.parametrize(("keys", "values"), [([b"d"], [b""]), ([b"d", b"e"], [b"1"])])
-def test_extend_refuses_empty_values(keys: list[bytes], values: list[bytes]) -> None:
+def test_extend_rejects_empty_values(keys: list[bytes], values: list[bytes]) -> None:
     with pytest.raises(ValueError, match="empty or missing"):
         Table().extend(keys, values)
 

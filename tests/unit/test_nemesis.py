@@ -39,7 +39,7 @@ def test_a_schedule_covers_its_duration_with_overlapping_faults_of_every_kind() 
     starts = [scheduled.at_s for scheduled in faults]
     assert starts == sorted(starts)
     assert 600 - BETWEEN_SECONDS[1] <= starts[-1] < 600
-    overlaps = [one for one, other in pairwise(faults) if one.at_s + one.lasting_s > other.at_s]
+    overlaps = [first for first, second in pairwise(faults) if first.at_s + first.lasting_s > second.at_s]
     assert len(overlaps) > len(faults) / 4
 
 

@@ -14,10 +14,10 @@ CHUNKED = b"5\r\nfirst\r\nB;name=value\r\n and second\r\n0\r\nTrailer: x\r\n\r\n
 HEAD = b"PUT /v1/kv/a?prev HTTP/1.1\r\nHost: n1\r\nContent-Length: 5\r\n"
 
 
-def decode_chunks(*pieces: bytes) -> tuple[bytes, bytes, bool]:
+def decode_chunks(*fragments: bytes) -> tuple[bytes, bytes, bool]:
     """Returns the body, the bytes after it, and whether the body is complete."""
     chunks, body, rest = Chunks(), b"", b""
-    for part in pieces:
+    for part in fragments:
         parts, rest = chunks.take(part)
         body += b"".join(parts)
     return body, rest, chunks.ended

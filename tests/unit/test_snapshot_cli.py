@@ -249,7 +249,7 @@ def corrupted(reply: Reply) -> Word:
 
 
 @pytest.mark.parametrize(
-    ("part", "respond_with", "code", "says"),
+    ("part", "respond_with", "code", "message"),
     [
         ("manifest", corrupted, 1, "doesn't match the checksum"),
         ("chunks/1", corrupted, 1, "doesn't match its manifest"),
@@ -261,7 +261,12 @@ def corrupted(reply: Reply) -> Word:
     ],
 )
 def test_a_failed_download_reports_the_cause_and_leaves_no_files(
-    snapshot: Manifest, tmp_path: Path, part: str, respond_with: Callable[[Reply], Word], code: int, says: str
+    snapshot: Manifest,
+    tmp_path: Path,
+    part: str,
+    respond_with: Callable[[Reply], Word],
+    code: int,
+    message: str,
 ) -> None:
     healthy = serving(tmp_path / "local", snapshot)
 
@@ -272,7 +277,7 @@ def test_a_failed_download_reports_the_cause_and_leaves_no_files(
 
     with node(respond) as fake:
         result = run_against(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
-    assert (result.exit_code, says in result.stderr) == (code, True), result.stderr
+    assert (result.exit_code, message in result.stderr) == (code, True), result.stderr
     assert manifests(open_snapshots(open_bucket((tmp_path / "copy").as_uri(), {}))) == []
     assert names_in(tmp_path / "copy") == []
 

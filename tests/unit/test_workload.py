@@ -63,12 +63,12 @@ async def serving(script: Script) -> AsyncIterator[int]:
 
 @asynccontextmanager
 async def client_of(
-    script: Script, *, deadline_s: float = 5.0, more: Mapping[str, Address] | None = None
+    script: Script, *, deadline_s: float = 5.0, other_nodes: Mapping[str, Address] | None = None
 ) -> AsyncIterator[Client]:
     """Returns a client that tries the scripted server, n1, first."""
     ticks = itertools.count()
     async with serving(script) as port:
-        endpoints = {"n1": ("127.0.0.1", port), **(more or {})}
+        endpoints = {"n1": ("127.0.0.1", port), **(other_nodes or {})}
         client = Client(
             "c1",
             endpoints,
@@ -155,7 +155,7 @@ async def test_a_redirect_is_followed_with_method_and_body() -> None:
     leader = Script(WRITTEN)
     async with serving(leader) as port:
         follower = Script(response(307, "", f"Location: http://127.0.0.1:{port}/v1/kv/register/a\r\n"))
-        async with client_of(follower, more={"n2": ("127.0.0.1", port)}) as client:
+        async with client_of(follower, other_nodes={"n2": ("127.0.0.1", port)}) as client:
             record = await client.put("register/a", "v;", keying="none")
     assert record.nodes == ("n1", "n2")
     assert leader.heads[0].startswith("PUT /v1/kv/register/a HTTP/1.1")
