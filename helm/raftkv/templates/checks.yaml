@@ -2,7 +2,7 @@
 {{- with .Values.restore }}
 {{- if .enabled }}
 {{- if not .newClusterId }}
-{{- fail "restore.newClusterId is empty: set it to 32 new hex digits, such as from `openssl rand -hex 16`" }}
+{{- fail "restore.newClusterId is empty: give 32 hex digits that were never used before, such as from `openssl rand -hex 16`" }}
 {{- end }}
 {{- if not (or .from $.Values.snapshots.url) }}
 {{- fail "restore.from and snapshots.url are empty: give the store to restore from, as in rados://raftkv/prod" }}
