@@ -23,9 +23,9 @@ from raftkv.client import Client, LineResult, NotFound
 from raftkv.client.responses import key_bytes, key_text
 
 RENEWALS_PER_TTL: Final = 4
-LEASES_EVERY_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
+LEASE_POLL_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
 PAUSE_SECONDS: Final = 1.0  # before reconnecting to etcd
-LEASES_AT_ONCE: Final = 32
+CONCURRENT_RENEWALS: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +104,8 @@ class Copy:
             except Compacted:
                 self._report("etcd has compacted changes that were not copied yet: comparing all keys")
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                self._report(
-                    f"the connection to etcd broke ({error or type(error).__name__}): comparing all keys"
-                )
+                reason = str(error) or type(error).__name__
+                self._report(f"the connection to etcd broke ({reason}): comparing all keys")
                 self._etcd.next_endpoint()
             await _first(self._stopping.wait(), asyncio.sleep(PAUSE_SECONDS))
             if not self._stopping.is_set():
@@ -162,11 +161,11 @@ class Copy:
                 due.setdefault(lease, now + seconds / RENEWALS_PER_TTL)
             await self._renew([lease for lease, at in due.items() if at <= now])
             due = {lease: at for lease, at in due.items() if at > now}
-            await asyncio.sleep(LEASES_EVERY_SECONDS)
+            await asyncio.sleep(LEASE_POLL_SECONDS)
 
     async def _renew(self, leases: Iterable[int]) -> None:
         """Renews the leases that etcd still has, and lets the others expire."""
-        limit = asyncio.Semaphore(LEASES_AT_ONCE)
+        limit = asyncio.Semaphore(CONCURRENT_RENEWALS)
 
         async def renew(lease: int) -> None:
             async with limit:

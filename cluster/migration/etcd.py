@@ -139,7 +139,7 @@ class Etcd:
                 return await self._call_once(path, request, deadline - loop.time())
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 failures += 1
-                reason = f"{self._endpoint}: {error or type(error).__name__}"
+                reason = f"{self._endpoint}: {str(error) or type(error).__name__}"
             if loop.time() >= deadline:
                 raise EtcdFailed(f"no response from etcd in {self._timeout_s:g} s: {reason}")
             self.next_endpoint()

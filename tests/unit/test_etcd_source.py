@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, ClassVar, cast
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
@@ -60,6 +61,17 @@ async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
     assert copied == Aligned(9, 1, 1)
     assert FakeClient.written == [{"op": "put", "key": "a", "value": b"1"}]
     assert len(messages) == 1
+
+
+async def test_timeout_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A TimeoutError has no message, which used to leave the reason empty."""
+    monkeypatch.setattr(Etcd, "_call_once", AsyncMock(side_effect=TimeoutError))
+    etcd = Etcd(["http://127.0.0.1:1"], tls=None, user=None, timeout_s=0)
+    try:
+        with pytest.raises(EtcdFailed, match=r":1: TimeoutError$"):
+            await etcd.revision(b"", None)
+    finally:
+        await etcd.close()
 
 
 def _fake_etcd(headers: Iterator[tuple[str, int]]) -> web.Application:
