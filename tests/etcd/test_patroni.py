@@ -57,7 +57,7 @@ AFTER = commit("b", 2, "db2", 2, 2, 3)
         (commit("c", 3, "db1", 1, 2.5, 5), ""),  # It began before the other database accepted a write.
         (commit("c", 3, "db1", 1, 4, 5), "two primaries"),
         (commit("c", 3, "db3", 2, 4, 5), "two primaries on one timeline"),
-        (commit("c", 2, "db2", 2, 4, 5), "a number was given twice"),
+        (commit("c", 2, "db2", 2, 4, 5), "a counter value was assigned twice"),
     ],
 )
 def test_a_second_primary_is_detected(third: Commit, broken: str) -> None:
