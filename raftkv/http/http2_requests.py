@@ -166,7 +166,7 @@ class RequestStream(Stream):
             if self._remaining < 0 or (ends and self._remaining):
                 raise Broken(PROTOCOL_ERROR, "the body's length does not match Content-Length", self.number)
 
-    # --- what a request needs of its connection----------------------------------------------------
+    # --- what a request needs of its connection ---------------------------------------------------
 
     @property
     def gone(self) -> bool:

@@ -239,7 +239,7 @@ class Machine:
         try:
             machine._idempotency.update_due()
         except (struct.error, msgspec.MsgspecError, TypeError, IndexError) as error:
-            raise ValueError(f"the queue of outcomes begins with what is none: {error}") from error
+            raise ValueError(f"the queue of outcomes begins with an invalid entry: {error}") from error
         machine.tokens.check()
         machine.objects.load()
         if machine.objects.is_configured:
@@ -405,8 +405,7 @@ class Machine:
         with the prefix `lock`. Returns 0 if there is none, or if the prefix has too many keys to scan.
         """
         known, revision, holder = self._holder_cache
-        # common when several rejected writes follow each other
-        if known == lock and revision == self.revision:
+        if known == lock and revision == self.revision:  # as when several rejected writes follow each other
             return holder
         _, records, _ = self.items.read(lock, prefix_end(lock), LOCK_KEYS_MAX + 1)
         revisions = (record.revisions(row)[0] for row in records if record.lease(row))
@@ -424,14 +423,14 @@ class Machine:
         """Runs `work`, and rolls back its changes if it returns `Refused`."""
         before = self.revision
         self._undo = []
-        done = work()
+        result = work()
         undo, self._undo = self._undo, None
-        if isinstance(done, Refused):
+        if isinstance(result, Refused):
             self._roll_back(undo, before)
         elif self._changes is not None:
-            self._note(undo)
+            self._record_changes(undo)
         self._own_leases.clear()
-        return done
+        return result
 
     def _roll_back(self, undo: list[tuple[Key, Record | None]], revision: int) -> None:
         for key, old in reversed(undo):
@@ -443,7 +442,7 @@ class Machine:
             self.leases.remove(lease)
         self.revision = revision
 
-    def _note(self, undo: list[tuple[Key, Record | None]]) -> None:
+    def _record_changes(self, undo: list[tuple[Key, Record | None]]) -> None:
         """Records one change per key that the transaction wrote, but none for one it created and deleted."""
         assert self._changes is not None
         before: dict[Key, Record | None] = {}
@@ -458,8 +457,8 @@ class Machine:
                 [(key, _lease(old), _lease(self.lookup(key))) for key, old in before.items()]
             )
         for lease in self._own_leases:  # it has no key if that key was written again
-            granted = self.leases.get(lease)
-            if granted is not None and not granted.keys:
+            entry = self.leases.get(lease)
+            if entry is not None and not entry.keys:
                 self.leases.remove(lease)
 
 

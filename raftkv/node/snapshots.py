@@ -26,27 +26,27 @@ class Snapshots:
 
     def __init__(
         self,
-        workers: Executors,
-        shared: BackupStore | None,
+        executors: Executors,
+        store: BackupStore | None,
         *,
         running: Callable[[], Engine],
         cluster: Callable[[], str],
     ) -> None:
         self.local: DirectoryStore | None = None
         self.backup: Backup | None = None
-        self._workers = workers
-        self._shared = shared
+        self._executors = executors
+        self._store = store
         self._running = running
         self._cluster = cluster
 
     @property
     def publishes(self) -> bool:
         """Whether the leader uploads snapshots to a backup store."""
-        return self._shared is not None
+        return self._store is not None
 
     def published(self) -> PublishedSnapshots | None:
         """Returns this cluster's snapshots in the backup store, or None without a store."""
-        return PublishedSnapshots(self._shared, self._cluster()) if self._shared is not None else None
+        return PublishedSnapshots(self._store, self._cluster()) if self._store is not None else None
 
     async def create(self) -> Manifest:
         """Takes a durable snapshot. With a backup store it also uploads it, which only the leader can do.
@@ -71,18 +71,18 @@ class Snapshots:
         """
         published = self.published()
         if published is not None:
-            return await self._workers.call_store(published.list)
-        return [Listed(snapshot) for snapshot in await self._workers.call_store(self._opened().list)]
+            return await self._executors.call_store(published.list)
+        return [Listed(snapshot) for snapshot in await self._executors.call_store(self._opened().list)]
 
     async def manifest(self, name: str) -> Manifest:
         """Raises SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
         reader = self.published() or self._opened()
-        return await self._workers.call_store(lambda: reader.manifest(name))
+        return await self._executors.call_store(lambda: reader.manifest(name))
 
     async def chunk(self, name: str, number: int) -> tuple[Chunk, bytes]:
         """Returns a verified chunk as stored. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
         reader = self.published() or self._opened()
-        return await self._workers.call_store(lambda: stored_chunk(reader, name, number))
+        return await self._executors.call_store(lambda: stored_chunk(reader, name, number))
 
     async def verify(self, name: str) -> Manifest:
         """Reads back the whole snapshot. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
@@ -93,7 +93,7 @@ class Snapshots:
             check(reader, manifest)
             return manifest
 
-        return await self._workers.call_store(work, timeout_s=None)
+        return await self._executors.call_store(work, timeout_s=None)
 
     async def delete(self, name: str) -> None:
         """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned or the journal
@@ -101,7 +101,7 @@ class Snapshots:
         """
         published, local = self.published(), self._opened()
         if published is not None:
-            await self._workers.call_store(lambda: published.delete(name))
+            await self._executors.call_store(lambda: published.delete(name))
             return
         newest = self._running().compaction.manifest
         if newest is not None and newest.id == name:
@@ -109,7 +109,7 @@ class Snapshots:
                 f"{name} is what this node starts from: its journal holds only what came after. Take a newer "
                 "snapshot first"
             )
-        await self._workers.call("snapshot", lambda: local.delete(name))
+        await self._executors.call("snapshot", lambda: local.delete(name))
 
     def _opened(self) -> DirectoryStore:
         if self.local is None:
@@ -122,17 +122,17 @@ class Snapshots:
         self, engine: Engine, *, policy: ArchivePolicy, interval_s: float, lease_s: float
     ) -> None:
         """Starts backing up the cluster, if there is a backup store."""
-        if self._shared is None:
+        if self._store is None:
             return
         self.backup = Backup(
-            self._shared,
+            self._store,
             engine.membership.cluster,
             self._opened(),
             node=engine.name,
             policy=policy,
             interval_s=interval_s,
             lease_s=lease_s,
-            run=self._workers.run,
+            run=self._executors.run,
         )
         engine.compaction.archived = self.backup.archived
 
@@ -163,11 +163,11 @@ class Snapshots:
 
     async def close(self) -> bool:
         """Returns False if threads are still blocked on the store. Only process exit ends them."""
-        if self._shared is None:
+        if self._store is None:
             return True
         if self.backup is not None:
             self.backup.stop()
-        if not await self._workers.leave_store():
+        if not await self._executors.leave_store():
             return False
-        await asyncio.to_thread(self._shared.bucket.close)
+        await asyncio.to_thread(self._store.bucket.close)
         return True

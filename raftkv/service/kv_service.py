@@ -25,7 +25,7 @@ from raftkv.service.reads import LINEARIZABLE, Freshness, Reads
 from raftkv.service.scans import read_transaction
 from raftkv.service.stored_values import StoredValues
 from raftkv.service.watches import Watches
-from raftkv.service.writes import NODE_OWNER, GroupDone, Outcome, Writes
+from raftkv.service.writes import GroupDone, Outcome, Writes
 from raftkv.system.futures import callback_for
 from raftkv.values.mover import NO_MARKS, Marks
 from raftkv.values.resolver import Resolver, cold_references, filled, has_cold_value
@@ -207,15 +207,10 @@ class KVService:
             return
 
         def ended(outcome: object) -> None:
-            self._extends_history = False  # after a failure, the next request asks again
+            self._extends_history = False  # after a failure, the next request tries again
 
         self._extends_history = True
-        try:
-            self.write_soon(
-                (MakeHistoryLast(),), ended, timeout_s=OWN_WRITE_S, owner=NODE_OWNER, forward=True
-            )
-        except RaftkvError as error:
-            ended(error)
+        self.writes.write_own(MakeHistoryLast(), ended)
 
     def has_long_value(self, key: Key) -> bool:
         """Whether the value is so large that a read has to wait for its turn."""

@@ -21,7 +21,7 @@ from raftkv.kv.operations.leases import LeasesRenewed
 from raftkv.model import Applied
 from raftkv.service.consensus import Consensus
 from raftkv.service.reads import LINEARIZABLE, Reads
-from raftkv.service.writes import NODE_OWNER, Writes
+from raftkv.service.writes import Writes
 
 RENEWALS_PER_COMMAND: Final = 1_000  # applying them takes 4 ms
 
@@ -82,13 +82,7 @@ class Leases:
     def _submit(self, batch: _Batch) -> None:
         if self._open.get(batch.timeout_s) is batch:
             del self._open[batch.timeout_s]
-        command, done = RenewLeases(tuple(batch.ids)), partial(_finish, batch)
-        try:
-            self._writes.write_soon(
-                (command,), done, timeout_s=batch.timeout_s, owner=NODE_OWNER, forward=True
-            )
-        except RaftkvError as error:
-            done(error)
+        self._writes.write_own(RenewLeases(tuple(batch.ids)), partial(_finish, batch), batch.timeout_s)
 
     async def _renew_in_memory(self, ids: Sequence[int], timeout_s: float) -> list[int]:
         """Renews before the barrier, so that no lease ends during it, and again after it, because only then

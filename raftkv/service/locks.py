@@ -55,7 +55,6 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Applied, Item, Result
 from raftkv.service.coordination import claim_records
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.service.writes import NODE_OWNER
 
 RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
@@ -343,13 +342,7 @@ class _Removal:
         await self._attempted.wait()
 
     def _attempt(self) -> None:
-        timeout_s = max(self._request.timeout_s, RECHECK_S)
-        try:
-            self._service.write_soon(
-                (self._command,), self._ended, timeout_s=timeout_s, owner=NODE_OWNER, forward=True
-            )
-        except RaftkvError as error:
-            self._ended(error)
+        self._service.writes.write_own(self._command, self._ended, max(self._request.timeout_s, RECHECK_S))
 
     def _ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
         # Below level 5 a late removal could hit the claim of a newer request, so there is only one attempt.

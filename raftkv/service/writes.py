@@ -42,6 +42,7 @@ from raftkv.values.resolver import Resolver
 TOGETHER_BYTES_MAX = 1 << 20
 # The owner of a write that a node makes on its own authority. The leader checks no token for it.
 NODE_OWNER = "(node)"
+OWN_WRITE_S = 5.0  # the timeout of a write that no client waits for
 
 log = logging.getLogger("raftkv.service")
 
@@ -156,6 +157,16 @@ class Writes:
             count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
             commands, size_bytes = commands[:count], sizes[count - 1]
         return self._propose(commands, keys_of(commands), done, timeout_s, size_bytes, owner, origin)
+
+    def write_own(self, command: Command, done: Done, timeout_s: float = OWN_WRITE_S) -> None:
+        """Proposes or forwards a command on this node's own authority. `done` also gets a rejection."""
+        size = command.size_bytes
+        try:
+            self.write_soon(
+                (command,), done, timeout_s=timeout_s, size_bytes=size, owner=NODE_OWNER, forward=True
+            )
+        except RaftkvError as error:
+            done(error)
 
     def write_all(
         self,
@@ -284,25 +295,25 @@ class Writes:
     def check_response_size(self, command: Command, size_bytes: int) -> None:
         """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so from
         level 5 on its transactions are bounded only by the memory for writes in flight."""
-        etcds = type(command) is RangeTransaction and self._consensus.machine.level
-        most = self.etcd_response_bytes_max if etcds else self._response_bytes_max
-        if size_bytes > most:
-            raise response_too_large(most)
+        is_from_etcd = type(command) is RangeTransaction and self._consensus.machine.level
+        limit = self.etcd_response_bytes_max if is_from_etcd else self._response_bytes_max
+        if size_bytes > limit:
+            raise response_too_large(limit)
 
     def _responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
         size is computed before anything is built. Raises BadRequest or Overloaded."""
-        most, total = self._response_bytes_max, 0
+        limit, total = self._response_bytes_max, 0
         for number, command in enumerate(commands):
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
             size = command.response_bytes(Incoming(self._consensus.machine))
-            if size > most and not number:
+            if size > limit and not number:
                 self.check_response_size(command, size)
                 total = size
                 commands = commands[:1]
                 break
-            if total + size > most:
+            if total + size > limit:
                 return number, total
             total += size
         if total and self.response_bytes_in_flight + total > self._bytes_in_flight_max and self.in_flight:
@@ -313,8 +324,7 @@ class Writes:
         return len(commands), total
 
     def _admit(self, commands: Sequence[Command], size_bytes: int, owner: str, *, keyed: bool) -> int:
-        """How many of the first commands there is capacity for. Raises Draining, Overloaded or NoRoom if
-        there is none."""
+        """Returns how many leading commands fit. Raises Draining, Overloaded or NoRoom if none does."""
         if self.draining:
             raise _draining()
         if type(commands[0]) is RenewLeases:  # a lease that is renewed in time must survive an overload
@@ -367,8 +377,7 @@ def _marked(commands: Sequence[Command], origin: Origin) -> Sequence[Command]:
 
 
 def not_leading(leadership: Leadership, name: str, explain: Callable[[], str]) -> NoLeader | NotLeader:
-    """Returns the error for a write on the non-leader `name`. `explain` explains a missing leader, or is
-    ""."""
+    """Returns the error for a write on the non-leader `name`. `explain` may say why there is no leader."""
     leader, url = leadership.leader, leadership.leader_url
     if leader is None or url is None or leader == name:
         reason = explain() or "no leader is known to this node"

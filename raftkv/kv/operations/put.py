@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from raftkv.errors import BadRequest
 from raftkv.kv import record
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.leases import LeaseRefused, refusal
 from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, size_of
 from raftkv.kv.operations.parameter import LEASE, PREV, TTL, VALUE, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class Written(Result, frozen=True, gc=False, tag="w"):
