@@ -23,7 +23,7 @@ from tests.unit.snapshot_samples import CLUSTER
 MINUTE_MS = 60_000
 
 
-def make_snapshot(minute: int, **more: object) -> Upload:
+def make_snapshot(minute: int, **fields: object) -> Upload:
     """Returns a snapshot at log entry 10 * minute + 1."""
     name = snapshot_id(index=10 * minute + 1, term=1, revision=minute, time_ms=0, cluster=CLUSTER)
     return Upload(
@@ -36,7 +36,7 @@ def make_snapshot(minute: int, **more: object) -> Upload:
         manifest_sha256="",
         log_time_ms=minute * MINUTE_MS,
         state="whole",
-        **more,  # type: ignore[arg-type]
+        **fields,  # type: ignore[arg-type]
     )
 
 

@@ -174,7 +174,7 @@ def test_a_burst_is_sent_before_the_interval_ends_but_not_during_a_backoff(node:
     for _ in range(5):
         node.write(3)
         node.advance(urgent_index=node.applied)
-        assert node.sent() == node.own()
+        assert node.sent() == node.journal_entries()
     node.bucket.unavailable = True
     for _ in range(5):
         node.write(3)
