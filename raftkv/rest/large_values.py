@@ -52,11 +52,9 @@ async def accepts_uploads(request: Request) -> bool:
     A member without the flag learns the mode from the log. It catches up before it rejects a value as too
     large, because clients don't retry after that error."""
     service, body, limit = request.service, request.body, request.limits.value_bytes_max
-    if service.values is None:
-        return False
-    if service.values.enabled:
-        return True
-    if service.machine.objects.mode != "on":
+    if service.values is not None and service.machine.objects.mode != "on":
+        if service.values.enabled:
+            return True
         if body.length is None:
             request.check_writable(keyed="Idempotency-Key" in request.headers)
         if await body.exceeds(limit) if body.length is None else body.length > limit:
@@ -114,9 +112,10 @@ async def _commit(
 def _store(request: Request) -> ValueStore:
     """Raises unless the cluster keeps values in the store."""
     values, objects = request.service.values, request.service.machine.objects
-    assert values is not None
     if objects.mode != "on" and objects.is_configured:
         raise value_too_large(request.limits, request.body.length)
+    if values is None:
+        raise NotReady("large values go to the store, but this node was started without --snapshots")
     if objects.mode != "on" or not values.ready:
         raise NotReady("values are not in the store yet: all members must be upgraded and reach the store")
     return values

@@ -157,7 +157,7 @@ def test_a_salvaged_cluster_gets_its_own_values(tmp_path: Path) -> None:
         check_values(client)
 
 
-def test_a_cluster_continues_on_its_mirror_and_rejects_an_empty_store(tmp_path: Path) -> None:
+def test_a_cluster_rejects_an_empty_store_continues_on_its_mirror_and_leaves_it(tmp_path: Path) -> None:
     store, mirror, port = tmp_path / "store", tmp_path / "mirror", find_base_port(1)
     nodes = tmp_path / "nodes"
     with running(nodes, store.as_uri(), "--mirror", mirror.as_uri(), base_port=port) as (_, client):
@@ -169,7 +169,15 @@ def test_a_cluster_continues_on_its_mirror_and_rejects_an_empty_store(tmp_path: 
         alarm = wait_until(lambda: alarms(client).get("archive_failing"), "no alarm")
         assert "does not have this cluster's values" in alarm
     assert not (tmp_path / "typo").exists()
-    with running(nodes, mirror.as_uri(), base_port=port) as (_, client):
+    with running(nodes, mirror.as_uri(), base_port=port) as (cluster, client):
         client.put("large", io.BytesIO(LARGE))
         check_values(client)
         assert client.create_snapshot()["id"] != newest
+
+        client.delete("large")
+        client.delete_prefix("cold/0")
+        command("cluster", "values", "off", "--endpoints", cluster.api_url("n1"))
+        wait_until(lambda: client.values_in_store()["mode"] == "off", "the values stay in the store")
+        for part in (mirror / "objects").glob("values.*"):
+            part.unlink()
+        assert [item.value for item in client.list("cold/")] == list(COLD.values())[10:]

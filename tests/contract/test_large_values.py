@@ -200,6 +200,12 @@ async def test_a_member_without_the_flag_catches_up_before_it_rejects_a_large_va
     assert (await node.http("GET", "/v1/kv/a")).body == LARGE
 
 
+async def test_a_member_without_the_store_lets_the_client_try_another_one(node):
+    node.service.values = None
+    reply = await node.http.raw(put_headers("/v1/kv/a"))
+    assert (reply.status, reply.json["retryable"], "--snapshots" in reply.json["detail"]) == (503, True, True)
+
+
 async def test_the_condition_is_checked_again_at_the_commit(node):
     async with node.http.connect() as connection:
         connection.send(put_headers("/v1/kv/a", headers=[("If-None-Match", "*")]))
