@@ -443,7 +443,7 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
     snapshot = source.publish(8).id
 
     def fail(*_: object) -> None:
-        raise StoreUnavailable("it is away", reason="timed_out")
+        raise StoreUnavailable("the store is unavailable", reason="timed_out")
 
     def remove(name: str = CLUSTER) -> tuple[int, str]:
         result = run("backup", "remove-cluster", name, "--from", bucket.url)
@@ -462,7 +462,7 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
 
     with monkeypatch.context() as patch:
         patch.setattr(DirectoryBucket, "names", lambda *_: [])
-        patch.setattr(BackupStore, "_list", fail)
+        patch.setattr(BackupStore, "_change_clusters", fail)
         assert remove()[0] == 5
     assert source.store.clusters() == [CLUSTER, other]
     assert remove() == (0, "")
