@@ -32,7 +32,6 @@ from raftkv.values.resolver import Resolver, cold_references, filled, has_cold_v
 from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
-OWN_WRITE_S = 5.0  # the timeout of a write that no client waits for
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, TypeVar
 
 from raftkv.errors import NoLeader, NotLeader, Overloaded, RaftkvError, ReservationEnded
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import AbandonObject, ExtendReservation, ObjectReserved, ReserveObject
-from raftkv.service.kv_service import OWN_WRITE_S, KVService
+from raftkv.service.kv_service import KVService
 from raftkv.service.writes import NODE_OWNER
 
 T = TypeVar("T")
@@ -66,10 +66,7 @@ async def reserve(service: KVService, size: int, *, timeout_s: float) -> AsyncIt
         entry = service.machine.objects.get(reservation.object)
         if entry is None or not entry.first_index:
             abandon = AbandonObject(reservation.object, reservation.size)
-            with suppress(RaftkvError):  # The reservation then expires by itself.
-                service.write_soon(
-                    (abandon,), lambda _: None, timeout_s=OWN_WRITE_S, owner=NODE_OWNER, forward=True
-                )
+            service.writes.write_own(abandon, lambda _: None)  # If this fails, the reservation expires.
 
 
 async def across_elections(attempt: Callable[[float], Awaitable[T]], timeout_s: float) -> T:

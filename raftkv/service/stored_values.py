@@ -20,7 +20,7 @@ from raftkv.kv.operations.values import SetMarks, SetValueMode
 from raftkv.model import Applied, Result
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
-from raftkv.service.writes import NODE_OWNER, Writes
+from raftkv.service.writes import Writes
 from raftkv.system.futures import callback_for
 from raftkv.values.garbage import Collector, Holds
 from raftkv.values.mover import Marks, Mover
@@ -64,13 +64,7 @@ class StoredValues:
         def ended(outcome: Sequence[Applied] | RaftkvError) -> None:
             callback_for(future)(outcome if isinstance(outcome, RaftkvError) else outcome[0].result)
 
-        size_bytes = command.size_bytes
-        try:
-            self._writes.write_soon(
-                (command,), ended, timeout_s=timeout_s, size_bytes=size_bytes, owner=NODE_OWNER, forward=True
-            )
-        except RaftkvError as error:
-            ended(error)
+        self._writes.write_own(command, ended, timeout_s)
         return future
 
     # --- the mode ----------------------------------------------------------------------------------

@@ -10,15 +10,17 @@ stores it once for both. If the two differed, a node that loads the snapshot wou
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 import msgspec
 from msgspec.structs import replace
 
 from raftkv.kv import operations, record
+from raftkv.kv.machine import Machine
 from raftkv.kv.objects import Mode, StoredObject
 from raftkv.kv.operations.leases import LeaseRefused, refusal
 from raftkv.kv.operations.operation import (
+    ClusterOperation,
     Condition,
     Idempotency,
     Incoming,
@@ -32,9 +34,6 @@ from raftkv.kv.operations.put import LeasedPut, Put, Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result, Unsigned
-
-if TYPE_CHECKING:
-    from raftkv.kv.machine import Machine
 
 
 class ObjectReserved(Result, frozen=True, gc=False, tag="V+"):
@@ -57,13 +56,10 @@ class ReservationLost(Refused, frozen=True, gc=False, tag="Vx"):
     final: ClassVar[bool] = False
 
 
-class ValueCommand(Operation, frozen=True):
+class ValueCommand(ClusterOperation, frozen=True):
     """A command that a node proposes on its own authority."""
 
     since: ClassVar[int] = 5
-
-    def permit(self, caller: Rights) -> None:
-        caller.check_cluster()
 
 
 class SetValueMode(ValueCommand, frozen=True, tag="Vm"):
@@ -213,7 +209,7 @@ class SetMarks(ValueCommand, frozen=True, tag="Vk"):
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value that `key` got at `revision`, and its place in a pack."""
+    """The value that `key` got at `revision`, and its position in a pack."""
 
     key: Key
     revision: int
@@ -371,12 +367,10 @@ class RetireObjects(ValueCommand, frozen=True, tag="Vd"):
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         count, now_ms = 0, machine.log_time_ms
-        for reservation in filter(None, map(machine.objects.get, self.objects)):
-            if reservation.is_unused(machine.open_history.floor, now_ms):
-                index = machine.applied_index if reservation.state == "live" else 0
-                machine.objects.set(
-                    replace(reservation, state="retired", retired_index=index, time_ms=now_ms)
-                )
+        for stored in filter(None, map(machine.objects.get, self.objects)):
+            if stored.is_unused(machine.open_history.floor, now_ms):
+                index = machine.applied_index if stored.state == "live" else 0
+                machine.objects.set(replace(stored, state="retired", retired_index=index, time_ms=now_ms))
                 count += 1
         return ObjectsChanged(count)
 
@@ -392,9 +386,9 @@ class CondemnObjects(ValueCommand, frozen=True, tag="Vc"):
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         count, now_ms = 0, machine.log_time_ms
         held = machine.objects.held_index(now_ms)
-        for reservation in filter(None, map(machine.objects.get, self.objects)):
-            if reservation.is_garbage(now_ms - self.grace_ms, held):
-                machine.objects.set(replace(reservation, state="condemned"))
+        for stored in filter(None, map(machine.objects.get, self.objects)):
+            if stored.is_garbage(now_ms - self.grace_ms, held):
+                machine.objects.set(replace(stored, state="condemned"))
                 count += 1
         return ObjectsChanged(count)
 
@@ -409,13 +403,9 @@ class ForgetObjects(ValueCommand, frozen=True, tag="Vf"):
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         count = 0
         for number, time_ms in self.objects:
-            reservation = machine.objects.get(number)
-            if (
-                reservation is not None
-                and reservation.state == "condemned"
-                and reservation.time_ms == time_ms
-            ):
-                machine.objects.forget(reservation)
+            stored = machine.objects.get(number)
+            if stored is not None and stored.state == "condemned" and stored.time_ms == time_ms:
+                machine.objects.forget(stored)
                 count += 1
         return ObjectsChanged(count)
 
