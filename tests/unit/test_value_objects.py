@@ -17,7 +17,7 @@ from tests.sim.bucket import MemoryBucket
 
 CLUSTER = "c" * 32
 DATA = MAGIC + random.Random(1).randbytes(PART_BYTES + 2 * BLOCK_BYTES)
-BORDERS = [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, PART_BYTES - 1, PART_BYTES, len(DATA) - 1]
+BOUNDARIES = [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, PART_BYTES - 1, PART_BYTES, len(DATA) - 1]
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def digest(data):
 
 
 def test_every_range_reads_back_across_block_and_part_boundaries(objects):
-    for offset in BORDERS:
+    for offset in BOUNDARIES:
         for length in (0, 1, 2, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 2, 3 * BLOCK_BYTES):
             expected = DATA[offset : offset + length]
             assert objects.read(7, offset, len(expected)) == expected
@@ -83,16 +83,16 @@ def value_store(raw, run):
     return ValueStore(store, run, lambda: membership)
 
 
-def run_at_once(thread, job, done):
+def run_inline(thread, job, callback):
     try:
         result = job()
     except (ValueLost, StoreUnavailable) as error:
         result = error
-    asyncio.get_running_loop().call_soon(done, result)
+    asyncio.get_running_loop().call_soon(callback, result)
 
 
 async def test_a_store_that_is_not_mounted_is_unavailable_and_has_lost_nothing(raw):
-    values = value_store(raw, run_at_once)
+    values = value_store(raw, run_inline)
     with pytest.raises(ValueLost):
         await values.reads.submit(lambda objects: objects.read(7, 0, 1))
     raw.remove(raw.names(""))
@@ -102,7 +102,7 @@ async def test_a_store_that_is_not_mounted_is_unavailable_and_has_lost_nothing(r
 
 async def test_a_hung_store_takes_a_bounded_number_of_threads_and_expired_jobs_never_start(raw):
     started = []
-    values = value_store(raw, lambda thread, job, done: started.append(done))
+    values = value_store(raw, lambda thread, job, callback: started.append(callback))
     jobs = [values.reads.submit(lambda objects: None, timeout_s=0) for _ in range(3 * READ_THREADS)]
     errors = await asyncio.gather(*jobs, return_exceptions=True)
     assert {error.reason for error in errors} == {"timed_out"}
