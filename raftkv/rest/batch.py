@@ -50,6 +50,7 @@ OUTPUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
 PART_LINES_MAX = 256
 PART_BYTES_MAX = 256 << 10
 PIECE_BYTES_MIN = 4 << 10  # smaller pieces of an unfinished line are joined, since each has an overhead
+OVERHEAD_DIVISOR = 16  # An unfinished line was measured to take up to 3% more memory than its bytes.
 
 NO_WRITES = (Get, type(None))
 
@@ -169,7 +170,7 @@ class Batch:
         if self._response_ended:  # the request is over, so these bytes would never be released
             return
         unfinished = min(self._unfinished, self._request.limits.batch_line_bytes_max)
-        self._request.body.keep(self._bytes + unfinished)
+        self._request.body.keep(self._bytes + unfinished + unfinished // OVERHEAD_DIVISOR)
 
     async def _take_all(self, lines: Sequence[bytes | TooLongLine]) -> None:
         for group in cut(lines, min(self._lines_max, PART_LINES_MAX)):

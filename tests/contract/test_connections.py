@@ -816,6 +816,12 @@ async def test_a_running_request_does_not_retain_the_input_buffer(node: Node) ->
         assert not any(isinstance(match.string, bytes) and b"f" * 1000 in match.string for match in matches)
 
 
+async def test_an_unfinished_batch_line_is_charged_with_its_overhead(node: Node) -> None:
+    async with node.http.connect() as connection:
+        connection.send(request("POST", "/v1/batch", [], b"x" * 2_000_001)[:-1])
+        await until(lambda: node.api.memory.taken >= 2_100_000)
+
+
 async def test_an_abandoned_batch_leaks_no_memory(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its other writes still complete, but nothing would release their bytes afterwards."""
     proposed: list[tuple[Sequence[Command], Done]] = []
