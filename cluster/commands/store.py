@@ -25,7 +25,7 @@ from raftkv.backup.moments import NotRestorable
 from raftkv.backup.recovery import LATEST, Target, choose_cluster
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.config.load import read_backup_keys
+from raftkv.config.secrets import read_backup_keys
 from raftkv.encryption import DiskKeys
 from raftkv.errors import (
     BadRequest,

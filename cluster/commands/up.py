@@ -184,7 +184,7 @@ def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path |
     from cluster.backups.values import Destination
     from cluster.commands.store import exit_on_refusal
     from raftkv.backup.recovery import Target
-    from raftkv.config.load import read_backup_keys
+    from raftkv.config.secrets import read_backup_keys
     from raftkv.encryption import DiskKeys
 
     directories = {name: cluster.node_dir(name) for name in cluster.names}

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final
 
 WAITING_MAX: Final = 10_000  # queued lines; if auditing is required, further requests are rejected
-LOST_FROM: Final = 2 * WAITING_MAX  # further lines are dropped; requests that were admitted already fit
-TOGETHER: Final = 1_000  # lines in one write
-TOGETHER_S: Final = 0.02
+QUEUED_MAX: Final = 2 * WAITING_MAX  # further lines are dropped; requests that were admitted already fit
+BATCH_LINES_MAX: Final = 1_000  # lines in one write
+BATCH_S: Final = 0.02
 RETRY_S: Final = 1.0
 
 log = logging.getLogger("raftkv.server")
@@ -50,7 +50,7 @@ class AuditFile(logging.Handler):
         self.add(self.format(record))
 
     def add(self, line: str) -> None:
-        if len(self._waiting) >= LOST_FROM:
+        if len(self._waiting) >= QUEUED_MAX:
             self._lost += 1
             return
         self._waiting.append(line)
@@ -73,7 +73,7 @@ class AuditFile(logging.Handler):
         while True:
             self._wake.wait(RETRY_S if self.failure or self._text else None)
             self._wake.clear()
-            self._stopping.wait(TOGETHER_S)  # batch many lines into one system call
+            self._stopping.wait(BATCH_S)  # batch many lines into one system call
             try:
                 self._write_all()
             except OSError as error:
@@ -87,7 +87,7 @@ class AuditFile(logging.Handler):
         self._file = _current(self._file, self.path)
         while self._text or self._waiting:
             if not self._text:
-                lines = self._waiting[:TOGETHER]
+                lines = self._waiting[:BATCH_LINES_MAX]
                 self._text = "\n".join([*lines, ""]).encode()
                 del self._waiting[: len(lines)]  # others only append
             written = os.write(self._file, self._text)

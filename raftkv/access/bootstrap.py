@@ -17,8 +17,8 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from raftkv.access.audit import Audit
-from raftkv.access.guard import Hasher
-from raftkv.access.secret import COST, split
+from raftkv.access.hasher import Hasher
+from raftkv.access.secret import COST, SALT_BYTES, split
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
@@ -65,6 +65,6 @@ async def make_first_token(
 
 
 async def first_token(name: str, secret: bytes, hasher: Hasher) -> Token:
-    salt, now_ms = secrets.token_bytes(16), int(time.time() * 1000)
+    salt, now_ms = secrets.token_bytes(SALT_BYTES), int(time.time() * 1000)
     token = Token(name, NAME, (Grant("admin", b""),), salt, b"", COST, now_ms)
     return msgspec.structs.replace(token, hash=await hasher.hash(secret, token))

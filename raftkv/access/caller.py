@@ -88,7 +88,7 @@ class Caller:
             if self.bucket is None:
                 self.bucket = maker.bucket
             else:
-                self.bucket.above = maker.bucket
+                self.bucket.parent = maker.bucket
 
     @property
     def who(self) -> str:
@@ -109,7 +109,7 @@ class Caller:
     def check_key(self, role: KeyRole, key: bytes) -> None:
         """Raises Forbidden."""
         if not self.may(role, key):
-            self._refuse(role, f"the key or prefix {_quoted(key)}")
+            self._deny(role, f"the key or prefix {_quoted(key)}")
 
     def may(self, role: KeyRole, key: bytes) -> bool:
         return key.startswith(self.reads if role == "read" else self.writes) or self.ranges.covers(
@@ -123,13 +123,13 @@ class Caller:
     def check_range(self, role: KeyRole, prefix: bytes) -> None:
         """Raises Forbidden unless every key with this prefix is permitted."""
         if not self.may_all(role, prefix):
-            self._refuse(role, f"the key or prefix {_quoted(prefix)}")
+            self._deny(role, f"the key or prefix {_quoted(prefix)}")
 
     def check_between(self, role: KeyRole, start: bytes, end: bytes | None) -> None:
         """Raises Forbidden unless every key with `start <= key < end` is permitted."""
         prefix = beginning(start, end)
         if not (self._has_prefix(role, prefix) or self.ranges.covers(role, start, end)):
-            self._refuse(role, f"the key or prefix {_quoted(prefix)}")
+            self._deny(role, f"the key or prefix {_quoted(prefix)}")
 
     def _has_prefix(self, role: KeyRole, prefix: bytes) -> bool:
         return prefix.startswith(self.reads if role == "read" else self.writes)
@@ -137,7 +137,7 @@ class Caller:
     def check_writes(self) -> None:
         """Raises Forbidden if the token can't write any key."""
         if not (self.writes or self.ranges.spans["write"]):
-            self._refuse("write", "any key")
+            self._deny("write", "any key")
 
     # --- beyond keys -------------------------------------------------------------------------------
 
@@ -161,24 +161,24 @@ class Caller:
                 "prefix ''"
             )
 
-    def rules(self, token: Token) -> bool:
+    def administers(self, token: Token) -> bool:
         """Whether this caller's admin grants cover everything that `token` permits. Roles without a prefix
         need an administrator of every key, since they can change."""
         if isinstance(token, User):
             return b"" in self.admins
-        return bool(self.admins) and all(map(self.gives, token.grants))
+        return bool(self.admins) and all(map(self.may_grant, token.grants))
 
-    def gives(self, grant: Grant) -> bool:
+    def may_grant(self, grant: Grant) -> bool:
         """Whether this caller's admin grants cover it."""
         return grant.prefix.startswith(self.admins)
 
     def check_token(self, token: Token) -> None:
         """Checks that this caller may create or revoke `token`. Raises Forbidden."""
         self.check_admin()
-        if not self.rules(token):
-            self._refuse("admin", "what that token may do")
+        if not self.administers(token):
+            self._deny("admin", "what that token may do")
 
-    def _refuse(self, role: str, what: str) -> NoReturn:
+    def _deny(self, role: str, what: str) -> NoReturn:
         prefixes = {"read": self.reads, "write": self.writes, "admin": self.admins}[role]
         has = " and ".join(map(_quoted, prefixes)) or "nothing"
         if self.ranges.permissions:
@@ -188,21 +188,21 @@ class Caller:
 
 class Bucket:
     """A token bucket for `rate` operations a second, with a burst of one second. Operations also count
-    against the bucket `above`."""
+    against the bucket `parent`."""
 
-    __slots__ = ("_at", "_level", "_most", "_rate", "above")
+    __slots__ = ("_capacity", "_level", "_rate", "_refilled_at", "parent")
 
     def __init__(self, rate: int) -> None:
-        self.above: Bucket | None = None
+        self.parent: Bucket | None = None
         self._rate = rate
-        self._most = self._level = float(max(rate, 1))
-        self._at = -math.inf
+        self._capacity = self._level = float(max(rate, 1))
+        self._refilled_at = -math.inf
 
     def take(self, now: float) -> None:
         """Counts one operation at `now`, in seconds of a monotonic clock. Raises RateLimited."""
-        if now > self._at:
-            self._level = min(self._most, self._level + (now - self._at) * self._rate)
-            self._at = now
+        if now > self._refilled_at:
+            self._level = min(self._capacity, self._level + (now - self._refilled_at) * self._rate)
+            self._refilled_at = now
         if self._level < 1.0:
             wait_s = (1.0 - self._level) / self._rate
             raise RateLimited(
@@ -210,8 +210,8 @@ class Bucket:
                 f"{wait_s:.3f} s",
                 retry_after_s=max(1, math.ceil(wait_s)),
             )
-        if self.above is not None:
-            self.above.take(now)
+        if self.parent is not None:
+            self.parent.take(now)
         self._level -= 1.0
 
 
@@ -226,7 +226,7 @@ def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None
     for entry in token.grants:
         role = None if entry.role in BUILT_IN else roles.get(entry.role)
         grants += (entry,) if role is None else role.grants
-    return tuple(entry for entry in grants if maker is None or maker.gives(entry))
+    return tuple(entry for entry in grants if maker is None or maker.may_grant(entry))
 
 
 def permitted_ranges(

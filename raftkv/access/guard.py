@@ -4,14 +4,13 @@
                          no: does a token with this id exist? (a read barrier if this node may be behind)
                              scrypt, in an executor thread -> cached as valid or invalid
 
-- The event loop never runs scrypt. `caller` uses the cache or raises `Unverified`; then `settle` does the
+- The event loop never runs scrypt. `caller` uses the cache or raises `Unverified`; then `verify` does the
   work.
 - The cache is bounded, and holds only hashes under a per-process key. An entry is dropped when the token's
   record changes, so a node rejects a revoked token as soon as it has applied the revocation. A linearizable
   read checks again after its wait (`recheck_token`).
-- Ids are not secret. Unknown ids are rejected without scrypt. Known ids with wrong secrets wait for one
-  thread, in a bounded queue with a share for each address and id. After each failure, callers that have
-  failed before are throttled, so that guessed secrets cost a node at most a tenth of a core.
+- Ids are not secret. Unknown ids are rejected without scrypt. Known ids wait for `hasher.py`, with a
+  share of its queue for each address and id.
 - Tokens expire by this node's wall clock.
 - A client can also present an identity provider's token (`issuers.py`) or a certificate (`certificates.py`).
   Both are cached in the same way, and get the permissions of the cluster's token for that identity.
@@ -24,151 +23,27 @@ import hashlib
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from typing import Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import msgspec
 
 from raftkv.access.caller import NEVER, Caller, granted, permitted_ranges
 from raftkv.access.certificates import NOTE, Notes
-from raftkv.access.secret import SIGNED, TOKEN, completed, hashed, is_secret_of, split, token_of
-from raftkv.budget import Budget
+from raftkv.access.hasher import Hasher
+from raftkv.access.secret import SIGNED, TOKEN, split
 from raftkv.errors import NotReady, Overloaded, Unauthenticated
 from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTable, User
+
+if TYPE_CHECKING:  # Importing PyJWT is slow, and most nodes have no issuer.
+    from raftkv.access.issuers import Issuers
 
 T = TypeVar("T")
 
 REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can't have this many tokens
-FAILED_MAX = 4_096  # callers that are tracked for presenting a wrong secret
-PENALTY_FACTOR = 9  # the penalty, as a multiple of the time that a wrong secret took
-WAITING_MAX = 64  # tokens that wait for the scrypt thread: about 3 s of work
 
 
 class Unverified(Exception):
-    """The token is not verified yet: call `Guard.settle`, then `Guard.caller` again."""
-
-
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """A verified identity: the `subject` that the `issuer` vouches for until `expires_s`."""
-
-    issuer: str
-    subject: str
-    expires_s: float
-
-
-class Verifier(Protocol):
-    """Implemented by `issuers.Issuers`."""
-
-    async def identify(self, text: str, hasher: Hasher, caller: str) -> Identity: ...
-
-
-class Turn:
-    """A job's entry in the queue for the scrypt thread."""
-
-    is_idle = False
-
-    def __init__(self) -> None:
-        self.started = asyncio.get_running_loop().create_future()
-
-    def evict(self) -> bool:
-        if self.started.done():
-            return False
-        self.started.set_exception(
-            Overloaded(f"{WAITING_MAX} tokens are waiting for verification; try again shortly")
-        )
-        return True
-
-
-class Hasher:
-    """Runs scrypt in one executor thread. Callers share its queue slots (`raftkv/budget.py`), and the one
-    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown."""
-
-    def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix="raftkv-token")
-        self._slots = Budget(WAITING_MAX)
-        self._queue: dict[Turn, str] = {}  # with the caller, the oldest first
-        self._running: Turn | None = None
-        self._failed: dict[str, None] = {}  # callers whose last secret was wrong, the oldest first
-        self._throttle_timer: asyncio.TimerHandle | None = None  # they are throttled until it fires
-
-    async def hash(self, secret: bytes, token: Token, caller: str = "") -> bytes:
-        """Hashes the secret with the token's salt and cost. Raises Overloaded."""
-        return await self.run(lambda: hashed(secret, token.salt, token.cost), caller)
-
-    async def verify(self, secret: bytes, token: Token, caller: str = "") -> bool:
-        """Raises Overloaded."""
-        return await self._attempt(lambda: is_secret_of(secret, token), caller)
-
-    async def sign_in(self, user: User, password: str, caller: str) -> str | None:
-        """Returns the user's token, or None if the password is wrong. Raises Overloaded."""
-        return await self._attempt(lambda: token_of(user, password), caller)
-
-    async def complete(self, user: User, password: str, caller: str) -> User | None:
-        """See `secret.completed`. Raises Overloaded."""
-        return await self._attempt(lambda: completed(user, password), caller)
-
-    async def _attempt(self, job: Callable[[], T], caller: str) -> T:
-        """Runs a check. If it fails, the caller is throttled before the next one."""
-
-        def check() -> tuple[T, float]:
-            began = time.thread_time()
-            return job(), time.thread_time() - began
-
-        def note(checked: tuple[T, float]) -> None:
-            right, elapsed_s = checked
-            self._failed.pop(caller, None)
-            if not right:
-                self._throttle(caller, elapsed_s * PENALTY_FACTOR)
-
-        return (await self.run(check, caller, note))[0]
-
-    def _throttle(self, caller: str, seconds: float) -> None:
-        if len(self._failed) >= FAILED_MAX:
-            del self._failed[next(iter(self._failed))]
-        self._failed[caller] = None
-        if self._throttle_timer is not None:
-            self._throttle_timer.cancel()
-        self._throttle_timer = asyncio.get_running_loop().call_later(seconds, self._end_throttle)
-
-    def _end_throttle(self) -> None:
-        """This must not compare times: uvloop rounds to milliseconds, so its timers can fire early."""
-        self._throttle_timer = None
-        self._next()
-
-    async def run(
-        self, job: Callable[[], T], caller: str, note: Callable[[T], None] = lambda result: None
-    ) -> T:
-        """Runs `job` in the thread. `note` gets the result before the next job starts. Raises Overloaded."""
-        turn = Turn()
-        slot = self._slots.take(caller, turn)
-        if slot is None:
-            raise Overloaded(f"{WAITING_MAX} tokens are already waiting for verification; try again shortly")
-        self._queue[turn] = caller
-        self._next()
-        try:
-            await turn.started
-            result = await asyncio.get_running_loop().run_in_executor(self._executor, job)
-            note(result)
-            return result
-        finally:
-            if self._running is turn:
-                self._running = None
-            del self._queue[turn]
-            slot.release()
-            self._next()
-
-    def _next(self) -> None:
-        waiting = [turn for turn in self._queue if not turn.started.done()]
-        if self._throttle_timer is not None:
-            waiting = [turn for turn in waiting if self._queue[turn] not in self._failed]
-        if waiting and self._running is None:
-            self._running = min(waiting, key=lambda turn: self._slots.held_by(self._queue[turn]))
-            self._running.started.set_result(None)
-
-    def close(self) -> None:
-        self._executor.shutdown(wait=False, cancel_futures=True)
+    """The token is not verified yet: call `Guard.verify`, then `Guard.caller` again."""
 
 
 class Guard:
@@ -182,7 +57,7 @@ class Guard:
         hasher: Hasher,
         refresh: Callable[[], Awaitable[None]],
         *,
-        issuers: Verifier | None = None,
+        issuers: Issuers | None = None,
         notes: Notes | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -201,12 +76,12 @@ class Guard:
         self._users: dict[str, Caller] = {}  # by name
         self._callers: dict[str, Caller] = {}
         self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
-        self._right: dict[bytes, Caller] = {}
-        self._wrong: dict[bytes, Token | None] = {}  # None: no token has this id
-        self._settling: dict[bytes, asyncio.Task[None]] = {}
+        self._valid: dict[bytes, Caller] = {}
+        self._invalid: dict[bytes, Token | None] = {}  # None: no token has this id
+        self._verifying: dict[bytes, asyncio.Task[None]] = {}
         self.epoch: object = object()  # replaced after each change of the tokens
 
-    # --- asking ------------------------------------------------------------------------------------
+    # --- lookups -----------------------------------------------------------------------------------
 
     def current(self) -> object:
         """Returns the epoch, which changes whenever the tokens do."""
@@ -219,10 +94,10 @@ class Guard:
         """Returns the caller for an `Authorization` header. Raises Unauthenticated or Unverified."""
         text = bearer(authorization)
         self.current()
-        mark = self._mark(text)
-        caller = self._right.get(mark)
+        digest = self._digest(text)
+        caller = self._valid.get(digest)
         if caller is None:
-            if mark in self._wrong or (split(text) is None and not self._is_signed(text)):
+            if digest in self._invalid or (split(text) is None and not self._is_signed(text)):
                 raise unknown_token()
             raise Unverified
         self.check_time(caller)
@@ -246,17 +121,17 @@ class Guard:
         self.current()
         caller = self._callers.get(name)
         if caller is not None:
-            self._remember(self._right, self._mark(bearer(authorization)), caller.until(expires_s))
+            self._remember(self._valid, self._digest(bearer(authorization)), caller.until(expires_s))
 
     async def identify(self, authorization: str | None, *, timeout_s: float, address: str = "") -> Caller:
-        """Like `caller`, but waits for `settle`. Also raises NotReady if the leader doesn't respond in
+        """Like `caller`, but waits for `verify`. Also raises NotReady if the leader doesn't respond in
         time."""
         try:
             return self.caller(authorization)
         except Unverified:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self.settle(authorization, address)
+                    await self.verify(authorization, address)
             except TimeoutError:
                 raise NotReady(
                     f"the leader did not confirm within {timeout_s:g} s whether it knows this token; try "
@@ -286,59 +161,59 @@ class Guard:
 
     async def close(self) -> None:
         """Stops all checks that are in progress."""
-        tasks = list(self._settling.values())
+        tasks = list(self._verifying.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     # --- verifying ---------------------------------------------------------------------------------
 
-    async def settle(self, authorization: str | None, address: str) -> None:
+    async def verify(self, authorization: str | None, address: str) -> None:
         """Verifies the token, once for all requests that wait for it. Raises Unauthenticated if it is
         malformed, Overloaded, and the errors of the read barrier for an unknown token."""
         text = bearer(authorization)
-        mark = self._mark(text)
-        task = self._settling.get(mark)
+        digest = self._digest(text)
+        task = self._verifying.get(digest)
         if task is None:
             parts = split(text)
             work = (
-                self._settle_signed(mark, text, address)
+                self._verify_signed(digest, text, address)
                 if parts is None
-                else self._settle(mark, *parts, address)
+                else self._verify_secret(digest, *parts, address)
             )
             task = asyncio.get_running_loop().create_task(work)
-            self._settling[mark] = task
-            task.add_done_callback(lambda task: self._settled(mark, task))
+            self._verifying[digest] = task
+            task.add_done_callback(lambda task: self._on_verified(digest, task))
         await asyncio.shield(task)
 
-    def _settled(self, mark: bytes, task: asyncio.Task[None]) -> None:
-        self._settling.pop(mark, None)
+    def _on_verified(self, digest: bytes, task: asyncio.Task[None]) -> None:
+        self._verifying.pop(digest, None)
         if not task.cancelled():
             task.exception()  # marks the error as seen: the requests that waited got it, or are gone
 
-    async def _settle(self, mark: bytes, name: str, secret: bytes, address: str) -> None:
+    async def _verify_secret(self, digest: bytes, name: str, secret: bytes, address: str) -> None:
         self.current()
         if name not in self._callers:
             await self._refresh()  # if this fails, the token is not cached as invalid
             self.current()
         caller = self._callers.get(name)
         if caller is None:
-            self._remember(self._wrong, mark, None)
+            self._remember(self._invalid, digest, None)
             return
-        right = await self.hasher.verify(secret, caller.token, f"{address} {name}")
+        is_valid = await self.hasher.verify(secret, caller.token, f"{address} {name}")
         self.current()
         if self._callers.get(name) is not caller:
             return
-        if right:
-            self._remember(self._right, mark, caller)
+        if is_valid:
+            self._remember(self._valid, digest, caller)
         else:
-            self._remember(self._wrong, mark, caller.token)
+            self._remember(self._invalid, digest, caller.token)
 
     def _is_signed(self, text: str) -> bool:
-        noted = self._notes is not None and NOTE.fullmatch(text) is not None
-        return noted or (self._issuers is not None and SIGNED.fullmatch(text) is not None)
+        is_note = self._notes is not None and NOTE.fullmatch(text) is not None
+        return is_note or (self._issuers is not None and SIGNED.fullmatch(text) is not None)
 
-    async def _settle_signed(self, mark: bytes, text: str, address: str) -> None:
+    async def _verify_signed(self, digest: bytes, text: str, address: str) -> None:
         """Raises Unauthenticated with the reason, which the holder of such a token may know."""
         certificate = None if self._notes is None else self._notes.read(text)
         if certificate is not None:
@@ -359,13 +234,13 @@ class Guard:
                 f"this cluster has no token for {description}: `raftkv token create` creates one",
                 presented=True,
             )
-        self._remember(self._right, mark, caller.until(expires_s))
+        self._remember(self._valid, digest, caller.until(expires_s))
 
     def _forget_certificates(self) -> None:
         """Forces clients with certificates to authenticate again, even in the middle of a watch."""
         ids = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
         ids |= {caller.id for caller in self._users.values()}
-        self._right = {mark: caller for mark, caller in self._right.items() if caller.id not in ids}
+        self._valid = {digest: caller for digest, caller in self._valid.items() if caller.id not in ids}
         self._callers = {name: caller for name, caller in self._callers.items() if name not in ids}
         self._version = -1
 
@@ -376,12 +251,12 @@ class Guard:
         user = self._users.get(names[0][1]) if names and names[0][0] == CERTIFICATE else None
         return next((self._identities[name] for name in names if name in self._identities), user)
 
-    def _remember(self, where: dict[bytes, T], mark: bytes, what: T) -> None:
-        if len(where) >= REMEMBERED_MAX:
-            del where[next(iter(where))]
-        where[mark] = what
+    def _remember(self, cache: dict[bytes, T], digest: bytes, entry: T) -> None:
+        if len(cache) >= REMEMBERED_MAX:
+            del cache[next(iter(cache))]
+        cache[digest] = entry
 
-    def _mark(self, text: str) -> bytes:
+    def _digest(self, text: str) -> bytes:
         """Returns a keyed hash, so that the timing of a lookup reveals nothing about the token."""
         return hashlib.blake2b(text.encode(), key=self._key, digest_size=16).digest()
 
@@ -405,7 +280,7 @@ class Guard:
                 old = before.get(token.id)
                 grants = granted(token, roles, maker)
                 ranges = permitted_ranges(token, roles, grants, maker)
-                if old is not None and _continues(old, token, grants, maker) and old.ranges.widen(ranges):
+                if old is not None and _is_unchanged(old, token, grants, maker) and old.ranges.widen(ranges):
                     caller, old.token = old, token
                 else:
                     caller = Caller(token, maker, grants, ranges)
@@ -420,19 +295,19 @@ class Guard:
         self._users = {
             caller.token.name: caller for caller in self._callers.values() if isinstance(caller.token, User)
         }
-        self._right = {
-            mark: caller if now in (caller, caller.origin) else now.until(caller.expires_s)
-            for mark, caller in self._right.items()
+        self._valid = {
+            digest: caller if now in (caller, caller.origin) else now.until(caller.expires_s)
+            for digest, caller in self._valid.items()
             if (now := self._callers.get(caller.id)) is not None and now.token == caller.token
         }
-        self._wrong = {
-            mark: token
-            for mark, token in self._wrong.items()
+        self._invalid = {
+            digest: token
+            for digest, token in self._invalid.items()
             if token is not None and (now := self._callers.get(token.id)) is not None and now.token == token
         }
 
 
-def _continues(old: Caller, token: Token, grants: tuple[Grant, ...], maker: Caller | None) -> bool:
+def _is_unchanged(old: Caller, token: Token, grants: tuple[Grant, ...], maker: Caller | None) -> bool:
     """Whether nothing has changed but key ranges, or the names of a user's roles."""
     before = old.token
     if isinstance(before, User) and isinstance(token, User):

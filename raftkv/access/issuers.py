@@ -23,6 +23,7 @@ import ssl
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
@@ -30,7 +31,7 @@ from urllib.request import HTTPRedirectHandler, HTTPSHandler, Request, build_ope
 
 import jwt
 
-from raftkv.access.guard import Hasher, Identity
+from raftkv.access.hasher import Hasher
 from raftkv.errors import ConfigError, NotReady, Unauthenticated
 from raftkv.net.tls.contexts import client_context, load_ca
 from raftkv.system.text_files import read_text, strip_comments, strip_json_comments
@@ -50,7 +51,7 @@ READ_SECONDS_MAX: Final = 3.0
 DOCUMENTS: Final = 2  # the discovery document and the keys
 READ_BYTES_MAX: Final = 1 << 20
 ACCEPT: Final = "application/json, application/jwk-set+json"  # Kubernetes serves only the latter
-READING_FAILS: Final = (
+FETCH_ERRORS: Final = (
     OSError,
     HTTPException,
     ValueError,
@@ -60,6 +61,15 @@ READING_FAILS: Final = (
     jwt.PyJWTError,
 )
 DISCOVERY: Final = "/.well-known/openid-configuration"  # OpenID Connect Discovery 1.0, section 4
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """A verified identity: the `subject` that the `issuer` vouches for until `expires_s`."""
+
+    issuer: str
+    subject: str
+    expires_s: float
 
 
 class Issuers:
@@ -148,13 +158,13 @@ class Keys:
         self._monotonic = monotonic
         self._cached: Sequence[jwt.PyJWK] = ()
         self._cached_at = self._tried_at = float("-inf")
-        self._reading: asyncio.Task[None] | None = None
+        self._fetching: asyncio.Task[None] | None = None
         self._is_unreachable = False  # the last fetch failed, or is taking too long
         self.error = ""
 
     async def refresh(self) -> None:
-        self._reading = self._reading or asyncio.create_task(self._renew())
-        await self._reading
+        self._fetching = self._fetching or asyncio.create_task(self._fetch())
+        await self._fetching
 
     async def get(self, name: str | None) -> Sequence[jwt.PyJWK]:
         """Returns the keys that may have signed a token with this key id, which is optional.
@@ -163,12 +173,12 @@ class Keys:
         """
         now = self._monotonic()
         missing, old = not self._matching(name), now - self._cached_at > KEYS_SECONDS_MAX
-        if (missing or old) and self._reading is None and now - self._tried_at > PAUSE_S:
+        if (missing or old) and self._fetching is None and now - self._tried_at > PAUSE_S:
             self._tried_at = now
-            self._reading = asyncio.create_task(self._renew())
-        if self._reading is not None and (missing or (old and not self._is_unreachable)):
+            self._fetching = asyncio.create_task(self._fetch())
+        if self._fetching is not None and (missing or (old and not self._is_unreachable)):
             timeout_s = READ_SECONDS_MAX * (DOCUMENTS if missing else 1)
-            done, _ = await asyncio.wait({self._reading}, timeout=timeout_s)
+            done, _ = await asyncio.wait({self._fetching}, timeout=timeout_s)
             self._is_unreachable |= not done
         if not self._cached:
             raise NotReady(f"the keys of {self._issuer} can't be read; this node's log says why")
@@ -179,30 +189,28 @@ class Keys:
     def _matching(self, name: str | None) -> list[jwt.PyJWK]:
         return [key for key in self._cached if name is None or key.key_id in (name, None)]
 
-    async def _renew(self) -> None:
+    async def _fetch(self) -> None:
         try:
             self._cached = await asyncio.to_thread(self._load)
             self._cached_at, self._is_unreachable = self._monotonic(), False
             self.error = ""
-        except READING_FAILS as error:
+        except FETCH_ERRORS as error:
             self._is_unreachable = True
             message = f"the keys of --issuer {self._issuer} can't be read: {error}"
             if message != self.error:
                 log.warning('issuer_keys_failed issuer=%s reason="%s"', self._issuer, error)
             self.error = message
         finally:
-            self._reading = None
+            self._fetching = None
 
     def _load(self) -> Sequence[jwt.PyJWK]:
         location = self._location
         if not location:
             discovery = self._issuer.rstrip("/") + DISCOVERY
-            described = self._read(discovery)
-            if described["issuer"] != self._issuer:
-                raise ValueError(
-                    f"{discovery} names the issuer {described['issuer']!r}; use that as --issuer"
-                )
-            location = str(described["jwks_uri"])
+            metadata = self._read(discovery)
+            if metadata["issuer"] != self._issuer:
+                raise ValueError(f"{discovery} names the issuer {metadata['issuer']!r}; use that as --issuer")
+            location = str(metadata["jwks_uri"])
             if not location.startswith("https://"):  # in particular, no local file
                 raise ValueError(f"{discovery} has no https URL of the keys")
         listed = [variant for key in self._read(location)["keys"] for variant in _with_each_algorithm(key)]

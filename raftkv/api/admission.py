@@ -1,10 +1,10 @@
 """Authenticates and authorizes each request: first its route, then each operation in it.
 
-    site        checks the Origin and Host headers                            403, 421
-    identify    checks the token, before any other work on the request        401, 429
-    admit       checks the route's `access`, before the body is read          403
-    operation   checks a transaction, a line of a batch, or any write         403
-    still       rechecks the token after a wait, in case it was revoked       401
+    site            checks the Origin and Host headers                            403, 421
+    identify        checks the token, before any other work on the request        401, 429
+    admit           checks the route's `access`, before the body is read          403
+    operation       checks a transaction, a line of a batch, or any write         403
+    recheck_token   checks the token again after a wait, in case it was revoked   401
 
 `access/caller.py` defines the required permissions. A route without an `access` is denied. Every request
 passes through here, and no other part of the server makes these decisions. With `--auth off`, all requests
@@ -14,7 +14,7 @@ are allowed until etcd's `auth enable`, and administrative actions are still aud
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import Any, assert_never
 
 from raftkv.access.audit import NOBODY, Audit, Touched
 from raftkv.access.caller import ANYONE, Caller
@@ -27,9 +27,7 @@ from raftkv.kv.operations.operation import KeyRole, Rights
 from raftkv.service.coordination import lock_prefix
 from raftkv.service.kv_service import KVService
 from raftkv.wire.origins import AllowedSites
-
-if TYPE_CHECKING:
-    from raftkv.wire.request_head import Head
+from raftkv.wire.request_head import Head
 
 DENIALS = (Unauthenticated, Forbidden, RateLimited)
 

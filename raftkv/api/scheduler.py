@@ -25,6 +25,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftkv.system.futures import wake
+
 ROUND_S: Final = 0.005
 LONG_S: Final = 0.002  # shorter requests cause no throttling
 THROTTLE_FACTOR: Final = 3
@@ -65,7 +67,7 @@ class Scheduler:
         continues a response that has begun, ahead of the caller's other requests."""
         while delay_s := self._throttle_s(caller):
             resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._later(delay_s, partial(_end, resumed))
+            self._later(delay_s, partial(wake, resumed))
             await resumed
         if caller in self._waiting or self._is_full():
             await self._wait(caller, continuation)
@@ -152,8 +154,3 @@ class Scheduler:
             if not turn.done():
                 turn.set_result(None)
                 return
-
-
-def _end(wait: asyncio.Future[None]) -> None:
-    if not wait.done():
-        wait.set_result(None)

@@ -13,16 +13,14 @@ from __future__ import annotations
 
 import difflib
 import os
-import re
 import socket
 import tomllib
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from raftkv.access.secret import FORM, split
 from raftkv.config.deprecated import DEPRECATED, deprecation_warnings, snapshot_retention
 from raftkv.config.kinds import format_size
 from raftkv.config.limits import (
@@ -33,17 +31,17 @@ from raftkv.config.limits import (
     within_memory,
     without_workers,
 )
-from raftkv.config.secret_file import HOW_TO_GENERATE, SECRET_BYTES_MIN, legacy_secret, parse_secrets
+from raftkv.config.secret_file import legacy_secret, parse_secrets
+from raftkv.config.secrets import read_audit_key, read_backup_keys, read_bootstrap_token, read_secret_source
 from raftkv.config.setting import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SECRETS, SETTING_BY_NAME, SETTINGS, Settings
 from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.system import cgroups
-from raftkv.system.text_files import NotText, decode_text, read_text, strip_comments
+from raftkv.system.text_files import NotText, read_text
 
 WORKERS_MAX = 4  # caps only the default: the main process can't keep up with more
-_BACKUP_KEY = re.compile(r"[0-9a-fA-F]{64}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,19 +88,18 @@ def load(
     memory = explicit.get("memory_bytes_max", 0)
     values["workers"] = workers_for(cores(), memory or cgroups.memory_limit(Path("/")) or 0)
     values |= own_defaults or {}
-    for name, maximum in within_memory(
-        without_workers(memory, explicit.get("workers", values["workers"]))
-    ).items():
+    main_memory = without_workers(memory, explicit.get("workers", values["workers"]))
+    for name, maximum in within_memory(main_memory).items():
         values[name] = min(maximum, values[name] or maximum)  # 0: no quota
     old = {setting.name: explicit.pop(setting.name, None) for setting in DEPRECATED}
     has_window = "backup_window" in explicit
     values |= explicit
 
-    raw_secret, source, warnings = _read_secret_source(values["secret_file"], environment)
+    raw_secret, source, warnings = read_secret_source(values["secret_file"], environment)
     secrets = parse_secrets(raw_secret, source)
-    token, token_warnings = _read_bootstrap_token(values["bootstrap_token_file"], environment)
+    token, token_warnings = read_bootstrap_token(values["bootstrap_token_file"], environment)
     backup_keys, backup_key_warnings = read_backup_keys(values["backup_key_file"], environment)
-    audit_key, audit_key_warnings = _read_audit_key(values["audit_key_file"])
+    audit_key, audit_key_warnings = read_audit_key(values["audit_key_file"])
     warnings += token_warnings + backup_key_warnings + audit_key_warnings
     warnings += deprecation_warnings(old, has_window=has_window) + unknown_variable_warnings(environment)
 
@@ -183,102 +180,6 @@ def _reject_unknown(names: Iterable[str], path: Path) -> None:
         raise ConfigError(f"{path}: there is no setting {name}{hint}")
 
 
-def _read_bootstrap_token(path: Path | None, environment: Mapping[str, str]) -> tuple[str | None, list[str]]:
-    """Returns the bootstrap token or None, and warnings about its file. Raises ConfigError."""
-    warnings: list[str] = []
-    if path is not None:
-        source = str(path)
-        raw, warnings = _read_private("--bootstrap-token-file", "bootstrap token", path)
-    elif environment.get("RAFTKV_BOOTSTRAP_TOKEN"):
-        source, raw = "RAFTKV_BOOTSTRAP_TOKEN", environment["RAFTKV_BOOTSTRAP_TOKEN"].encode()
-    else:
-        return None, warnings
-    text = _without_comments(raw).decode(errors="replace")
-    if split(text) is None:
-        raise ConfigError(
-            f"{source}: these {len(text)} characters are not a token of the form {FORM}. "
-            "Create one with `raftkv token generate`"
-        )
-    return text, warnings
-
-
-def read_backup_keys(
-    path: Path | None, environment: Mapping[str, str]
-) -> tuple[tuple[bytes, ...], list[str]]:
-    """Returns the 32-byte backup keys, if any, and warnings about their file. Raises ConfigError."""
-    warnings: list[str] = []
-    if path is not None:
-        source = str(path)
-        raw, warnings = _read_private("--backup-key-file", "backup key", path)
-        text = _without_comments(raw).decode(errors="replace")
-    else:
-        source, text = "RAFTKV_BACKUP_KEY", environment.get("RAFTKV_BACKUP_KEY", "")
-    keys = text.split()
-    if path is not None and not keys:
-        raise ConfigError(f"--backup-key-file {path} is empty. Create a key with `raftkv backup new-key`")
-    for number, key in enumerate(keys, 1):
-        if not _BACKUP_KEY.fullmatch(key):
-            raise ConfigError(
-                f"{source}: key {number} has {len(key)} characters, but must be 64 hex digits. "
-                "Create a key with `raftkv backup new-key`"
-            )
-    return tuple(map(bytes.fromhex, keys)), warnings
-
-
-def _read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
-    """Returns the audit key or None, and warnings about its file."""
-    if path is None:
-        return None, []
-    raw, warnings = _read_private("--audit-key-file", "audit key", path)
-    key = _without_comments(raw)
-    if len(key) < SECRET_BYTES_MIN:
-        raise ConfigError(
-            f"--audit-key-file {path}: the key has {len(key)} bytes, but needs at least {SECRET_BYTES_MIN}. "
-            f"{HOW_TO_GENERATE}"
-        )
-    return key, warnings
-
-
-def _without_comments(raw: bytes) -> bytes:
-    """Strips comments. Binary data and a single word are left alone, since a password may begin with `#`."""
-    with suppress(NotText):
-        text = decode_text(raw)
-        if "".join(text.split()).isprintable():
-            return (strip_comments(text) if len(text.split()) > 1 else text.strip()).encode()
-    return raw.strip()
-
-
-def _read_private(flag: str, description: str, path: Path) -> tuple[bytes, list[str]]:
-    """Returns the file's bytes, and a warning if other users can read it."""
-    try:
-        mode = path.stat().st_mode & 0o777
-        raw = path.read_bytes()
-    except OSError as error:
-        raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
-    if not mode & 0o007:  # group access is allowed, because Kubernetes mounts secrets that way
-        return raw, []
-    return raw, [f"{description} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
-
-
-def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:
-    """Returns the cluster's secrets, newest first, and warnings about their file. Raises ConfigError."""
-    raw, source, warnings = _read_secret_source(path, environment)
-    return parse_secrets(raw, source), warnings
-
-
-def _read_secret_source(path: Path | None, environment: Mapping[str, str]) -> tuple[bytes, str, list[str]]:
-    if path is not None:
-        raw, warnings = _read_private("--secret-file", "secret", path)
-        return raw, str(path), warnings
-    if environment.get("RAFTKV_SECRET"):
-        return environment["RAFTKV_SECRET"].encode(), "RAFTKV_SECRET", []
-    raise ConfigError(
-        "--secret-file is not set. Members authenticate each other with a shared secret. Create one with "
-        "`(umask 077; openssl rand -hex 32 > secret)`, copy it to every member, and pass --secret-file "
-        "secret. You can also set RAFTKV_SECRET_FILE, or put the secret itself in RAFTKV_SECRET"
-    )
-
-
 def _check_consistency(config: Config) -> None:
     """Validates the constraints between settings."""
     names = [member.name for member in config.members]
@@ -328,23 +229,19 @@ def _check_consistency(config: Config) -> None:
     _check_limits_consistency(config.limits)
     _check_tls_consistency(config)
     listeners = [("--api", config.api), ("--raft", config.raft), ("--ops-listen", config.ops_listen)]
-    for at, (flag, address) in enumerate(listeners):
-        for other_flag, other in listeners[at + 1 :]:
-            if address is not None and address == other:
-                raise ConfigError(
-                    f"{flag} and {other_flag} are both {address[0]}:{address[1]}; give each its own port"
-                )
+    for (flag, address), (other_flag, other) in combinations(listeners, 2):
+        if address is not None and address == other:
+            raise ConfigError(
+                f"{flag} and {other_flag} are both {address[0]}:{address[1]}; give each its own port"
+            )
 
 
 def _check_audit(config: Config) -> None:
     if config.audit != "admin" and config.auth == "off":
         raise ConfigError(f"--audit {config.audit} needs --auth tokens: without it, clients are anonymous")
-    for flag, value in (
-        (f"--audit {config.audit}", config.audit != "admin"),
-        ("--audit-required", config.audit_required),
-    ):
-        if value and config.audit_file is None:
-            raise ConfigError(f"{flag} needs --audit-file")
+    if config.audit_file is None and (config.audit != "admin" or config.audit_required):
+        flag = "--audit-required" if config.audit == "admin" else f"--audit {config.audit}"
+        raise ConfigError(f"{flag} needs --audit-file")
 
 
 def _check_tls_consistency(config: Config) -> None:

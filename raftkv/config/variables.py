@@ -18,14 +18,7 @@ _KNOWN: Final = frozenset(
         *(name.upper() for name in ("config", *SECRETS)),
         *("ENDPOINTS", "CONTEXT", "TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE"),  # for clients
         *("LOCK", "LOCK_TOKEN", "RUNNING"),  # set by `raftkv lock` and by the chart
-        *(
-            "IMAGE",
-            "CEPH_IMAGE",
-            "PROMETHEUS_IMAGE",
-            "COMPOSE",
-            "DOCKER",
-            "RELEASE",
-        ),  # for compose and scripts
+        *("IMAGE", "CEPH_IMAGE", "PROMETHEUS_IMAGE", "COMPOSE", "DOCKER", "RELEASE"),  # for compose, scripts
     }
 )
 # Kubernetes sets these for services whose names begin with raftkv. Compose reads RAFTKV_PORT_N1 and so on.

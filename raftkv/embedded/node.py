@@ -23,7 +23,8 @@ import uvloop
 from raftkv.client import Client, SyncClient
 from raftkv.config.load import Config
 from raftkv.embedded.settings import dialable, load_settings, open_files
-from raftkv.server.node import NodeServer, replace_lost_member, should_replace
+from raftkv.server.node import NodeServer
+from raftkv.server.replace_lost import replace_lost_member, should_replace
 from raftkv.system.futures import Completion, raising_in_block
 
 log = logging.getLogger("raftkv.embedded")

@@ -10,11 +10,12 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftkv.access.audit import Audit
 from raftkv.access.certificates import Notes
-from raftkv.access.guard import Guard, Hasher, Verifier
+from raftkv.access.guard import Guard
+from raftkv.access.hasher import Hasher
 from raftkv.api.admission import Admission
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import OtherApi
@@ -44,6 +45,9 @@ from raftkv.wire.origins import AllowedSites
 from raftkv.wire.pause_detector import AWAY_S, PauseDetector
 from raftkv.wire.request_head import Heads
 
+if TYPE_CHECKING:
+    from raftkv.access.issuers import Issuers
+
 log = logging.getLogger("raftkv.http")
 
 OPS_CONNECTIONS_MAX = 16  # for probes and metrics, beyond --connections-max
@@ -69,7 +73,7 @@ class ApiServer:
         metrics: Metrics | None = None,
         tasks_only: bool = False,
         security: Security | None = None,
-        issuers: Verifier | None = None,
+        issuers: Issuers | None = None,
         notes: Notes | None = None,
         requests: RequestLog | None = None,
         away_s: float = AWAY_S,
@@ -258,7 +262,7 @@ class ApiServer:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _guard(self, issuers: Verifier | None, notes: Notes | None) -> Guard:
+    def _guard(self, issuers: Issuers | None, notes: Notes | None) -> Guard:
         return Guard(
             lambda: self.service.machine.tokens, self.hasher, self._refresh, issuers=issuers, notes=notes
         )

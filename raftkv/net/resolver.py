@@ -69,10 +69,10 @@ class Resolver:
         """Does nothing, since pending lookups finish on their own."""
 
     async def _addresses(self, host: str) -> list[Address]:
-        response = self._in_flight.get(host) or self._start_lookup(host)
-        await asyncio.wait((response,), timeout=self._wait_seconds_max)  # does not cancel the lookup
-        if response.done() and not _may_change(response.exception()):
-            return response.result()
+        future = self._in_flight.get(host) or self._start_lookup(host)
+        await asyncio.wait((future,), timeout=self._wait_seconds_max)  # does not cancel the lookup
+        if future.done() and not _is_temporary(future.exception()):
+            return future.result()
         if host in self._last:
             return self._last[host]
         raise socket.gaierror(socket.EAI_AGAIN, f"no name server resolved {host} in time")
@@ -80,7 +80,7 @@ class Resolver:
     def _start_lookup(self, host: str) -> asyncio.Future[list[Address]]:
         """Starts a lookup in a daemon thread, so that it can't keep the process from exiting."""
         loop = asyncio.get_running_loop()
-        response = self._in_flight[host] = loop.create_future()
+        future = self._in_flight[host] = loop.create_future()
 
         def run_lookup() -> None:
             outcome: list[Address] | OSError
@@ -92,15 +92,15 @@ class Resolver:
                 loop.call_soon_threadsafe(self._on_resolved, host, outcome)
 
         threading.Thread(target=run_lookup, name=f"lookup of {host}", daemon=True).start()
-        return response
+        return future
 
     def _on_resolved(self, host: str, outcome: list[Address] | OSError) -> None:
-        response = self._in_flight.pop(host)
+        future = self._in_flight.pop(host)
         if isinstance(outcome, OSError):
-            response.set_exception(outcome)
-            response.exception()  # avoids "exception was never retrieved" if no caller is left
+            future.set_exception(outcome)
+            future.exception()  # avoids "exception was never retrieved" if no caller is left
         else:
-            response.set_result(outcome)
+            future.set_result(outcome)
             self._last[host] = outcome
 
 
@@ -113,6 +113,6 @@ def _is_numeric(host: str) -> bool:
     return True
 
 
-def _may_change(error: BaseException | None) -> bool:
+def _is_temporary(error: BaseException | None) -> bool:
     """Returns whether the failure is temporary, as opposed to an unknown name."""
     return isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN

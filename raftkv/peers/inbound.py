@@ -20,7 +20,7 @@ from typing import cast
 from raftkv.errors import ConfigError
 from raftkv.net.addresses import both_families
 from raftkv.net.throttled_log import ThrottledLog
-from raftkv.net.tls.port import SecurePort, open_port
+from raftkv.net.tls.port import SecurePort, listening_socket
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
 from raftkv.peers.forming import decode_control
 from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, FrameError, Opener
@@ -66,12 +66,10 @@ class Listener:
             return await asyncio.get_running_loop().create_server(
                 lambda: InboundConnection(self), both_families(host), port, backlog=_LISTEN_BACKLOG
             )
-        return open_port(
-            host,
-            port,
+        return SecurePort(
+            listening_socket(host, port, _LISTEN_BACKLOG),
             credentials,
             lambda: InboundConnection(self),
-            backlog=_LISTEN_BACKLOG,
             handshake_seconds_max=limits.handshake_seconds_max,
             handshakes_max=limits.unauthenticated_connections_max,
             connections_max=4 * limits.unauthenticated_connections_max,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
 from dataclasses import dataclass
 
@@ -48,7 +47,7 @@ class Range:
         try:
             raw = base64.b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True)
             version, position, range_hash = msgspec.msgpack.decode(raw, type=tuple[int, bytes, bytes])
-        except (ValueError, binascii.Error) as error:
+        except ValueError as error:
             raise BadRequest(
                 f"query parameter cursor: {cursor[:80]!r} is not a cursor; "
                 "use the next_cursor of the previous page"

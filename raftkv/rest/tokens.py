@@ -145,7 +145,7 @@ async def _create_for(identity: IdentityBody, token: Token, request: Request) ->
 async def list_tokens(request: Request) -> Response:
     await no_body(request)
     machine = await linearizable_read(request)
-    visible = [described(token) for token in machine.tokens if request.caller.rules(token)]
+    visible = [described(token) for token in machine.tokens if request.caller.administers(token)]
     return json_response(200, schemas.TokenList(revision=machine.revision, tokens=visible))
 
 

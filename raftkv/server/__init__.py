@@ -7,5 +7,5 @@ also when the start fails halfway.
 changes anything process-wide, so `raftkv.embedded` uses them too. `main.py` is the process of `raftkv serve`,
 `worker_main.py` that of a worker. `log_setup.py` configures their logging, `log_writer.py` keeps it from
 blocking, and `systemd.py` notifies the service manager. `preflight.py` is `raftkv serve --check`, and
-`allocator.py` tunes malloc.
+`replace_lost.py` is `--replace-lost`. `allocator.py` tunes malloc.
 """

@@ -21,10 +21,12 @@ from raftkv.errors import ConfigError
 from raftkv.server.log_writer import non_blocking
 
 
-def configure_log(form: str, level: str, node: str, stream: TextIO, secrets: Iterable[bytes] = ()) -> None:
+def configure_log(
+    log_format: str, level: str, node: str, stream: TextIO, secrets: Iterable[bytes] = ()
+) -> None:
     """Logs to `stream` without ever blocking. Tokens and `secrets` are redacted."""
     handler = logging.StreamHandler(non_blocking(stream))
-    handler.setFormatter(Redacting(_lines(form, node), secrets))
+    handler.setFormatter(Redacting(_formatter(log_format, node), secrets))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     for library in ("aiohttp", "boto3", "botocore", "urllib3"):  # botocore's debug lines have session tokens
         logging.getLogger(library).setLevel(logging.WARNING)
@@ -38,16 +40,16 @@ def hide_in_log(secrets: Iterable[bytes]) -> None:
             handler.formatter.hide(secrets)
 
 
-def audit_to_file(path: Path, form: str, node: str) -> AuditFile:
+def audit_to_file(path: Path, log_format: str, node: str) -> AuditFile:
     """Opens the file for a node's audit events. Raises ConfigError."""
     try:
-        return AuditFile(path, Redacting(_lines(form, node)), _AccessLines(form, node))
+        return AuditFile(path, Redacting(_formatter(log_format, node)), _AccessLines(log_format, node))
     except OSError as error:
         raise ConfigError(f"--audit-file {path}: cannot be written: {error.strerror}") from error
 
 
-def _lines(form: str, node: str) -> logging.Formatter:
-    return _JsonLines(node) if form == "json" else _TextLines()
+def _formatter(log_format: str, node: str) -> logging.Formatter:
+    return _JsonLines(node) if log_format == "json" else _TextLines()
 
 
 class _TextLines(logging.Formatter):
@@ -60,8 +62,8 @@ class _TextLines(logging.Formatter):
 class _AccessLines:
     """A fast path for the most frequent event. It produces the same lines as the formatters."""
 
-    def __init__(self, form: str, node: str) -> None:
-        self._node = node if form == "json" else None
+    def __init__(self, log_format: str, node: str) -> None:
+        self._node = node if log_format == "json" else None
         self._second, self._timestamp = 0, ""
 
     def __call__(

@@ -17,7 +17,7 @@ import select
 import threading
 import time
 from contextlib import suppress
-from typing import Final, Protocol, TextIO
+from typing import Final, TextIO
 
 log = logging.getLogger("raftkv.server")
 
@@ -25,14 +25,10 @@ QUEUED_BYTES_MAX: Final = 4 << 20
 DRAIN_S: Final = 2.0  # how long an exiting process waits for a stalled reader
 
 
-class Output(Protocol):
-    def write(self, text: str, /) -> object: ...
-
-
 _writers: dict[TextIO, LogWriter] = {}
 
 
-def non_blocking(stream: TextIO) -> Output:
+def non_blocking(stream: TextIO) -> LogWriter | TextIO:
     """Returns the stream's writer, starting it if needed. An in-memory stream is returned unchanged."""
     try:
         descriptor = stream.fileno()

@@ -25,7 +25,8 @@ from raftkv.kv import collector
 from raftkv.server import allocator
 from raftkv.server.log_setup import configure_log
 from raftkv.server.log_writer import drain, non_blocking, print_line
-from raftkv.server.node import NodeServer, replace_lost_member, should_replace
+from raftkv.server.node import NodeServer
+from raftkv.server.replace_lost import replace_lost_member, should_replace
 from raftkv.server.systemd import notify
 from raftkv.server.wiring import secrets_of
 from raftkv.service import resources

@@ -17,37 +17,35 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from raftkv.access.audit import Audit
 from raftkv.access.bootstrap import make_first_token
-from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.backup.restorable import Restorable
-from raftkv.client import ClientError, NotFound
+from raftkv.client import ClientError
 from raftkv.config.limits import without_workers
 from raftkv.config.load import Config
-from raftkv.errors import DiskLost, Fatal, NotAMember
+from raftkv.errors import Fatal
 from raftkv.etcd.api import etcd_api
 from raftkv.http.app import ApiServer
 from raftkv.http.listeners import connections_within
 from raftkv.metrics import Metrics
 from raftkv.net.tls.credentials import Security
 from raftkv.node.raft_node import RaftNode
-from raftkv.peers.identity import sync_directory
 from raftkv.server.log_setup import audit_to_file, hide_in_log
 from raftkv.server.wiring import (
     client_url_monitor,
     disk_keys,
+    host_names,
     issuers_of,
     make_service,
     node_settings,
     notes_of,
     open_store,
+    request_log,
     security_of,
     spans_of,
 )
@@ -65,8 +63,6 @@ API_CLOSE_S = 2.0  # for clients to receive the responses that are on their way
 CAPACITY_POLL_S = 1.0  # what can be written in this time has to fit below --disk-free-bytes-min
 TIGHT_MEMORY_POLL_S = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
 FIRST_TOKEN_POLL_S = 0.05
-
-REPLACING = "replacing"  # a marker in the empty data directory of a node that replaces its lost member
 
 
 class NodeServer:
@@ -193,7 +189,6 @@ class NodeServer:
         spans = spans_of(config, lambda: (service.leadership.role, service.machine.applied_index))
         if spans is not None:
             stack.callback(spans.close)
-        slow_s = config.slow_request_ms / 1000 if config.slow_request_ms else math.inf
         metrics = Metrics()
         metrics.source(self.raft.samples)
         issuers = issuers_of(config)
@@ -216,9 +211,9 @@ class NodeServer:
             security=self.security,
             issuers=issuers,
             notes=notes,
-            requests=RequestLog(slow_s=slow_s, spans=spans),
+            requests=request_log(config, spans),
             other=etcd_api(),
-            hosts=(urlsplit(config.client_url).hostname or "", *config.allow_host),
+            hosts=host_names(config),
             origins=config.allow_origin,
             audit=audit,
         )
@@ -256,48 +251,6 @@ class NodeServer:
                 await api.drain()
         except TimeoutError:
             log.warning("connections_cut after_s=%s", API_CLOSE_S)
-
-
-def should_replace(config: Config, error: BaseException) -> bool:
-    """Whether `--replace-lost` applies to this fatal error."""
-    return config.replace_lost and (
-        isinstance(error, DiskLost)
-        or (isinstance(error, NotAMember) and (config.data_dir / REPLACING).exists())
-    )
-
-
-def replace_lost_member(config: Config) -> None:
-    """Replaces the lost member of this name with this node, whose disk is empty.
-
-    The next start joins the cluster, or tries this again. Blocking is harmless, because the node serves no
-    clients.
-
-    It first asks the leader whether the member exists, because the peer that rejected this node may itself
-    have been removed and have a stale membership. Between the removal and the addition the member does not
-    exist, just as after a deliberate removal. The REPLACING marker lets the next start tell the two apart.
-    """
-    from raftkv.client import SyncClient
-
-    marker = config.data_dir / REPLACING
-    api = security_of(config).api
-    others = [member.client_url for member in config.members if member.name != config.name]
-    token = config.bootstrap_token if config.auth == "tokens" else None
-    try:
-        with SyncClient(others, tls=api.client if api else None, token=token) as client:
-            if not marker.exists():
-                client.remove_member(config.name, dry_run=True)  # raises NotFound
-                marker.touch()
-                sync_directory(config.data_dir)
-            with contextlib.suppress(NotFound):  # an earlier start removed it
-                client.remove_member(config.name)
-            client.add_member(
-                config.name, peer=config.member.peer, client_url=config.client_url, auto_promote=True
-            )
-    except (ClientError, OSError) as error:
-        log.warning("lost_member_not_replaced %s", error)
-    else:
-        marker.unlink()
-        log.warning("lost_member_replaced next_start=joins_as_learner")
 
 
 async def watch_capacity(service: KVService, config: Config) -> None:

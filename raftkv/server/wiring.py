@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from raftkv.access.certificates import Notes
+from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.catalogue import Newest, Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.config.limits import Limits, with_lasting_history, within_memory
-from raftkv.config.load import Config, read_secrets
+from raftkv.config.load import Config
+from raftkv.config.secrets import read_secrets
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
 from raftkv.kv import history
@@ -161,6 +164,15 @@ def spans_of(config: Config, situation: Callable[[], tuple[str, int]]) -> OtlpSp
     return Sender(config.otlp_endpoint, node=config.name, version=VERSION, situation=situation)
 
 
+def request_log(config: Config, spans: OtlpSpans | None) -> RequestLog:
+    return RequestLog(slow_s=config.slow_request_ms / 1000 or math.inf, spans=spans)
+
+
+def host_names(config: Config) -> tuple[str, ...]:
+    """Returns the names under which browsers may reach this node."""
+    return urlsplit(config.client_url).hostname or "", *config.allow_host
+
+
 def issuers_of(config: Config) -> Issuers | None:
     """Returns the trusted OIDC issuers, or None. The library is imported on demand. Raises ConfigError."""
     if not config.issuer:
@@ -190,8 +202,8 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         reads_in_flight_max=limits.reads_in_flight_max,
         idempotency_bytes_max=limits.idempotency_bytes_max,
         list_bytes_max=limits.list_bytes_max,
-        response_bytes_max=limits.list_bytes_max
-        + limits.value_bytes_max,  # a page, and the value that ends it
+        # A response may hold a page, and the value that ends it.
+        response_bytes_max=limits.list_bytes_max + limits.value_bytes_max,
         exports_max=limits.exports_max,
         values=node.values,
         # Without a quota, the marks follow from the one that the machine's memory would give.

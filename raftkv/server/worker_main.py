@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
-import math
 import os
 import signal
 import socket
@@ -16,23 +15,21 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 import uvloop
 
-from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.config.limits import Limits
 from raftkv.config.load import Config
 from raftkv.http.listeners import connections_within, raise_open_files_limit
 from raftkv.kv import collector
 from raftkv.server.log_setup import configure_log, hide_in_log
-from raftkv.server.wiring import notes_of, secrets_of, security_of, spans_of
+from raftkv.server.wiring import host_names, notes_of, request_log, secrets_of, security_of, spans_of
 from raftkv.system.watched_files import Watcher
 from raftkv.workers.server import WorkerServer, start_worker
 
-KILLED_EARLY: Final = "500"  # /proc/self/oom_score_adj: losing a worker costs only its connections
-SIGNAL_AT_PARENTS_DEATH: Final = 1  # prctl(2)
+OOM_SCORE_ADJUSTMENT: Final = "500"  # Workers are killed first, which costs only their connections.
+PR_SET_PDEATHSIG: Final = 1  # prctl(2)
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -81,9 +78,9 @@ def main() -> None:
     config = start.config
     configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
     with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(KILLED_EARLY)
+        Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUSTMENT)
     # If this process is suspended when the node dies, it must resume and exit, to release the port.
-    ctypes.CDLL(None).prctl(SIGNAL_AT_PARENTS_DEATH, signal.SIGCONT)
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)
     with (
         contextlib.suppress(ConnectionError),  # the node has already exited
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
@@ -115,10 +112,8 @@ async def run(start: Start) -> None:
         route=config.route,
         security=security,
         notes=notes,
-        requests=RequestLog(
-            slow_s=config.slow_request_ms / 1000 if config.slow_request_ms else math.inf, spans=spans
-        ),
-        hosts=(urlsplit(config.client_url).hostname or "", *config.allow_host),
+        requests=request_log(config, spans),
+        hosts=host_names(config),
         tasks_only=config.audit != "admin",  # only the node records who used which keys
     )
     collector.freeze_startup_objects()

@@ -27,6 +27,12 @@ def callback_for(future: asyncio.Future[Any]) -> Callable[[Any], None]:
     return done
 
 
+def wake(waiter: asyncio.Future[None] | None) -> None:
+    """Resolves the future, if there is one and it is not done."""
+    if waiter is not None and not waiter.done():
+        waiter.set_result(None)
+
+
 class Completion(concurrent.futures.Future[T]):
     """A future that threads wait for with `result` and coroutines with `await`, on any event loop.
 

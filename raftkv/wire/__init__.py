@@ -10,5 +10,7 @@ rejection names the limit that was exceeded.
     responses.py       renders responses
     problems.py        is the only table from errors to HTTP statuses
     pause_detector.py  tells a stalled process from a slow client, so that timeouts blame the right side
+    byte_ranges.py     parses the Range header
+    grpc.py            frames gRPC messages
     http2/             frames, header compression and streams
 """

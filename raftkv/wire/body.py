@@ -17,6 +17,7 @@ from typing import Protocol
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.system.futures import wake
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import HEADER
@@ -94,7 +95,7 @@ def _broken(line: bytes) -> BadRequest:
 
 
 class BodyServer(Protocol):
-    """What a body needs of `app.ApiServer`."""
+    """What a body needs of `http.app.ApiServer`."""
 
     limits: Limits
     memory: Budget  # for incomplete requests and unread responses
@@ -193,7 +194,7 @@ class Body:
             self._buffered += pieces
             self._buffered_bytes += sum(map(len, pieces))
             self._account_memory()
-            self._wake()
+            wake(self._waiter)
 
     @property
     def is_awaited(self) -> bool:
@@ -216,7 +217,7 @@ class Body:
         if not self.ended:
             self.ended = True
             self.failed, self._failure = True, error
-        self._wake()
+        wake(self._waiter)
 
     def skip(self) -> None:
         """Discards the rest of the body."""
@@ -266,12 +267,8 @@ class Body:
         self.ended, self._failure = True, error
         self._buffered.clear()
         self._buffered_bytes = 0
-        self._wake()
+        wake(self._waiter)
         return True
-
-    def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
 
     # --- the reader's side -------------------------------------------------------------------------
 
@@ -352,11 +349,9 @@ class Body:
                     async with asyncio.timeout(min(remaining_s, stall_s)):
                         await self._waiter
                 except TimeoutError:
-                    slow, stalled = (
-                        f"at less than {least} per second ({flag})",
-                        f"then none for {stall_s:g} s",
-                    )
-                    reason = slow if remaining_s < stall_s else stalled
+                    reason = f"then none for {stall_s:g} s"
+                    if remaining_s < stall_s:
+                        reason = f"at less than {least} per second ({flag})"
                     self.fail(RequestTimeout(f"body: {self._consumed_bytes} bytes arrived, {reason}"))
 
     def _take(self) -> bytes:

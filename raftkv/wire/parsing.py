@@ -10,7 +10,6 @@ Anything invalid raises `BadRequest` with the field, its value and the valid val
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -246,14 +245,14 @@ _TTL_UNITS = {None: 1_000, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d"
 _LEASE = re.compile(r"[0-9A-Fa-f]{1,16}")
 
 
-def _written(time: str | float) -> str:
+def _duration_text(time: str | float) -> str:
     """Formats a duration from JSON. Numbers are seconds, and may have up to 17 digits or an exponent."""
     return f"{time:f}" if isinstance(time, float) else str(time)
 
 
 def parse_ttl_ms(ttl: str | float, what: str) -> int:
     """Parses a TTL, given in seconds or with a unit, into milliseconds."""
-    match = _TTL.fullmatch(_written(ttl))
+    match = _TTL.fullmatch(_duration_text(ttl))
     ttl_ms = round(float(match[1]) * _TTL_UNITS[match[2]]) if match else 0
     if not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
         raise BadRequest(
@@ -265,7 +264,7 @@ def parse_ttl_ms(ttl: str | float, what: str) -> int:
 def parse_wait_s(wait: str | float, what: str, limits: Limits) -> float:
     """Parses the longest time to wait into seconds. Zero means not to wait."""
     most = limits.timeout_seconds_max
-    seconds = _to_seconds(_written(wait))
+    seconds = _to_seconds(_duration_text(wait))
     if not 0 <= seconds <= most:
         text = quoted(str(wait))
         raise BadRequest(f"{what}: must be a duration from 0 to {most}s, such as 30s, not {text}")
@@ -536,7 +535,7 @@ def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
 def decode_base64(text: str, what: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError) as error:
+    except ValueError as error:
         raise BadRequest(
             f"{what}: {quoted(text)} is not base64 ({error}); expected the standard alphabet with padding"
         ) from error

@@ -12,59 +12,8 @@ from http import HTTPStatus
 
 import msgspec
 
-from raftkv.errors import (
-    BadRequest,
-    BodyTooLarge,
-    ChangeInFlight,
-    CommitTimeout,
-    Compacted,
-    DiskSpaceLow,
-    Draining,
-    Forbidden,
-    InFlight,
-    InternalError,
-    InternalErrorOnWrite,
-    KeyTooLarge,
-    LastAdmin,
-    LeaderChanged,
-    LeaseExists,
-    LimitExceeded,
-    LockHeld,
-    LockLost,
-    MemberExists,
-    MemoryLow,
-    NoLeader,
-    NoSuchLease,
-    NoSuchMember,
-    NoSuchRole,
-    NoSuchToken,
-    NotAudited,
-    NotCaughtUp,
-    NotLeader,
-    NotReady,
-    Outcome,
-    Overloaded,
-    QuorumAtRisk,
-    QuotaExceeded,
-    RaftkvError,
-    RateLimited,
-    ReservationEnded,
-    ResultUnavailable,
-    SnapshotDamaged,
-    SnapshotMissing,
-    StoreFenced,
-    StoreUnavailable,
-    TokenExists,
-    TooManyLeases,
-    TooManyRoles,
-    TooManyTokens,
-    TooStale,
-    TransferFailed,
-    Unauthenticated,
-    ValueLost,
-    ValueNotInline,
-    ValueTooLarge,
-)
+from raftkv import errors
+from raftkv.errors import LimitExceeded, Outcome, RaftkvError
 from raftkv.kv.operations import fenced
 from raftkv.kv.operations.append import ResultTooLarge
 from raftkv.kv.operations.history import NotInHistory
@@ -185,72 +134,71 @@ class Status:
     retry_after_seconds: int | None = None
 
 
-# If one type derives from another, the more specific one comes first.
 TABLE: dict[type[RaftkvError], Status] = {
-    BadRequest: Status(400, "The request is malformed"),
-    Unauthenticated: Status(401, "A token is required"),
-    Forbidden: Status(403, "The token does not permit this"),
+    errors.BadRequest: Status(400, "The request is malformed"),
+    errors.Unauthenticated: Status(401, "A token is required"),
+    errors.Forbidden: Status(403, "The token does not permit this"),
     ForeignOrigin: Status(403, "Cross-origin requests are not allowed"),
     KeyNotFound: Status(404, "No such key"),
     NoSuchRoute: Status(404, "No such route"),
     NoSuchOperation: Status(404, "No such operation"),
-    NoSuchMember: Status(404, "No such member"),
-    NoSuchToken: Status(404, "No such token"),
-    NoSuchRole: Status(404, "No such role"),
-    NoSuchLease: Status(404, "No such lease"),
-    SnapshotMissing: Status(404, "No such snapshot"),
+    errors.NoSuchMember: Status(404, "No such member"),
+    errors.NoSuchToken: Status(404, "No such token"),
+    errors.NoSuchRole: Status(404, "No such role"),
+    errors.NoSuchLease: Status(404, "No such lease"),
+    errors.SnapshotMissing: Status(404, "No such snapshot"),
     MethodNotAllowed: Status(405, "The method is not allowed here"),
     RequestTimeout: Status(408, "The request timed out"),
     ValueIsNotANumber: Status(409, "The value is not a number"),
-    ValueNotInline: Status(409, "The value is too large for this response"),
-    InFlight: Status(409, "The first request with this idempotency key is still in progress", 1),
-    ChangeInFlight: Status(409, "Another membership change is in progress", 1),
-    QuorumAtRisk: Status(409, "The change would cost the cluster its quorum"),
-    NotCaughtUp: Status(409, "The learner has not caught up", 1),
-    MemberExists: Status(409, "The member already exists"),
-    TransferFailed: Status(409, "The leadership transfer failed"),
-    LastAdmin: Status(409, "This is the last administrator"),
-    LeaseExists: Status(409, "The lease already exists"),
-    TooManyLeases: Status(409, "The limit of leases, or of keys on this lease, is reached"),
-    LockHeld: Status(409, "Another client holds the lock"),
-    TokenExists: Status(409, "The identity already has a token"),
-    TooManyTokens: Status(409, "The limit of tokens is reached"),
-    TooManyRoles: Status(409, "The limit of roles is reached"),
-    Compacted: Status(410, "This revision is too old"),
-    LockLost: Status(412, "The lock is lost"),
+    errors.ValueNotInline: Status(409, "The value is too large for this response"),
+    errors.InFlight: Status(409, "The first request with this idempotency key is still in progress", 1),
+    errors.ChangeInFlight: Status(409, "Another membership change is in progress", 1),
+    errors.QuorumAtRisk: Status(409, "The change would cost the cluster its quorum"),
+    errors.NotCaughtUp: Status(409, "The learner has not caught up", 1),
+    errors.MemberExists: Status(409, "The member already exists"),
+    errors.TransferFailed: Status(409, "The leadership transfer failed"),
+    errors.LastAdmin: Status(409, "This is the last administrator"),
+    errors.LeaseExists: Status(409, "The lease already exists"),
+    errors.TooManyLeases: Status(409, "The limit of leases, or of keys on this lease, is reached"),
+    errors.LockHeld: Status(409, "Another client holds the lock"),
+    errors.TokenExists: Status(409, "The identity already has a token"),
+    errors.TooManyTokens: Status(409, "The limit of tokens is reached"),
+    errors.TooManyRoles: Status(409, "The limit of roles is reached"),
+    errors.Compacted: Status(410, "This revision is too old"),
+    errors.LockLost: Status(412, "The lock is lost"),
     ConditionFailed: Status(412, "The condition does not hold"),
-    ValueTooLarge: Status(413, "The value is too large"),
-    BodyTooLarge: Status(413, "The body is too large"),
-    KeyTooLarge: Status(414, "The key is too large"),
+    errors.ValueTooLarge: Status(413, "The value is too large"),
+    errors.BodyTooLarge: Status(413, "The body is too large"),
+    errors.KeyTooLarge: Status(414, "The key is too large"),
     RequestLineTooLarge: Status(414, "The request line is too large"),
     UnsupportedMediaType: Status(415, "The media type is not supported"),
     RangeNotSatisfiable: Status(416, "The range is outside of the value"),
     WrongHost: Status(421, "The host name is not allowed"),
     IdempotencyKeyMismatch: Status(422, "The idempotency key was used for a different request"),
     IdempotencyKeyExpired: Status(422, "The outcome for this idempotency key is no longer kept"),
-    Overloaded: Status(429, "The node is overloaded", 1),
-    RateLimited: Status(429, "The token is over its rate limit", 1),
+    errors.Overloaded: Status(429, "The node is overloaded", 1),
+    errors.RateLimited: Status(429, "The token is over its rate limit", 1),
     HeadersTooLarge: Status(431, "The headers are too large"),
     NotImplementedHere: Status(501, "Not implemented"),
-    NoLeader: Status(503, "No leader is known", 1),
-    NotLeader: Status(503, "Another node leads", 1),
-    NotReady: Status(503, "The node is not ready", 1),
-    NotAudited: Status(503, "The audit log can't be written", 1),
-    Draining: Status(503, "The node is shutting down", 1),
-    StoreUnavailable: Status(503, "The store is not available", 5),
-    StoreFenced: Status(503, "A later leader publishes snapshots", 1),
-    TooStale: Status(503, "The node's state is too old for this read", 1),
-    CommitTimeout: Status(504, "The write was not committed in time"),
-    LeaderChanged: Status(504, "Leadership changed during the write"),
-    ResultUnavailable: Status(504, "The write was committed, but its result can't be read"),
+    errors.NoLeader: Status(503, "No leader is known", 1),
+    errors.NotLeader: Status(503, "Another node leads", 1),
+    errors.NotReady: Status(503, "The node is not ready", 1),
+    errors.NotAudited: Status(503, "The audit log can't be written", 1),
+    errors.Draining: Status(503, "The node is shutting down", 1),
+    errors.StoreUnavailable: Status(503, "The store is not available", 5),
+    errors.StoreFenced: Status(503, "A later leader publishes snapshots", 1),
+    errors.TooStale: Status(503, "The node's state is too old for this read", 1),
+    errors.CommitTimeout: Status(504, "The write was not committed in time"),
+    errors.LeaderChanged: Status(504, "Leadership changed during the write"),
+    errors.ResultUnavailable: Status(504, "The write was committed, but its result can't be read"),
     HttpVersionNotSupported: Status(505, "The HTTP version is not supported"),
-    QuotaExceeded: Status(507, "The quota is exceeded"),
-    DiskSpaceLow: Status(507, "The leader's disk is nearly full"),
-    MemoryLow: Status(507, "The leader is nearly out of memory"),
-    SnapshotDamaged: Status(500, "The snapshot is damaged"),
-    ValueLost: Status(500, "The value is missing from the store, or damaged"),
-    InternalErrorOnWrite: Status(500, "Internal error"),
-    InternalError: Status(500, "Internal error"),
+    errors.QuotaExceeded: Status(507, "The quota is exceeded"),
+    errors.DiskSpaceLow: Status(507, "The leader's disk is nearly full"),
+    errors.MemoryLow: Status(507, "The leader is nearly out of memory"),
+    errors.SnapshotDamaged: Status(500, "The snapshot is damaged"),
+    errors.ValueLost: Status(500, "The value is missing from the store, or damaged"),
+    errors.InternalErrorOnWrite: Status(500, "Internal error"),
+    errors.InternalError: Status(500, "Internal error"),
 }
 
 
@@ -260,7 +208,7 @@ def status_of(error: RaftkvError) -> Status:
         row = TABLE.get(kind)
         if row is not None:
             return row
-    return TABLE[InternalError]
+    return TABLE[errors.InternalError]
 
 
 def refusal(result: Result) -> RaftkvError | None:
@@ -285,7 +233,7 @@ def _refusal(result: Result) -> RaftkvError | None:
         case NotANumber(detail=detail):
             return ValueIsNotANumber(detail)
         case ResultTooLarge(size=size, limit=limit):
-            return ValueTooLarge(
+            return errors.ValueTooLarge(
                 f"the value would have {size} bytes after the append; at most {limit} are allowed "
                 "(--value-bytes-max)",
                 limit=limit,
@@ -293,21 +241,21 @@ def _refusal(result: Result) -> RaftkvError | None:
                 flag="--value-bytes-max",
             )
         case TooMuchToRead(what="keys", limit=limit):
-            return BadRequest(
+            return errors.BadRequest(
                 "nothing was done: the ranges that the transaction would scan or delete have more than "
                 f"{limit:,} keys; use smaller ranges"
             )
         case TooMuchToRead(limit=limit):
-            return BadRequest(
+            return errors.BadRequest(
                 f"nothing was done: the transaction would return more than {limit:,} bytes of values; read "
                 "less in one transaction"
             )
         case Cold():
-            return NotReady(
+            return errors.NotReady(
                 "nothing was written: the value has just moved to the store; send the write again"
             )
         case ReservationLost():
-            return ReservationEnded()
+            return errors.ReservationEnded()
         case IdempotencyMismatch():
             return idempotency_mismatch()
         case IdempotencyExpired(lowest=lowest):
@@ -317,36 +265,42 @@ def _refusal(result: Result) -> RaftkvError | None:
             )
         case NotInHistory(revision=revision, oldest=oldest, newest=newest):
             if revision > newest:
-                return BadRequest(f"revision {revision} does not exist yet: the store is at {newest}")
-            return Compacted(revision, oldest_revision=oldest)
+                return errors.BadRequest(f"revision {revision} does not exist yet: the store is at {newest}")
+            return errors.Compacted(revision, oldest_revision=oldest)
         case LeaseRefused(reason="missing"):
-            return NoSuchLease("there is no such lease; if it expired or was revoked, its keys are deleted")
+            return errors.NoSuchLease(
+                "there is no such lease; if it expired or was revoked, its keys are deleted"
+            )
         case LeaseRefused(reason="exists"):
-            return LeaseExists("a lease with this id already exists; choose another id, or omit it")
+            return errors.LeaseExists("a lease with this id already exists; choose another id, or omit it")
         case LeaseRefused():
-            return TooManyLeases("the limit of leases, or of keys on this lease, is reached; revoke some")
+            return errors.TooManyLeases(
+                "the limit of leases, or of keys on this lease, is reached; revoke some"
+            )
         case fenced.LockLost(holder=holder):
             state = f"the holder's is {holder}" if holder else "nobody holds it"
-            return LockLost(f"nothing was written: this token does not hold the lock, {state}", token=holder)
+            return errors.LockLost(
+                f"nothing was written: this token does not hold the lock, {state}", token=holder
+            )
         case TokenRefused(reason="last_admin"):
-            return LastAdmin(
+            return errors.LastAdmin(
                 "it is the last administrator of every key that neither expires nor ends with another "
                 "token; create another one first"
             )
         case TokenRefused(reason="root"):
-            return LastAdmin("the user root and its role are needed until `etcdctl auth disable`")
+            return errors.LastAdmin("the user root and its role are needed until `etcdctl auth disable`")
         case TokenRefused(reason="missing"):
-            return NoSuchToken("there is no token with this id")
+            return errors.NoSuchToken("there is no token with this id")
         case TokenRefused(reason="too_many"):
-            return TooManyTokens(f"there are {TOKENS_MAX} tokens already; revoke some first")
+            return errors.TooManyTokens(f"there are {TOKENS_MAX} tokens already; revoke some first")
         case TokenRefused(reason="taken"):
-            return TokenExists("this identity already has a token: revoke it first")
+            return errors.TokenExists("this identity already has a token: revoke it first")
         case TokenRefused():
-            return InternalErrorOnWrite("a token with this id exists; try again")
+            return errors.InternalErrorOnWrite("a token with this id exists; try again")
         case RoleRefused(reason="missing"):
-            return NoSuchRole("there is no such role")
+            return errors.NoSuchRole("there is no such role")
         case RoleRefused():
-            return TooManyRoles(f"there are {ROLES_MAX} roles already; delete some first")
+            return errors.TooManyRoles(f"there are {ROLES_MAX} roles already; delete some first")
         case _:
             return None
 
@@ -404,11 +358,11 @@ def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, writ
         body.limit, body.size, body.flag = error.limit, error.size, error.flag
     if isinstance(error, ConditionFailed):
         body.current = error.current
-    if isinstance(error, Compacted):
+    if isinstance(error, errors.Compacted):
         body.oldest_revision = error.oldest_revision
-    if isinstance(error, LockHeld | LockLost):
+    if isinstance(error, errors.LockHeld | errors.LockLost):
         body.token = error.token
-    if isinstance(error, LockHeld):
+    if isinstance(error, errors.LockHeld):
         body.holder = error.holder
     return body
 
@@ -417,11 +371,11 @@ def problem_headers(error: RaftkvError) -> tuple[tuple[str, str], ...]:
     """Returns the extra response headers for this error."""
     headers: list[tuple[str, str]] = []
     row = status_of(error)
-    if isinstance(error, RateLimited):
+    if isinstance(error, errors.RateLimited):
         headers.append(("Retry-After", str(error.retry_after_s)))
     elif row.retry_after_seconds is not None:
         headers.append(("Retry-After", str(row.retry_after_seconds)))
-    if isinstance(error, Unauthenticated):
+    if isinstance(error, errors.Unauthenticated):
         wrong = ', error="invalid_token"' if error.presented else ""  # RFC 6750 §3
         headers.append(("WWW-Authenticate", f'Bearer realm="raftkv"{wrong}'))
     if isinstance(error, MethodNotAllowed):

@@ -223,7 +223,7 @@ def _malformed_header(lines: bytes) -> BadRequest:
                 f"headers: the one that begins with {quoted(name)} is malformed; expected a line such as "
                 "`Name: value`, without control characters, and with \\r\\n at its end"
             )
-    raise AssertionError("every line is one")
+    raise AssertionError("every header line is well-formed")
 
 
 def _body_length(framing_headers: list[tuple[bytes, bytes]]) -> int | None:

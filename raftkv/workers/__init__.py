@@ -26,7 +26,7 @@ and the data. The rest is HTTP. Client work such as TLS handshakes also delays h
     port.py         in the node: the socket that workers connect to
     batches.py      in the node: the link, which executes a worker's requests
     lent.py         in the node: connections that workers have lent
-    following.py    in the node: produces events for the workers' watches
+    watchers.py     in the node: produces events for the workers' watches
     links.py        in the node: all links, and the metrics of all workers
 
 `server/worker_main.py` builds a worker from the node's configuration.

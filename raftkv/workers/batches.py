@@ -28,7 +28,6 @@ from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.reads import Freshness
 from raftkv.service.writes import Outcome
-from raftkv.workers.following import Following
 from raftkv.workers.frames import (
     MESSAGE,
     PIECE_BYTES,
@@ -54,17 +53,18 @@ from raftkv.workers.frames import (
     encode_result,
     frame,
 )
+from raftkv.workers.watchers import WorkerWatcher, WorkerWatchers
 
 log = logging.getLogger("raftkv.http")
 
 RECORD_BYTES_MAX = 4 << 10  # for a record that is queued behind other pipelined responses
 FOUND_BYTES_MAX = 1 << 20  # of records in one message
 STATE_POLL_S = 0.02  # between polls for state to send to the worker; changes are not signaled
-COUNT_S = 1.0  # for a worker to report its metrics
+REPORT_TIMEOUT_S = 1.0  # for a worker to report its metrics
 
 _decode = msgspec.msgpack.Decoder(FromWorker).decode
-_same_terms = itemgetter(1, 2, 4)
-_same_freshness = itemgetter(1, 4, 5)
+_write_group = itemgetter(1, 2, 4)  # the timeout, caller and `forward` of a `Write`
+_read_group = itemgetter(1, 4, 5)  # the timeout and freshness of a `Read`
 
 
 class Link:
@@ -87,12 +87,12 @@ class Link:
         self._written: list[tuple[int, list[int]]] = []
         self._results: list[tuple[int, str, bytes, bool]] = []
         self._failed: list[tuple[int, int, Failure]] = []
-        self._reached: list[Read] = []  # reads for which the state is fresh enough
-        self._long: dict[str, deque[tuple[float, int, bytes]]] = {}  # large reads: see `_send_long`
+        self._fresh_reads: list[Read] = []  # reads for which the state is fresh enough
+        self._long_reads: dict[str, deque[tuple[float, int, bytes]]] = {}  # large reads: see `_send_long`
         self._has_room = asyncio.Event()  # the worker has read what was sent
         self._has_room.set()
         self._flush_scheduled = False
-        self._following = Following(self._service.watches, server.followers, self._send_events)
+        self._watchers = WorkerWatchers(self._service.watches, self._send_events)
         server.connections.add(self)
         self._poll_state()
 
@@ -105,9 +105,9 @@ class Link:
         match _decode(payload):
             case Requests() as requests:
                 self._on_requests(requests)
-            case PollWatches() as follow:
-                for poll in follow.wanted:
-                    self._following.begin(poll)
+            case PollWatches() as polls:
+                for poll in polls.wanted:
+                    WorkerWatcher(self._watchers, *poll)
             case LookUpToken() as lookup:
                 self._server.start(self._identify(lookup.authorization, lookup.address))
             case Denied() as denied:
@@ -121,17 +121,17 @@ class Link:
     def _on_requests(self, requests: Requests) -> None:
         self._server.last_client = requests.who
         guard = self._server.admission.guard
-        if guard is None or self._knows_tokens(requests.tokens):
+        if guard is None or self._has_current_tokens(requests.tokens):
             self._execute(requests.writes, requests.reads)
             return
         for write in requests.writes:
-            if self._is_still_permitted(guard, write, write[3]):
+            if self._reauthorize(guard, write, write[3]):
                 self._execute([write], [])
         for read in requests.reads:
-            if self._is_still_permitted(guard, read, Get(read[3])):
+            if self._reauthorize(guard, read, Get(read[3])):
                 self._execute([], [read])
 
-    def _is_still_permitted(self, guard: Guard, request: Write | Read, operation: Command | Get) -> bool:
+    def _reauthorize(self, guard: Guard, request: Write | Read, operation: Command | Get) -> bool:
         """Reauthorizes a request that the worker admitted with outdated tokens, and fails it if denied."""
         try:
             operation.permit(guard.by_id(request[2]))
@@ -142,24 +142,24 @@ class Link:
 
     def _execute(self, writes: Sequence[Write], reads: Sequence[Read]) -> None:
         """The writes must have consecutive numbers."""
-        for (timeout_s, caller, forward), matching in groupby(writes, _same_terms):
+        for (timeout_s, caller, forward), matching in groupby(writes, _write_group):
             group = list(matching)
             commands = [entry[3] for entry in group]
             self._service.writes.write_all(
                 commands,
-                self._service.resolving(partial(self._written_together, group[0][0]), timeout_s),
+                self._service.resolving(partial(self._on_written, group[0][0]), timeout_s),
                 timeout_s=timeout_s,
                 size_bytes=sum([command.size_bytes for command in commands]),
                 owner=caller,
                 forward=forward,
             )
-        for (timeout_s, staleness_ms, stale), same in groupby(reads, _same_freshness):
+        for (timeout_s, staleness_ms, stale), alike in groupby(reads, _read_group):
             freshness = Freshness("stale" if stale else "linearizable", None, staleness_ms)
-            self._read(list(same), freshness, timeout_s)
+            self._read(list(alike), freshness, timeout_s)
 
     # --- writes ------------------------------------------------------------------------------------
 
-    def _written_together(self, first: int, offset: int, count: int, outcome: Outcome) -> None:
+    def _on_written(self, first: int, offset: int, count: int, outcome: Outcome) -> None:
         first += offset
         if isinstance(outcome, RaftkvError):
             self._fail(first, outcome, count)
@@ -184,7 +184,7 @@ class Link:
     def _read(self, reads: list[Read], freshness: Freshness, timeout_s: float) -> None:
         def done(error: RaftkvError | None) -> None:
             if error is None:
-                self._reached += reads
+                self._fresh_reads += reads
                 self._flush_soon()
             else:
                 for read in reads:
@@ -200,7 +200,7 @@ class Link:
         lookup = self._service.machine.lookup
         records: list[tuple[int, bytes | None]] = []
         size = count = 0
-        for number, timeout_s, caller, key, _, _, any_size, needs_value in self._reached:
+        for number, timeout_s, caller, key, _, _, any_size, needs_value in self._fresh_reads:
             count += 1
             record = lookup(key)
             if record is not None and is_reference(record):
@@ -221,48 +221,46 @@ class Link:
             records.append((number, record))
             if size > FOUND_BYTES_MAX:
                 break
-        del self._reached[:count]
+        del self._fresh_reads[:count]
         return records
 
     def _lease_times(self, records: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
         """Returns the remaining lease times for `Responses.left`."""
         leases = [(number, lease(record)) for number, record in records if record]
-        lease_times = [(number, self._service.lease_left_ms(future)) for number, future in leases if future]
+        lease_times = [(number, self._service.lease_left_ms(id)) for number, id in leases if id]
         return [(number, remaining_ms) for number, remaining_ms in lease_times if remaining_ms is not None]
 
     def _wait_for_turn(self, caller: str, read: tuple[float, int, bytes]) -> None:
-        if not self._long:
+        if not self._long_reads:
             self._server.start(self._send_long())
-        self._long.setdefault(caller, deque()).append(read)
+        self._long_reads.setdefault(caller, deque()).append(read)
 
     async def _send_long(self) -> None:
         """Sends large records one at a time. Each takes a scheduler turn, as if the node served the client
         itself, and waits until the worker has read the previous one. This keeps small responses from queueing
         behind another client's many large ones."""
-        while self._long:
-            caller = next(iter(self._long))
-            until, number, key = self._long[caller][0]
-            if monotonic() < until:
+        while self._long_reads:
+            caller = next(iter(self._long_reads))
+            deadline, number, key = self._long_reads[caller][0]
+            if monotonic() < deadline:
                 await self._has_room.wait()
                 await asyncio.sleep(0)  # lets the node read the worker's new requests first
                 await self._server.pipeline.turns.take(caller)
             if self._lost:
                 return
-            reads = self._long.pop(caller)
+            reads = self._long_reads.pop(caller)
             reads.popleft()
             if reads:
-                self._long[caller] = reads  # moves the caller to the back of the queue
-            if monotonic() < until:
+                self._long_reads[caller] = reads  # moves the caller to the back of the queue
+            if monotonic() < deadline:
                 record = self._service.machine.lookup(key)
                 if record is None or not is_reference(record):
                     self._send_record(number, record)
                 else:
-                    self._server.start(self._send_cold(number, key, caller, until - monotonic()))
+                    self._server.start(self._send_cold(number, key, caller, deadline - monotonic()))
             else:
-                self._fail(
-                    number,
-                    Overloaded("this request waited too long behind other large values; try again shortly"),
-                )
+                detail = "this request waited too long behind other large values; try again shortly"
+                self._fail(number, Overloaded(detail))
 
     async def _send_cold(self, number: int, key: bytes, caller: str, timeout_s: float) -> None:
         """Other reads do not queue behind this one, which may wait for the store."""
@@ -273,7 +271,7 @@ class Link:
             self._send_record(number, await self._service.lookup(key, timeout_s))
         except RaftkvError as error:
             self._fail(number, error)
-        except Exception:  # the edge: the worker's client gets a response in any case
+        except Exception:  # The worker's client gets a response even after a bug.
             log.exception("internal_error read=cold")
             self._fail(number, InternalError("the read hit a bug; the node's log has the details"))
 
@@ -289,12 +287,12 @@ class Link:
         self.send_state()  # the worker needs current tokens to authorize its watches
         self.send(response)
         if len(response.message) > PIECE_BYTES:
-            self._following.paused = True
+            self._watchers.paused = True
             asyncio.get_running_loop().call_soon(self._resume_watches)
 
     def _resume_watches(self) -> None:
         if not self._paused:
-            self._following.resume()
+            self._watchers.resume()
 
     # --- state updates for the worker ---------------------------------------------------------------
 
@@ -310,13 +308,7 @@ class Link:
         leadership = self._service.leadership
         if leadership is not self._leadership:
             self._leadership = leadership
-            role, term, leader, url = (
-                leadership.role,
-                leadership.term,
-                leadership.leader,
-                leadership.leader_url,
-            )
-            self.send(Leads(role, term, leader, url, leadership.level))
+            self.send(Leads(leadership))
         tokens = self._service.machine.tokens
         if self._tokens[1] != tokens.version or self._tokens[0] is not tokens:
             self._tokens = tokens, tokens.version
@@ -324,7 +316,7 @@ class Link:
             keys, records, _ = tokens.table.read(b"", None, RECORDS_MAX)
             self.send(Tokens(self._tokens_number, list(keys), list(records)))
 
-    def _knows_tokens(self, number: int) -> bool:
+    def _has_current_tokens(self, number: int) -> bool:
         self.send_state()
         return number == self._tokens_number
 
@@ -348,7 +340,7 @@ class Link:
         self._counts[number] = waiting
         self.send(Count(number))
         try:
-            async with asyncio.timeout(COUNT_S):
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
                 return await waiting
         except OSError:  # includes TimeoutError
             return None
@@ -370,8 +362,8 @@ class Link:
         if self._lost:
             return
         self.send_state()
-        if self._written or self._results or self._failed or self._reached:
-            records = self._read_records() if self._reached and not self._paused else []
+        if self._written or self._results or self._failed or self._fresh_reads:
+            records = self._read_records() if self._fresh_reads and not self._paused else []
             revision = self._service.machine.revision
             lease_times = self._lease_times(records)
             self._out.append(
@@ -381,12 +373,12 @@ class Link:
         out, self._out = self._out, []
         self._transport.write(b"".join([frame(MESSAGE, encode(message)) for message in out]))
         self._flush_scheduled = False
-        if self._reached and not self._paused:
+        if self._fresh_reads and not self._paused:
             self._flush_soon()
 
     def pause(self) -> None:
         """Applies backpressure: stops reading from the worker until it has caught up."""
-        self._paused = self._following.paused = True
+        self._paused = self._watchers.paused = True
         self._has_room.clear()
         self._transport.pause_reading()
 
@@ -423,7 +415,7 @@ class Link:
         self._lost = True
         self._has_room.set()
         self._state_timer.cancel()
-        self._following.close()
+        self._watchers.close()
         self._server.connections.discard(self)
         for waiting in [future for future in self._counts.values() if not future.done()]:
             waiting.set_exception(ConnectionResetError("the worker is gone"))

@@ -36,7 +36,9 @@ from raftkv.kv.idempotency import decode_outcome, encode_outcome
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.tokens import Grant, Permission
+from raftkv.metrics import Sample
 from raftkv.model import Result
+from raftkv.raft.status import Leadership
 from raftkv.rest.watch import Form
 from raftkv.service.feeds import Range
 
@@ -154,7 +156,7 @@ class PollWatches(Message, frozen=True, gc=False, tag="f"):
 
 
 class LookUpToken(Message, frozen=True, gc=False, tag="w"):
-    """Asks who owns a token. The node responds with `Known` if the token is valid."""
+    """Requests the caller of a token. The node responds with `Known` if the token is valid."""
 
     authorization: str
     address: str
@@ -170,13 +172,12 @@ class Denied(Message, frozen=True, gc=False, tag="d"):
 
 
 class Counted(Message, frozen=True, gc=False, tag="c"):
-    """The response to `Count`. `requests`: route, method, status codes with their counts, time buckets, and
-    seconds. `samples`: name, help, value, labels, and whether it is a counter. `causes`: from
-    `Causes.take`."""
+    """The response to `Count`. `requests` has the route, method, counts by status, latency buckets and total
+    seconds of each endpoint. `causes` comes from `Causes.take`."""
 
     number: int
     requests: list[tuple[str, str, dict[int, int], list[int], float]]
-    samples: list[tuple[str, str, float, dict[str, str], bool]]
+    samples: list[Sample]
     causes: list[tuple[str, str, int]]
 
 
@@ -215,13 +216,9 @@ class WatchEvents(Message, frozen=True, gc=False, tag="N"):
 
 
 class Leads(Message, frozen=True, gc=False, tag="L"):
-    """The fields of `Leadership`."""
+    """Announces a change of the node's role, term, leader or protocol level."""
 
-    role: str
-    term: int
-    leader: str | None
-    leader_url: str | None
-    level: int
+    leadership: Leadership
 
 
 class Tokens(Message, frozen=True, gc=False, tag="T"):
@@ -242,7 +239,7 @@ class Known(Message, frozen=True, gc=False, tag="K"):
 
 
 class Count(Message, frozen=True, gc=False, tag="C"):
-    """Asks for `Counted`."""
+    """Requests the worker's metrics."""
 
     number: int
 
@@ -270,7 +267,7 @@ class Failure(Message, frozen=True, gc=False):
         return cls(type(error).__name__, str(error), dict(vars(error)))
 
     def error(self) -> RaftkvError:
-        kind = _kinds(RaftkvError)[self.kind]
+        kind = _subclasses(RaftkvError)[self.kind]
         error = cast(RaftkvError, kind.__new__(kind, self.message))
         error.__dict__.update(self.fields)
         return error
@@ -287,16 +284,16 @@ def result_of(kind: str, data: bytes) -> Result:
     """The inverse of `encode_result`."""
     if kind == TransactionDone.__name__:
         return decode_outcome(data)
-    result: Result = msgspec.msgpack.decode(data, type=_kinds(Result)[kind])
+    result: Result = msgspec.msgpack.decode(data, type=_subclasses(Result)[kind])
     return result
 
 
-def _kinds(base: type[Any]) -> dict[str, type[Any]]:
+def _subclasses(base: type[Any]) -> dict[str, type[Any]]:
     """Returns `base` and all of its subclasses, by name."""
     kinds = {base.__name__: base}
     derived: list[type[Any]] = base.__subclasses__()
     for subclass in derived:
-        kinds |= _kinds(subclass)
+        kinds |= _subclasses(subclass)
     return kinds
 
 

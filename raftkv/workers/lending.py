@@ -35,7 +35,7 @@ from raftkv.workers.frames import (
 P = TypeVar("P", bound=asyncio.Protocol)
 
 IDLE_MAX: Final = 64  # pooled idle connections to the node
-FULL_S: Final = 0.01  # until the next attempt to connect
+CONNECT_RETRY_S: Final = 0.01  # until the next attempt to connect
 _decode_watch = msgspec.msgpack.Decoder(Watch).decode
 
 
@@ -128,9 +128,9 @@ class LentClient(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._owner.received(len(data)):
-            self.pass_on(data)
+            self.forward(data)
 
-    def pass_on(self, data: bytes) -> None:
+    def forward(self, data: bytes) -> None:
         self._received_bytes += len(data)
         self._stream.transport.write(data_frames(data))
 
@@ -205,7 +205,7 @@ class NodeStreams:
             return False
         lent = LentClient(owner, transport, client, self.idle.pop())
         if data:
-            lent.pass_on(data)
+            lent.forward(data)
         if ended:
             lent.eof_received()
         return True
@@ -228,7 +228,7 @@ class NodeStreams:
             stream.transport.abort()
 
 
-async def connected(address: bytes, make: Callable[[], P]) -> P:
+async def connected(address: bytes, protocol_factory: Callable[[], P]) -> P:
     """Connects to the node. Raises OSError."""
     connection = socket.socket(socket.AF_UNIX)
     connection.setblocking(False)
@@ -236,10 +236,12 @@ async def connected(address: bytes, make: Callable[[], P]) -> P:
         try:
             connection.connect(address)
         except BlockingIOError:  # the node's accept backlog is full
-            await asyncio.sleep(FULL_S)
+            await asyncio.sleep(CONNECT_RETRY_S)
         except BaseException:
             connection.close()
             raise
         else:
-            _, protocol = await asyncio.get_running_loop().create_unix_connection(make, sock=connection)
+            _, protocol = await asyncio.get_running_loop().create_unix_connection(
+                protocol_factory, sock=connection
+            )
             return protocol

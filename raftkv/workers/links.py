@@ -21,25 +21,25 @@ class Links:
     def __init__(self) -> None:
         self.processes: dict[Link, int] = {}  # each worker's process ID
         self.last_report: dict[Link, float] = {}  # the monotonic time of each worker's last report
-        self._counted: dict[Link, Counted] = {}  # each worker's last report
+        self._reports: dict[Link, Counted] = {}  # each worker's last report
         self._requests: dict[tuple[str, str], RequestTimes] = {}  # totals of workers that exited
         self._counters: dict[tuple[str, ...], Sample] = {}  # the same, by name and labels
 
     @property
     def count(self) -> int:
-        return len(self._counted)
+        return len(self._reports)
 
     def add(self, link: Link, process: int) -> None:
         self.processes[link] = process
         self.last_report[link] = monotonic()
-        self._counted[link] = Counted(0, [], [], [])
+        self._reports[link] = Counted(0, [], [], [])
 
     def remove(self, link: Link) -> None:
         del self.processes[link], self.last_report[link]
-        counted = self._counted.pop(link)
+        counted = self._reports.pop(link)
         for name, times in requests_of(counted).items():
             self._requests.setdefault(name, RequestTimes()).merge(times)
-        for sample in samples_of(counted):
+        for sample in counted.samples:
             if sample.counter:
                 key = sample.name, *sample.labels.values()
                 before = self._counters.get(key)
@@ -49,12 +49,14 @@ class Links:
     async def gather(self, causes: Causes) -> None:
         """Polls all workers, which updates `requests` and `samples`. Their cause counts are added to
         `causes`: each worker forgets small ones, so a sum of their counters could decrease."""
-        links = list(self._counted)
+        links = list(self._reports)
         for link, counted in zip(links, await asyncio.gather(*(link.count() for link in links)), strict=True):
-            for cause in counted.causes if counted is not None else ():
+            if counted is None:
+                continue
+            for cause in counted.causes:
                 causes.add(*cause)
-            if counted is not None and link in self._counted:
-                self._counted[link] = counted
+            if link in self._reports:
+                self._reports[link] = counted
                 self.last_report[link] = monotonic()
 
     async def requests_in_flight(self, causes: Causes) -> int:
@@ -63,12 +65,12 @@ class Links:
         return int(sum(sample.value for sample in self.samples() if sample.name == "http_requests_in_flight"))
 
     def requests(self) -> list[Requests]:
-        return [self._requests, *map(requests_of, self._counted.values())]
+        return [self._requests, *map(requests_of, self._reports.values())]
 
     def samples(self) -> Iterator[Sample]:
         yield from self._counters.values()
-        for counted in self._counted.values():
-            yield from samples_of(counted)
+        for counted in self._reports.values():
+            yield from counted.samples
 
 
 def counted(number: int, requests: Requests, samples: Iterable[Sample], causes: Causes) -> Counted:
@@ -79,7 +81,7 @@ def counted(number: int, requests: Requests, samples: Iterable[Sample], causes: 
             (route, method, dict(times.statuses), times.buckets, times.seconds)
             for (route, method), times in requests.items()
         ],
-        [(sample.name, sample.help, sample.value, dict(sample.labels), sample.counter) for sample in samples],
+        list(samples),
         causes.take(),
     )
 
@@ -91,8 +93,3 @@ def requests_of(counted: Counted) -> dict[tuple[str, str], RequestTimes]:
         times.statuses.update(statuses)
         times.buckets, times.seconds = buckets, seconds
     return by_route
-
-
-def samples_of(counted: Counted) -> Iterator[Sample]:
-    for name, help, value, labels, counter in counted.samples:
-        yield Sample(name, help, value, labels, counter)

@@ -20,7 +20,7 @@ from raftkv.kv.record import Record
 from raftkv.model import Applied
 from raftkv.raft.proposals import Done
 from raftkv.raft.protocol import WITH_FORWARDING
-from raftkv.raft.status import Leadership, Role
+from raftkv.raft.status import Leadership
 from raftkv.service.consensus import Consensus
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
@@ -63,7 +63,7 @@ class Node(asyncio.Protocol):
         self.machine = Machine()  # with the node's revision and tokens, and without data
         self.leadership = Leadership("follower", 0, None, None)
         self.ready = asyncio.Event()  # set once the leadership and tokens have arrived
-        self.on_next: Callable[[WatchEvents], None] = lambda response: None
+        self.on_watch_events: Callable[[WatchEvents], None] = lambda response: None
         self.on_known: Callable[[Known], None] = lambda known: None
         self.on_count: Callable[[int], Counted] = lambda number: Counted(number, [], [], [])
         self.on_retire: Callable[[], None] = lambda: None
@@ -148,15 +148,12 @@ class Node(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         for _, payload in self._frames.take(data):
             match _decode(payload):
-                case Responses() as responded:
-                    self._on_responses(responded)
+                case Responses() as responses:
+                    self._on_responses(responses)
                 case WatchEvents() as response:
-                    self.on_next(response)
+                    self.on_watch_events(response)
                 case Leads() as leads:
-                    role = cast(Role, leads.role)
-                    self.leadership = Leadership(
-                        role, leads.term, leads.leader, leads.leader_url, leads.level
-                    )
+                    self.leadership = leads.leadership
                 case Tokens() as message:
                     self._take_tokens(message)
                 case Known() as known:
@@ -168,22 +165,22 @@ class Node(asyncio.Protocol):
                 case Close():
                     self.on_close()
 
-    def _on_responses(self, responded: Responses) -> None:
-        self.machine.revision = responded.revision
+    def _on_responses(self, responses: Responses) -> None:
+        self.machine.revision = responses.revision
         waiting = self._waiting
-        results = {number: (kind, data, replayed) for number, kind, data, replayed in responded.results}
-        for first, revisions in responded.written:
+        results = {number: (kind, data, replayed) for number, kind, data, replayed in responses.results}
+        for first, revisions in responses.written:
             for number, revision in enumerate(revisions, first):
                 if revision:
                     waiting.pop(number)((Applied(0, Written(abs(revision), revision < 0)),))
                 else:
                     kind, data, replayed = results[number]
                     waiting.pop(number)((Applied(0, result_of(kind, data), replayed),))
-        for first, count, failure in responded.failed:
+        for first, count, failure in responses.failed:
             for number in range(first, first + count):
                 waiting.pop(number)(failure.error())
-        lease_times = dict(responded.left)
-        for number, record in responded.found:
+        lease_times = dict(responses.left)
+        for number, record in responses.found:
             self.left_ms = lease_times.get(number)
             waiting.pop(number)(record)
 
@@ -211,7 +208,7 @@ class NodeService(KVService):
         self.write_soon = self._write_soon
         self.held = HeldWatches(node.send, lambda turn: asyncio.get_running_loop().call_soon(turn))
         self.watches = cast(Watches, self.held)  # as far as a `WatchStream` needs it
-        node.on_next = self.held.responded
+        node.on_watch_events = self.held.responded
 
     def _check_leads(self, *, keyed: bool = False) -> None:
         """Like `Writes.check_leads`. The node checks again, since it may have newer information."""

@@ -96,7 +96,7 @@ class WorkerStream(asyncio.Protocol):
 def process_of(connection: socket.socket) -> int:
     """Returns the peer's process ID."""
     if sys.platform != "linux":
-        raise NotImplementedError("`--workers` is refused here")
+        raise NotImplementedError("worker processes require Linux")
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(credentials)[0])
 

@@ -35,7 +35,7 @@ log = logging.getLogger("raftkv.http")
 RESTART_S: Final = 1.0  # between two starts of the same worker, so that one that can't start costs little
 LIVENESS_CHECK_S: Final = 5.0  # between liveness checks
 HANGS_S: Final = AWAY_S  # after such a silence, a worker would reset all its connections anyway
-END_S: Final = 2.0  # for a worker to exit after its clients have their responses
+EXIT_TIMEOUT_S: Final = 2.0  # for a worker to exit after its clients have their responses
 
 
 def _installed() -> str | None:
@@ -75,7 +75,7 @@ class Workers:
         loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._keep_running(number)) for number in range(self.count)]
         assert server.metrics.gather is not None
-        self._liveness_task = loop.create_task(self._end_hanging(server.metrics.gather))
+        self._liveness_task = loop.create_task(self._kill_hung(server.metrics.gather))
         return int(self._sockets[0][0].getsockname()[1])
 
     def _samples(self) -> Iterable[Sample]:
@@ -103,15 +103,10 @@ class Workers:
     async def _run(self, number: int) -> None:
         """Runs one worker process until it exits."""
         files = [listener.fileno() for listener in self._sockets[number]]
+        # With -P, Python imports no module from the current directory.
+        command = sys.executable, "-P", "-m", "raftkv.server.worker_main"
         process = await asyncio.create_subprocess_exec(
-            *(
-                sys.executable,
-                "-P",
-                "-m",
-                "raftkv.server.worker_main",
-            ),  # -P: no module from the current directory
-            stdin=asyncio.subprocess.PIPE,
-            pass_fds=files,
+            *command, stdin=asyncio.subprocess.PIPE, pass_fds=files
         )
         self._processes[process.pid] = process
         try:
@@ -121,7 +116,7 @@ class Workers:
         if not self._closing:
             log.error("worker_died number=%d pid=%d code=%s", number, process.pid, process.returncode)
 
-    async def _end_hanging(self, gather: Callable[[], Awaitable[None]]) -> None:
+    async def _kill_hung(self, gather: Callable[[], Awaitable[None]]) -> None:
         """Kills hung workers, to which the kernel would keep assigning connections. `gather` polls all
         workers."""
         while True:
@@ -151,7 +146,7 @@ class Workers:
             for listener in sockets:
                 listener.close()
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=END_S)
+            await asyncio.wait(self._tasks, timeout=EXIT_TIMEOUT_S)
             for process in self._processes.values():
                 process.kill()
             await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -163,7 +158,7 @@ def listening_sockets(host: str, port: int, count: int) -> list[list[socket.sock
     addresses = socket.getaddrinfo(
         both_families(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
-    addresses = [listener for listener in addresses if _knows(listener[0])] or addresses
+    addresses = [entry for entry in addresses if _is_supported(entry[0])] or addresses
     by_worker: list[list[socket.socket]] = [[] for _ in range(count)]
     with contextlib.ExitStack() as stack:
         for family, _, _, _, address in dict.fromkeys(addresses):
@@ -186,7 +181,7 @@ def listening_sockets(host: str, port: int, count: int) -> list[list[socket.sock
     return by_worker
 
 
-def _knows(family: int) -> bool:
+def _is_supported(family: int) -> bool:
     """Returns whether the address family is supported, as `create_server` checks: IPv6 may be disabled."""
     try:
         socket.socket(family).close()

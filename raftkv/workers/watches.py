@@ -54,7 +54,7 @@ class HeldWatches:
         self._last_number = 0
         self._unsent: list[WatchPoll] = []  # requests not yet sent
         self._due: deque[tuple[HeldFeed, int, WatchEvents, Watcher]] = deque()  # with the position it is for
-        self._turning = False
+        self._turn_scheduled = False
 
     def follow(self, watcher: Watcher, ranges: tuple[Range, ...], form: Form) -> HeldFeed:
         feed = self._feeds.setdefault((ranges, form), HeldFeed(ranges, form))
@@ -90,8 +90,8 @@ class HeldWatches:
         self._turn_soon()
 
     def _turn_soon(self) -> None:
-        if not self._turning:
-            self._turning = True
+        if not self._turn_scheduled:
+            self._turn_scheduled = True
             self._soon(self._turn)
 
     def _turn(self) -> None:
@@ -109,7 +109,7 @@ class HeldWatches:
         if self._due:
             self._soon(self._turn)
             return
-        self._turning = False
+        self._turn_scheduled = False
         if self._unsent:
             polls, self._unsent = self._unsent, []
             self._send(PollWatches(polls))

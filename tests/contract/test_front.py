@@ -191,7 +191,7 @@ async def test_large_values_for_one_client_do_not_block_others() -> None:
     read(-4, "one", b"long")
     read(-5, "other", b"long")
     read(-6, "other", b"short")
-    await until(lambda: len(link._reached) == 3)
+    await until(lambda: len(link._fresh_reads) == 3)
     for expected in ([-6, -2], [-5], [-3], [-4]):
         count = len(worker.completed)
         link.resume()
@@ -432,7 +432,7 @@ async def test_a_hung_worker_is_replaced(responds: bool, node: Node, monkeypatch
             await workers._links.gather(node.api.pipeline.causes)
         probes += 1
 
-    monitor = asyncio.create_task(workers._end_hanging(gather))
+    monitor = asyncio.create_task(workers._kill_hung(gather))
     if responds:
         await until(lambda: probes > 1)
         process.terminate()

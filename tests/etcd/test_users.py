@@ -13,7 +13,8 @@ from grpc.aio import AioRpcError
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.access import secret
-from raftkv.access.guard import Guard, Hasher
+from raftkv.access.guard import Guard
+from raftkv.access.hasher import Hasher
 from raftkv.config.limits import Limits
 from raftkv.errors import Forbidden, Unauthenticated
 from raftkv.etcd import errors

@@ -13,10 +13,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftkv.access import guard as guards
+from raftkv.access import hasher
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
 from raftkv.access.bootstrap import make_first_token
 from raftkv.access.caller import ANYONE, Bucket, Caller
-from raftkv.access.guard import Guard, Hasher, Unverified
+from raftkv.access.guard import Guard, Unverified
+from raftkv.access.hasher import Hasher
 from raftkv.access.redaction import REDACTED, Redacting, redacted
 from raftkv.access.secret import COST, RANDOM_SECRET_COST, hashed, is_secret_of, new_token, split
 from raftkv.errors import Forbidden, NoLeader, Overloaded, RateLimited, Unauthenticated
@@ -180,13 +182,13 @@ class World:
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> World:
     new_world = World()
-    real = guards.is_secret_of
+    real = hasher.is_secret_of
 
     def counted(secret: bytes, token: Token) -> bool:
         new_world.verified += 1
         return real(secret, token)
 
-    monkeypatch.setattr(guards, "is_secret_of", counted)
+    monkeypatch.setattr(hasher, "is_secret_of", counted)
     return new_world
 
 
@@ -259,8 +261,8 @@ def test_only_an_administrator_of_all_keys_assigns_roles() -> None:
     """A role can be widened later, beyond the prefix of the administrator who assigned it."""
     for role in ("operator", "deployer"):
         given = make((role, b"")).record
-        assert Caller(make(("admin", b"")).record).rules(given)
-        assert not Caller(make(("admin", b"a/")).record).rules(given)
+        assert Caller(make(("admin", b"")).record).administers(given)
+        assert not Caller(make(("admin", b"a/")).record).administers(given)
 
 
 async def test_cached_state_is_dropped_with_the_token(world: World) -> None:
@@ -426,7 +428,7 @@ async def test_waiters_and_caches_are_bounded(world: World, monkeypatch: pytest.
     for n in range(30):
         with pytest.raises(Unauthenticated):
             await world.guard.identify(f"Bearer rkv_{made.record.id}_{n:040d}", timeout_s=60)
-    assert len(world.guard._wrong) == 10
+    assert len(world.guard._invalid) == 10
     assert world.guard.caller(bearer(made))
 
     world.hasher._slots.most = 5
@@ -469,7 +471,7 @@ async def test_guessed_secrets_cost_a_node_a_tenth_of_a_core(
         took += time.thread_time() - started
         return is_secret_of(secret, token)
 
-    monkeypatch.setattr(guards, "is_secret_of", slow)
+    monkeypatch.setattr(hasher, "is_secret_of", slow)
     started = time.monotonic()
     for n in range(4):
         with pytest.raises(Unauthenticated):
@@ -626,7 +628,7 @@ def test_other_lines_are_unchanged() -> None:
 
 async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_early(monkeypatch) -> None:
     loop, hasher, record = asyncio.get_running_loop(), Hasher(), make().record
-    monkeypatch.setattr("raftkv.access.guard.PENALTY_FACTOR", 1e12)
+    monkeypatch.setattr("raftkv.access.hasher.PENALTY_FACTOR", 1e12)
     timers = []
 
     def call_later(seconds, callback):

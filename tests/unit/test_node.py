@@ -18,7 +18,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.peers import identity
 from raftkv.peers.handshake import AdmissionState
 from raftkv.raft.membership import Remove, changed
-from raftkv.server.node import REPLACING, replace_lost_member
+from raftkv.server.replace_lost import REPLACING, replace_lost_member
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from raftkv.net.tls.contexts import client_context
-from raftkv.net.tls.port import HANDSHAKES_PER_ITERATION, SecurePort, bytes_taken, open_port
+from raftkv.net.tls.port import HANDSHAKES_PER_ITERATION, SecurePort, bytes_taken, listening_socket
 from tests.certificates import Certificates
 from tests.unit.raft_port import LOOPS, run, until
 
@@ -38,12 +38,10 @@ def certificates(tmp_path: Path) -> Certificates:
 
 
 def opened(certificates: Certificates, make: type[Echo] = Echo) -> SecurePort:
-    return open_port(
-        "127.0.0.1",
-        0,
+    return SecurePort(
+        listening_socket("127.0.0.1", 0, 100),
         certificates.api(),
         make,
-        backlog=100,
         handshake_seconds_max=5,
         handshakes_max=CONNECTIONS_MAX,
         connections_max=CONNECTIONS_MAX,

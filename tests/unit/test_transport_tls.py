@@ -8,7 +8,6 @@ import logging
 import socket
 import ssl
 import struct
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -247,8 +246,7 @@ def test_connections_that_are_never_closed_do_not_lock_members_out(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any certificate from the members' CA passes TLS, including a client's."""
-    slow_shutdown = partial(inbound.open_port, shutdown_seconds_max=60)
-    monkeypatch.setattr(inbound, "open_port", slow_shutdown)
+    monkeypatch.setitem(inbound.SecurePort.__init__.__kwdefaults__, "shutdown_seconds_max", 60)
     client = certificates.caller("client", certificates.authority.client())
     held: list[socket.socket] = []
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.config.load import read_secrets
+from raftkv.config.secrets import read_secrets
 from raftkv.system.watched_files import Keys, Watcher
 
 OLD, NEW = b"the old secret of it", b"the new secret of it"

@@ -21,8 +21,8 @@ from raftkv.service import feeds, watches
 from raftkv.service.feeds import Feed, FeedIndex, Range, Revision
 from raftkv.service.watches import Watches
 from raftkv.workers import watches as held_watches
-from raftkv.workers.following import Following
 from raftkv.workers.frames import PollWatches
+from raftkv.workers.watchers import WorkerWatcher, WorkerWatchers
 from raftkv.workers.watches import HeldWatches
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
@@ -83,7 +83,7 @@ class Worker:
     """Watches that a worker process holds for the node. Messages between the two are delayed."""
 
     def __init__(self, node: Watches, loop: Loop) -> None:
-        self.following = Following(node, None, lambda message: self._send(self.watches.responded, message))
+        self.watchers = WorkerWatchers(node, lambda message: self._send(self.watches.responded, message))
         self.watches = HeldWatches(lambda request: self._send(self._poll, request), loop.soon)
         self.sent: deque[tuple[Callable[[Any], None], Any]] = deque()
 
@@ -92,7 +92,7 @@ class Worker:
 
     def _poll(self, request: PollWatches) -> None:
         for selection in request.wanted:
-            self.following.begin(selection)
+            WorkerWatcher(self.watchers, *selection)
 
     def deliver(self, count: int) -> None:
         for _ in range(min(count, len(self.sent))):
@@ -204,10 +204,10 @@ def play(rng: random.Random, *, fronted: bool) -> None:
                 if rng.random() < 0.5:
                     node.applied()  # This always directly follows applying the entries.
                     node.check_freshness()
-                elif worker.following.paused:
-                    worker.following.resume()
+                elif worker.watchers.paused:
+                    worker.watchers.resume()
                 else:
-                    worker.following.paused = True
+                    worker.watchers.paused = True
             case _:
                 chosen = rng.sample(keys, rng.choice((1, 1, 3)))
                 machine.apply(index, 0, Transaction((), tuple(Put(key, b"") for key in chosen), ()))
@@ -215,8 +215,8 @@ def play(rng: random.Random, *, fronted: bool) -> None:
                 if rng.random() < 0.8:  # Otherwise two entries are applied together.
                     node.applied()
     node.applied()
-    if worker.following.paused:
-        worker.following.resume()
+    if worker.watchers.paused:
+        worker.watchers.resume()
     for reader, _ in readers:
         if reader.stopped:
             reader.go_on()

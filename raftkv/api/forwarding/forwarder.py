@@ -53,8 +53,8 @@ SHARED_HEAD_BYTES_MAX = 4 << 10
 # Error codes that mean that the node no longer leads: another one does, or soon will.
 LEADERSHIP_MOVES = frozenset({NotLeader.code, NoLeader.code, Draining.code})
 
-# Routes that may wait for other clients.
-WAITING = ("take_lock", "campaign", "lock")
+# The routes that may wait for other clients, by the last part of their name in either API.
+WAITING_ROUTES = ("take_lock", "campaign", "lock")
 
 # The timeout and the retry interval for revoking a lease that a client has abandoned.
 END_LEASE_S = 5.0
@@ -96,12 +96,7 @@ class KeyGenerator:
 class Forwarder:
     """Relays requests to the leader. Call `close` on shutdown."""
 
-    def __init__(
-        self,
-        service: KVService,
-        limits: Limits,
-        credentials: Credentials | None = None,
-    ) -> None:
+    def __init__(self, service: KVService, limits: Limits, credentials: Credentials | None = None) -> None:
         """`credentials` verify leaders with https URLs. The default is the system's CAs."""
         self._service = service
         self._limits = limits
@@ -121,7 +116,7 @@ class Forwarder:
         Raises rejections (not applied), CommitTimeout (unknown), and errors from reading the body."""
         if request.route.name == "batch":
             return await self._stream(request)
-        body = await request.body.read(*self._body_bound(request))
+        body = await request.body.read(*self._body_limit(request))
         key = self._keys.make() if _takes_key(request) and "Idempotency-Key" not in request.headers else None
         if key is not None:
             request.head = request.head.under_key(key.text)
@@ -130,14 +125,14 @@ class Forwarder:
         )
         began = monotonic()
         try:
-            return await (self._while_awaited(request, work) if _waits(request) else work)
+            return await (self._until_disconnect(request, work) if _waits(request) else work)
         finally:
             if key is not None:
                 key.done()
             if _waits(request):
                 request.waited(monotonic() - began)
 
-    async def _while_awaited(
+    async def _until_disconnect(
         self, request: Request, work: Coroutine[Any, Any, Response | Streamed]
     ) -> Response | Streamed:
         """Awaits `work`, but cancels it and raises ConnectionResetError if the client disconnects. If the
@@ -156,24 +151,24 @@ class Forwarder:
             await self._end_lease(request)
         raise ConnectionResetError("the client is gone")
 
-    async def _end_lease(self, current: Request) -> None:
+    async def _end_lease(self, request: Request) -> None:
         """Revokes the request's lease. If this fails, the lease expires later."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + END_LEASE_S
         while loop.time() < deadline and (url := self._service.leadership.leader_url) is not None:
-            line = f"DELETE /v1/leases/{current.lease:x}"
-            request = self._head(current, {}, url, "Content-Length: 0", line=line)
+            line = f"DELETE /v1/leases/{request.lease:x}"
+            head = self._head(request, {}, url, "Content-Length: 0", line=line)
             self.sent["DELETE"] += 1
             with suppress(NoResponse):
-                caller = current.connection.who
+                caller = request.connection.who
                 pending = self._connections.send(
-                    url, request, deadline, caller=caller, shared=False, fresh=False
+                    url, head, deadline, caller=caller, shared=False, fresh=False
                 )
                 if (await pending).status == 200:
                     return
             await asyncio.sleep(END_LEASE_RETRY_S)  # the leader may not have granted the lease yet
 
-    def _body_bound(self, request: Request) -> tuple[int, TooLarge]:
+    def _body_limit(self, request: Request) -> tuple[int, TooLarge]:
         """Returns the same body limit as the route's handler uses."""
         limits = self._limits
         if request.route.name in ("put_key", "change_key"):
@@ -291,7 +286,7 @@ class Forwarder:
 
 def _waits(request: Request) -> bool:
     """Whether the request may wait for a lock, which can take long."""
-    return request.route.name.rpartition("/")[2].lower() in WAITING
+    return request.route.name.rpartition("/")[2].lower() in WAITING_ROUTES
 
 
 def _takes_key(request: Request) -> bool:

@@ -34,7 +34,7 @@ from raftkv.wire.responses import JSON, Response
 
 T = TypeVar("T")
 
-# Connections to the leader, by purpose. Together they stay well below `FILES_RESERVED` in app.py.
+# Connections to the leader, by purpose. Together they stay below `http.listeners.FILES_RESERVED`.
 SHARED_MAX = 8  # for plain writes
 SINGLE_MAX = 96  # for other requests; any more wait for a slot
 WAITING_MAX = 96  # for lock waiters, so that they don't block other requests
@@ -43,13 +43,13 @@ SHARED_REQUESTS = 64  # in flight on one connection before another is opened; th
 TIMEOUT_CHECK_S = 0.05  # between checks of deadlines; a timer for each request would double its cost
 CONNECT_S = 1.0  # the leader may be gone, so look it up again after this timeout
 SILENCE_S = 1.0  # how long the leader may be silent during a batch, beyond a line's timeout
-VANISHED_MS = 3000  # the connection is dropped if sent bytes stay unacknowledged for this long
+UNACKNOWLEDGED_MS_MAX = 3000  # the connection is dropped if sent bytes stay unacknowledged for this long
 HEAD_BYTES_MAX = 64 << 10
 HEAD_END = b"\r\n\r\n"
 
 # The headers that are parsed from the leader's response: these, which are relayed to the client, and the
 # connection headers. This node generates all others.
-_OWN = (
+_RELAYED_HEADERS = (
     "Allow",
     "Content-Type",
     "ETag",
@@ -61,13 +61,13 @@ _OWN = (
     "Retry-After",
     "WWW-Authenticate",
 )
-_CONNECTIONS = frozenset({"Connection", "Content-Length"})
-_FIELDS = {name.lower().encode(): name for name in (*_OWN, *_CONNECTIONS)}
+_CONNECTION_HEADERS = frozenset({"Connection", "Content-Length"})
+_FIELDS = {name.lower().encode(): name for name in (*_RELAYED_HEADERS, *_CONNECTION_HEADERS)}
 _FIELD = re.compile(rb"\r\n(%b):[ \t]*([^\r\n]*)" % b"|".join(_FIELDS), re.IGNORECASE)
 _STATUS = re.compile(rb"HTTP/1\.1 ([1-5][0-9]{2}) ")
 CONTINUE = 100
 
-BROKEN = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)  # what reading a stream raises
+STREAM_ERRORS = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)  # what reading a stream raises
 
 Destination = tuple[str, ssl.SSLContext | bool]  # an origin, and how to verify its certificate
 
@@ -93,23 +93,23 @@ def relayed(status: int, fields: dict[str, str], body: bytes = b"") -> Response:
     """Returns the response for the client, without the connection headers."""
     kind = fields.pop("Content-Type", JSON)
     return Response(
-        status, body, kind, tuple(field for field in fields.items() if field[0] not in _CONNECTIONS)
+        status, body, kind, tuple(field for field in fields.items() if field[0] not in _CONNECTION_HEADERS)
     )
 
 
-def enable_keepalive(transport: asyncio.BaseTransport) -> None:
+def set_tcp_timeout(transport: asyncio.BaseTransport) -> None:
     """Sets a TCP timeout to detect a dead leader host. Without it, requests would hang for minutes."""
     connection: socket.socket | None = transport.get_extra_info("socket")
     if connection is not None and hasattr(socket, "TCP_USER_TIMEOUT"):
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, VANISHED_MS)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
 
 
 class LeaderConnection(asyncio.Protocol):
     def __init__(self, to: Destination, loop: asyncio.AbstractEventLoop) -> None:
         self.to = to
         self.usable = True
-        self.unanswered: deque[tuple[asyncio.Future[Response], float]] = deque()  # in order, with deadlines
-        self.leaves = True  # close on a leader change, so that its requests are retried there
+        self.pending: deque[tuple[asyncio.Future[Response], float]] = deque()  # in order, with deadlines
+        self.follows_leader = True  # It closes on a leader change, so that its requests are retried.
         self._loop = loop
         self._transport: asyncio.Transport
         self._unsent: list[bytes] = []
@@ -118,12 +118,12 @@ class LeaderConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        enable_keepalive(transport)
+        set_tcp_timeout(transport)
 
     def send(self, request: bytes, deadline: float) -> asyncio.Future[Response]:
         """Sends a request. Returns a future of the response, which can fail with NoResponse."""
         future: asyncio.Future[Response] = self._loop.create_future()
-        self.unanswered.append((future, deadline))
+        self.pending.append((future, deadline))
         if not self._unsent:
             self._unsent_since = now_s()
             self._loop.call_soon(self._send)
@@ -141,19 +141,19 @@ class LeaderConnection(asyncio.Protocol):
 
     def check_timeouts(self, now: float, leader_url: str | None) -> None:
         """Fails requests on a timeout or a leader change. A paused leader never responds, and is replaced."""
-        if self.leaves and leader_url is not None and self.to[0] != leader_url:
+        if self.follows_leader and leader_url is not None and self.to[0] != leader_url:
             self.end("the leader changed")
-        for future, deadline in self.unanswered:
+        for future, deadline in self.pending:
             if deadline <= now and not future.done():
                 future.set_exception(NoResponse("no response in time", sent=True))
-        if self.unanswered and all(future.done() for future, _ in self.unanswered):
+        if self.pending and all(future.done() for future, _ in self.pending):
             self.end("no client is waiting for its responses")
 
     def data_received(self, data: bytes) -> None:
         self._received += data
         try:
             while self._received and (response := self._take_response()) is not None:
-                future, _ = self.unanswered.popleft()
+                future, _ = self.pending.popleft()
                 if not future.done():  # the client may be gone
                     future.set_result(response)
         except ValueError as error:
@@ -166,7 +166,7 @@ class LeaderConnection(asyncio.Protocol):
         if end < 0 and len(received) <= HEAD_BYTES_MAX:
             return None
         status, fields = parse_head(bytes(received[: max(end, 0)]))
-        if "Content-Length" not in fields or not self.unanswered:
+        if "Content-Length" not in fields or not self.pending:
             raise ValueError("it is unsolicited, or has no Content-Length")
         body_at = end + len(HEAD_END)
         size = body_at + int(fields["Content-Length"])
@@ -185,8 +185,8 @@ class LeaderConnection(asyncio.Protocol):
         self.usable = False
         self._unsent.clear()
         self._transport.abort()
-        while self.unanswered:
-            future, _ = self.unanswered.popleft()
+        while self.pending:
+            future, _ = self.pending.popleft()
             if not future.done():
                 future.set_exception(NoResponse(reason, sent=True))
 
@@ -234,7 +234,7 @@ class LeaderStream:
         self._reader = reader
         self._writer = writer
         self._body = body
-        self._passed_on = False  # some of the body was sent
+        self._body_started = False  # some of the body was sent
         self._sending: asyncio.Task[None] | None = None
         writer.write(head)
 
@@ -243,7 +243,7 @@ class LeaderStream:
         try:
             async for chunk in self._body:
                 if chunk:
-                    self._passed_on = True
+                    self._body_started = True
                     try:
                         writer.write(b"%x\r\n%b\r\n" % (len(chunk), chunk))
                         await writer.drain()
@@ -270,7 +270,7 @@ class LeaderStream:
                 await anext(chunks)  # starts the generator, so that closing it always ends this stream
                 return Streamed(relayed(status, fields), chunks)
             body = await self._reader.readexactly(int(fields["Content-Length"]))
-        except BROKEN as error:
+        except STREAM_ERRORS as error:
             raise self._broken(error) from error
         except asyncio.CancelledError:
             self.end("no client is waiting for its response")
@@ -288,7 +288,7 @@ class LeaderStream:
             yield b""
             while size := int(await self._next(reader.readuntil(b"\r\n")), 16):
                 yield (await self._next(reader.readexactly(size + 2)))[:-2]
-        except BROKEN as error:
+        except STREAM_ERRORS as error:
             raise self._broken(error) from error
         finally:
             self.end("the response is complete")
@@ -307,7 +307,7 @@ class LeaderStream:
         if self._sending is None:
             return NoResponse(f"the leader received none of it: {error}", sent=False)
         failure = failure_of(self._sending) if self._sending.done() else None
-        if failure is not None and not (self._passed_on and isinstance(failure, RaftkvError)):
+        if failure is not None and not (self._body_started and isinstance(failure, RaftkvError)):
             return failure
         return CommitTimeout(
             f"the stream to or from the leader was interrupted ({failure or error}); lines without a "
@@ -335,7 +335,7 @@ def failure_of(task: asyncio.Task[Any]) -> BaseException | None:
     return None if task.cancelled() else task.exception()
 
 
-async def _in_time(awaitable: Awaitable[T], deadline: float) -> T:
+async def _before(awaitable: Awaitable[T], deadline: float) -> T:
     """Raises NoResponse."""
     try:
         async with asyncio.timeout_at(deadline):
@@ -383,12 +383,12 @@ class LeaderConnections:
         other clients."""
         to = self._to(url)
         if shared:
-            connection = await _in_time(self._share(to), deadline)
+            connection = await _before(self._share(to), deadline)
             return await connection.send(request, deadline)
         slot = Slot(self._waiting_slots if waits else self._slots, caller, repeats=not fresh)
-        await _in_time(self._take_slot(slot), deadline)
+        await _before(self._take_slot(slot), deadline)
         try:
-            connection = slot.connection = await _in_time(self._take(to, fresh), deadline)
+            connection = slot.connection = await _before(self._take(to, fresh), deadline)
             try:
                 return await connection.send(request, deadline)
             finally:
@@ -433,10 +433,10 @@ class LeaderConnections:
             if not isinstance(error, OSError):
                 raise
             raise NoResponse(f"{url}: {error or 'no connection in time'}", sent=False) from error
-        enable_keepalive(writer.transport)
+        set_tcp_timeout(writer.transport)
         stream = LeaderStream(to, reader, writer, head, body, timeout_s, slot)
         self._streams.append(stream)
-        self._watch()
+        self._start_timer()
         return await stream.response()
 
     async def close(self) -> None:
@@ -451,23 +451,23 @@ class LeaderConnections:
     def _to(self, url: str) -> Destination:
         return url, self._tls() if url.startswith("https") else False
 
-    # --- which connection ----------------------------------------------------------------------------
+    # --- choosing a connection -------------------------------------------------------------------------
 
     async def _share(self, to: Destination) -> LeaderConnection:
-        while (connection := self._room(to)) is None:
+        while (connection := self._choose_shared(to)) is None:
             if self._opening is None:
                 self._opening = asyncio.get_running_loop().create_task(self._open_shared(to))
                 self._opening.add_done_callback(failure_of)
             await asyncio.shield(self._opening)
         return connection
 
-    def _room(self, to: Destination) -> LeaderConnection | None:
-        usable = [each for each in self._shared if each.usable and each.to == to]
+    def _choose_shared(self, to: Destination) -> LeaderConnection | None:
+        usable = [entry for entry in self._shared if entry.usable and entry.to == to]
         for connection in usable:
-            if len(connection.unanswered) < SHARED_REQUESTS:
+            if len(connection.pending) < SHARED_REQUESTS:
                 return connection
         if usable and (len(usable) >= SHARED_MAX or self._opening is not None):
-            return min(usable, key=lambda each: len(each.unanswered))
+            return min(usable, key=lambda entry: len(entry.pending))
         return None
 
     async def _open_shared(self, to: Destination) -> None:
@@ -479,10 +479,10 @@ class LeaderConnections:
     async def _take(self, to: Destination, fresh: bool) -> LeaderConnection:
         """Returns a connection that no other request is using."""
         for connection in self._single:
-            if not fresh and connection.usable and connection.to == to and not connection.unanswered:
+            if not fresh and connection.usable and connection.to == to and not connection.pending:
                 return connection
         connection = await self._open(to)
-        connection.leaves = not fresh  # a leader that steps down still responds to this request
+        connection.follows_leader = not fresh  # a leader that steps down still responds to this request
         self._single.append(connection)
         return connection
 
@@ -491,7 +491,7 @@ class LeaderConnections:
         dial = partial(loop.create_connection, lambda: LeaderConnection(to, loop))
         _, connection = await self._dial(to, dial)
         assert isinstance(connection, LeaderConnection)
-        self._watch()
+        self._start_timer()
         return connection
 
     async def _dial(self, to: Destination, dial: Callable[..., Awaitable[T]]) -> T:
@@ -513,7 +513,7 @@ class LeaderConnections:
     def _all(self) -> list[LeaderConnection | LeaderStream]:
         return [*self._shared, *self._single, *self._streams]
 
-    def _watch(self) -> None:
+    def _start_timer(self) -> None:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self._check_timeouts)
 
@@ -522,12 +522,8 @@ class LeaderConnections:
         now, leader_url = asyncio.get_running_loop().time(), self._leader_url()
         for connection in self._all():
             connection.check_timeouts(now, leader_url)
-        self._shared = [
-            connection for connection in self._shared if connection.usable or connection.unanswered
-        ]
-        self._single = [
-            connection for connection in self._single if connection.usable or connection.unanswered
-        ]
-        self._streams = [connection for connection in self._streams if connection.usable]
+        self._shared = [entry for entry in self._shared if entry.usable or entry.pending]
+        self._single = [entry for entry in self._single if entry.usable or entry.pending]
+        self._streams = [entry for entry in self._streams if entry.usable]
         if self._all():
-            self._watch()
+            self._start_timer()

@@ -36,7 +36,7 @@ WARNING_INTERVAL_SECONDS = 86_400.0
 # OpenSSL's x509_vfy.h: the certificate is not yet valid, or has expired.
 X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
 X509_V_ERR_INVALID_PURPOSE = 26
-PEER_SUFFIX = ".raftkv"  # a member's certificate names it NAME or NAME.raftkv
+PEER_SUFFIX = ".raftkv"  # a member's certificate has the DNS name NAME or NAME.raftkv
 
 Use = Literal["api", "peer"]
 
@@ -333,21 +333,12 @@ class Credentials:
         self._warned_at = now_s
         for certificate in self.certificates:
             remaining_s = certificate.seconds_left()
+            fields = certificate.use, certificate.file, time_text(certificate.not_after)
             if remaining_s <= 0:
-                log.error(
-                    "certificate_expired use=%s file=%s not_after=%s",
-                    certificate.use,
-                    certificate.file,
-                    time_text(certificate.not_after),
-                )
+                log.error("certificate_expired use=%s file=%s not_after=%s", *fields)
             elif certificate.expires_soon():
-                log.warning(
-                    "certificate_expires use=%s file=%s not_after=%s days_left=%.1f",
-                    certificate.use,
-                    certificate.file,
-                    time_text(certificate.not_after),
-                    remaining_s / 86_400,
-                )
+                event = "certificate_expires use=%s file=%s not_after=%s days_left=%.1f"
+                log.warning(event, *fields, remaining_s / 86_400)
 
 
 def time_text(when: datetime) -> str:

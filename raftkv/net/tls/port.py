@@ -31,6 +31,7 @@ from typing import Any, cast
 
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.credentials import Credentials
+from raftkv.system.futures import wake
 
 log = logging.getLogger("raftkv.tls")
 
@@ -43,10 +44,9 @@ ADDRESSES_COMPARED = 64
 SHORTEST_S = 0.001  # the shortest timeout, since asyncio rejects 0
 OUT_OF_FILES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 OUT_OF_FILES_PAUSE_S = 1.0
-SWEEP_SECONDS_PER_SOCKET = (
-    2e-5  # between checks for closed sockets, for each socket allowed beyond SOCKETS_FEW
-)
-SOCKETS_FEW = 1000  # a check takes 1/200 of that time
+# The time between sweeps for closed sockets, per socket beyond `SOCKETS_FEW`. A sweep takes 1/200 of it.
+SWEEP_SECONDS_PER_SOCKET = 2e-5
+SOCKETS_FEW = 1000
 # How long a closing connection waits for the other end to close TLS as well.
 SHUTDOWN_S = 2.0
 
@@ -74,9 +74,8 @@ def reason_of(error: BaseException) -> str:
     if isinstance(error, ssl.SSLError):
         reason = error.reason or str(error)
         return _REASONS.get(reason, f"TLS: {reason.lower().replace('_', ' ')}")
-    if isinstance(
-        error, ConnectionAbortedError | TimeoutError
-    ):  # uvloop and asyncio raise these at the deadline
+    # At the deadline, uvloop raises the first of these and asyncio the second.
+    if isinstance(error, ConnectionAbortedError | TimeoutError):
         return "no TLS handshake within its deadline"
     if isinstance(error, ConnectionRefusedError):
         return "nobody listens there"
@@ -140,26 +139,27 @@ _TCP_BYTES_ACKED = struct.Struct("=120xQ")  # struct tcp_info in linux/tcp.h: tc
 
 
 class SecurePort:
-    """Accepts TLS connections on a listening socket, and calls `make` for the protocol of each.
+    """Accepts TLS connections on a listening socket, and calls `protocol_factory` for the protocol of each.
 
-    It allows `handshakes_max` concurrent handshakes and `connections_max` open connections in total.
+    It allows `handshakes_max` concurrent handshakes and `connections_max` open connections in total. A
+    closing connection waits `shutdown_seconds_max` for the peer to read the remaining data and close TLS.
     """
 
     def __init__(
         self,
         listening: socket.socket,
         credentials: Credentials,
-        make: Callable[[], asyncio.Protocol],
+        protocol_factory: Callable[[], asyncio.Protocol],
         *,
         handshake_seconds_max: float,
-        shutdown_seconds_max: float,
+        shutdown_seconds_max: float = SHUTDOWN_S,
         handshakes_max: int,
         connections_max: int,
     ) -> None:
         listening.setblocking(False)
         self._listening = listening
         self._credentials = credentials
-        self._make = make
+        self._protocol_factory = protocol_factory
         self._handshake_seconds_max = handshake_seconds_max
         self._shutdown_seconds_max = shutdown_seconds_max
         self._handshakes_max = handshakes_max
@@ -170,7 +170,7 @@ class SecurePort:
         self._handshakes: dict[asyncio.Task[None], str] = {}  # oldest first, with address and port
         self._handshakes_by_host: dict[str, dict[asyncio.Task[None], None]] = {}  # the same, by address
         self._ready: dict[asyncio.Future[None], None] = {}  # handshakes that are waiting to begin
-        self._has_turns = False  # `_next` will run
+        self._next_scheduled = False  # `_next` will run
         self._throttled_log = ThrottledLog(log)
         self._resume: asyncio.TimerHandle | None = None
         self._loop.add_reader(listening, self._accept)
@@ -267,7 +267,7 @@ class SecurePort:
             remaining_s = await self._first_bytes(connection)
             await self._turn()
             await self._loop.connect_accepted_socket(
-                self._make,
+                self._protocol_factory,
                 connection,
                 ssl=self._credentials.server,
                 ssl_handshake_timeout=remaining_s,
@@ -282,7 +282,7 @@ class SecurePort:
         TimeoutError."""
         until = self._loop.time() + self._handshake_seconds_max
         sent: asyncio.Future[None] = self._loop.create_future()
-        self._loop.add_reader(connection, _end, sent)
+        self._loop.add_reader(connection, wake, sent)
         try:
             async with asyncio.timeout_at(until):
                 await sent
@@ -294,8 +294,8 @@ class SecurePort:
         """Returns when a handshake may begin."""
         turn: asyncio.Future[None] = self._loop.create_future()
         self._ready[turn] = None
-        if not self._has_turns:
-            self._has_turns = True
+        if not self._next_scheduled:
+            self._next_scheduled = True
             self._loop.call_soon(self._next)
         try:
             await turn
@@ -305,9 +305,9 @@ class SecurePort:
     def _next(self) -> None:
         for turn in list(islice(self._ready, HANDSHAKES_PER_ITERATION)):
             del self._ready[turn]
-            _end(turn)
-        self._has_turns = bool(self._ready)
-        if self._has_turns:
+            wake(turn)
+        self._next_scheduled = bool(self._ready)
+        if self._next_scheduled:
             self._loop.call_soon(self._next)
 
     def _refused(self, address: str, reason: str) -> None:
@@ -326,11 +326,6 @@ def _host(address: str) -> str:
     return address.rpartition(":")[0]
 
 
-def _end(wait: asyncio.Future[None]) -> None:
-    if not wait.done():
-        wait.set_result(None)
-
-
 def listening_socket(host: str, port: int, backlog: int) -> socket.socket:
     """Listens on the host's first address; `::` means every address of the machine. Raises OSError."""
     family, kind, protocol, _, address = socket.getaddrinfo(
@@ -347,28 +342,3 @@ def listening_socket(host: str, port: int, backlog: int) -> socket.socket:
         listening.close()
         raise
     return listening
-
-
-def open_port(
-    host: str,
-    port: int,
-    credentials: Credentials,
-    make: Callable[[], asyncio.Protocol],
-    *,
-    backlog: int,
-    handshake_seconds_max: float,
-    shutdown_seconds_max: float = SHUTDOWN_S,
-    handshakes_max: int,
-    connections_max: int,
-) -> SecurePort:
-    """Starts listening. `shutdown_seconds_max` is how long a closing connection waits for the peer to read
-    the remaining data and close TLS. Raises OSError, as `listening_socket` does."""
-    return SecurePort(
-        listening_socket(host, port, backlog),
-        credentials,
-        make,
-        handshake_seconds_max=handshake_seconds_max,
-        shutdown_seconds_max=shutdown_seconds_max,
-        handshakes_max=handshakes_max,
-        connections_max=connections_max,
-    )

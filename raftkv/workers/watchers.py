@@ -15,23 +15,20 @@ from raftkv.errors import InternalError, RaftkvError
 from raftkv.rest.watch import Form
 from raftkv.service.feeds import Range
 from raftkv.service.watches import Watches
-from raftkv.workers.frames import Failure, WatchEvents, WatchPoll
+from raftkv.workers.frames import Failure, WatchEvents
 
 log = logging.getLogger("raftkv.http")
 
 
-class Following:
+class WorkerWatchers:
     """The watchers of one worker process."""
 
-    def __init__(self, watches: Watches, followers: object, send: Callable[[WatchEvents], None]) -> None:
+    def __init__(self, watches: Watches, send: Callable[[WatchEvents], None]) -> None:
         self.watches = watches
         self.send = send
         self.paused = False  # the worker is not keeping up
         self.watchers: set[WorkerWatcher] = set()
         self.held: list[WorkerWatcher] = []  # their turn came while it was paused
-
-    def begin(self, poll: WatchPoll) -> None:
-        WorkerWatcher(self, *poll)
 
     def resume(self) -> None:
         self.paused = False
@@ -45,24 +42,24 @@ class Following:
 
 
 class WorkerWatcher:
-    __slots__ = ("_following", "_form", "_number", "feed", "position")
+    __slots__ = ("_form", "_number", "_worker", "feed", "position")
 
     def __init__(
-        self, following: Following, number: int, ranges: tuple[Range, ...], form: Form, position: int
+        self, worker: WorkerWatchers, number: int, ranges: tuple[Range, ...], form: Form, position: int
     ) -> None:
         self.position = position
-        self._following = following
+        self._worker = worker
         self._number = number
         self._form = form
-        self.feed = following.watches.follow(self, ranges, form)
-        following.watchers.add(self)
+        self.feed = worker.watches.follow(self, ranges, form)
+        worker.watchers.add(self)
 
     def take(self, *, last: bool) -> bool | None:
         """See `Watcher`."""
-        if self not in self._following.watchers:
+        if self not in self._worker.watchers:
             return None
-        if self._following.paused:
-            self._following.held.append(self)
+        if self._worker.paused:
+            self._worker.held.append(self)
             return None
         try:
             batch = self.feed.after(self.position)
@@ -81,19 +78,19 @@ class WorkerWatcher:
         return not caught_up
 
     def progress(self, revision: int) -> None:
-        if not self._following.paused:
+        if not self._worker.paused:
             revision = max(revision, self.position)
             self._end(WatchEvents(self._number, revision, self._form.progress(revision)))
 
     def abort(self) -> None:
         """Unregisters the watcher without responding to the worker."""
-        following = self._following
-        following.watchers.remove(self)
-        following.watches.leave(self.feed, self)
+        worker = self._worker
+        worker.watchers.remove(self)
+        worker.watches.leave(self.feed, self)
 
     def fail(self, error: RaftkvError) -> None:
         self._end(WatchEvents(self._number, self.position, error=Failure.of(error)))
 
     def _end(self, response: WatchEvents) -> None:
         self.abort()
-        self._following.send(response)
+        self._worker.send(response)

@@ -1,0 +1,132 @@
+"""Runs slow hashes in one thread, in a bounded queue with a share for each caller.
+
+After each wrong secret, callers that have failed before are throttled, so that guessed secrets cost a node at
+most a tenth of a core.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+from raftkv.access.secret import completed, hashed, is_secret_of, token_of
+from raftkv.budget import Budget
+from raftkv.errors import Overloaded
+from raftkv.kv.tokens import Token, User
+
+T = TypeVar("T")
+
+FAILED_MAX = 4_096  # callers that are tracked for presenting a wrong secret
+PENALTY_FACTOR = 9  # the penalty, as a multiple of the time that a wrong secret took
+WAITING_MAX = 64  # tokens that wait for the scrypt thread: about 3 s of work
+
+
+class _Job:
+    """An entry in the queue for the scrypt thread."""
+
+    is_idle = False
+
+    def __init__(self) -> None:
+        self.started = asyncio.get_running_loop().create_future()
+
+    def evict(self) -> bool:
+        if self.started.done():
+            return False
+        self.started.set_exception(
+            Overloaded(f"{WAITING_MAX} tokens are waiting for verification; try again shortly")
+        )
+        return True
+
+
+class Hasher:
+    """Runs scrypt in one executor thread. Callers share its queue slots (`raftkv/budget.py`), and the one
+    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown."""
+
+    def __init__(self) -> None:
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="raftkv-token")
+        self._slots = Budget(WAITING_MAX)
+        self._queue: dict[_Job, str] = {}  # with the caller, the oldest first
+        self._running: _Job | None = None
+        self._failed: dict[str, None] = {}  # callers whose last secret was wrong, the oldest first
+        self._throttle_timer: asyncio.TimerHandle | None = None  # they are throttled until it fires
+
+    async def hash(self, secret: bytes, token: Token, caller: str = "") -> bytes:
+        """Hashes the secret with the token's salt and cost. Raises Overloaded."""
+        return await self.run(lambda: hashed(secret, token.salt, token.cost), caller)
+
+    async def verify(self, secret: bytes, token: Token, caller: str = "") -> bool:
+        """Raises Overloaded."""
+        return await self._attempt(lambda: is_secret_of(secret, token), caller)
+
+    async def sign_in(self, user: User, password: str, caller: str) -> str | None:
+        """Returns the user's token, or None if the password is wrong. Raises Overloaded."""
+        return await self._attempt(lambda: token_of(user, password), caller)
+
+    async def complete(self, user: User, password: str, caller: str) -> User | None:
+        """See `secret.completed`. Raises Overloaded."""
+        return await self._attempt(lambda: completed(user, password), caller)
+
+    async def _attempt(self, job: Callable[[], T], caller: str) -> T:
+        """Runs a check. If it fails, the caller is throttled before the next one."""
+
+        def check() -> tuple[T, float]:
+            began = time.thread_time()
+            return job(), time.thread_time() - began
+
+        def on_checked(checked: tuple[T, float]) -> None:
+            succeeded, elapsed_s = checked
+            self._failed.pop(caller, None)
+            if not succeeded:
+                self._throttle(caller, elapsed_s * PENALTY_FACTOR)
+
+        return (await self.run(check, caller, on_checked))[0]
+
+    def _throttle(self, caller: str, seconds: float) -> None:
+        if len(self._failed) >= FAILED_MAX:
+            del self._failed[next(iter(self._failed))]
+        self._failed[caller] = None
+        if self._throttle_timer is not None:
+            self._throttle_timer.cancel()
+        self._throttle_timer = asyncio.get_running_loop().call_later(seconds, self._end_throttle)
+
+    def _end_throttle(self) -> None:
+        """This must not compare times: uvloop rounds to milliseconds, so its timers can fire early."""
+        self._throttle_timer = None
+        self._next()
+
+    async def run(
+        self, job: Callable[[], T], caller: str, on_result: Callable[[T], None] = lambda result: None
+    ) -> T:
+        """Runs `job` in the thread. `on_result` gets the result before the next job starts. Raises
+        Overloaded."""
+        entry = _Job()
+        slot = self._slots.take(caller, entry)
+        if slot is None:
+            raise Overloaded(f"{WAITING_MAX} tokens are already waiting for verification; try again shortly")
+        self._queue[entry] = caller
+        self._next()
+        try:
+            await entry.started
+            result = await asyncio.get_running_loop().run_in_executor(self._executor, job)
+            on_result(result)
+            return result
+        finally:
+            if self._running is entry:
+                self._running = None
+            del self._queue[entry]
+            slot.release()
+            self._next()
+
+    def _next(self) -> None:
+        waiting = [entry for entry in self._queue if not entry.started.done()]
+        if self._throttle_timer is not None:
+            waiting = [entry for entry in waiting if self._queue[entry] not in self._failed]
+        if waiting and self._running is None:
+            self._running = min(waiting, key=lambda entry: self._slots.held_by(self._queue[entry]))
+            self._running.started.set_result(None)
+
+    def close(self) -> None:
+        self._executor.shutdown(wait=False, cancel_futures=True)

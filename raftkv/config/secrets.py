@@ -1,0 +1,114 @@
+"""Reads secrets and keys from their files or environment variables.
+
+Each reader also returns warnings, such as for a file that other users can read.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from raftkv.access.secret import FORM, split
+from raftkv.config.secret_file import HOW_TO_GENERATE, SECRET_BYTES_MIN, parse_secrets
+from raftkv.errors import ConfigError
+from raftkv.system.text_files import NotText, decode_text, strip_comments
+
+_BACKUP_KEY = re.compile(r"[0-9a-fA-F]{64}")
+
+
+def read_bootstrap_token(path: Path | None, environment: Mapping[str, str]) -> tuple[str | None, list[str]]:
+    """Returns the bootstrap token or None, and warnings about its file. Raises ConfigError."""
+    warnings: list[str] = []
+    if path is not None:
+        source = str(path)
+        raw, warnings = _read_private("--bootstrap-token-file", "bootstrap token", path)
+    elif environment.get("RAFTKV_BOOTSTRAP_TOKEN"):
+        source, raw = "RAFTKV_BOOTSTRAP_TOKEN", environment["RAFTKV_BOOTSTRAP_TOKEN"].encode()
+    else:
+        return None, warnings
+    text = _without_comments(raw).decode(errors="replace")
+    if split(text) is None:
+        raise ConfigError(
+            f"{source}: these {len(text)} characters are not a token of the form {FORM}. "
+            "Create one with `raftkv token generate`"
+        )
+    return text, warnings
+
+
+def read_backup_keys(
+    path: Path | None, environment: Mapping[str, str]
+) -> tuple[tuple[bytes, ...], list[str]]:
+    """Returns the 32-byte backup keys, if any, and warnings about their file. Raises ConfigError."""
+    warnings: list[str] = []
+    if path is not None:
+        source = str(path)
+        raw, warnings = _read_private("--backup-key-file", "backup key", path)
+        text = _without_comments(raw).decode(errors="replace")
+    else:
+        source, text = "RAFTKV_BACKUP_KEY", environment.get("RAFTKV_BACKUP_KEY", "")
+    keys = text.split()
+    if path is not None and not keys:
+        raise ConfigError(f"--backup-key-file {path} is empty. Create a key with `raftkv backup new-key`")
+    for number, key in enumerate(keys, 1):
+        if not _BACKUP_KEY.fullmatch(key):
+            raise ConfigError(
+                f"{source}: key {number} has {len(key)} characters, but must be 64 hex digits. "
+                "Create a key with `raftkv backup new-key`"
+            )
+    return tuple(map(bytes.fromhex, keys)), warnings
+
+
+def read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
+    """Returns the audit key or None, and warnings about its file."""
+    if path is None:
+        return None, []
+    raw, warnings = _read_private("--audit-key-file", "audit key", path)
+    key = _without_comments(raw)
+    if len(key) < SECRET_BYTES_MIN:
+        raise ConfigError(
+            f"--audit-key-file {path}: the key has {len(key)} bytes, but needs at least {SECRET_BYTES_MIN}. "
+            f"{HOW_TO_GENERATE}"
+        )
+    return key, warnings
+
+
+def _without_comments(raw: bytes) -> bytes:
+    """Strips comments. Binary data and a single word are left alone, since a password may begin with `#`."""
+    with suppress(NotText):
+        text = decode_text(raw)
+        if "".join(text.split()).isprintable():
+            return (strip_comments(text) if len(text.split()) > 1 else text.strip()).encode()
+    return raw.strip()
+
+
+def _read_private(flag: str, description: str, path: Path) -> tuple[bytes, list[str]]:
+    """Returns the file's bytes, and a warning if other users can read it."""
+    try:
+        mode = path.stat().st_mode & 0o777
+        raw = path.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
+    if not mode & 0o007:  # group access is allowed, because Kubernetes mounts secrets that way
+        return raw, []
+    return raw, [f"{description} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
+
+
+def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:
+    """Returns the cluster's secrets, newest first, and warnings about their file. Raises ConfigError."""
+    raw, source, warnings = read_secret_source(path, environment)
+    return parse_secrets(raw, source), warnings
+
+
+def read_secret_source(path: Path | None, environment: Mapping[str, str]) -> tuple[bytes, str, list[str]]:
+    if path is not None:
+        raw, warnings = _read_private("--secret-file", "secret", path)
+        return raw, str(path), warnings
+    if environment.get("RAFTKV_SECRET"):
+        return environment["RAFTKV_SECRET"].encode(), "RAFTKV_SECRET", []
+    raise ConfigError(
+        "--secret-file is not set. Members authenticate each other with a shared secret. Create one with "
+        "`(umask 077; openssl rand -hex 32 > secret)`, copy it to every member, and pass --secret-file "
+        "secret. You can also set RAFTKV_SECRET_FILE, or put the secret itself in RAFTKV_SECRET"
+    )

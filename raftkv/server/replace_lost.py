@@ -1,0 +1,60 @@
+"""`--replace-lost`: a node whose disk is empty takes the place of the member that it was."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+
+from raftkv.client import ClientError, NotFound
+from raftkv.config.load import Config
+from raftkv.errors import DiskLost, NotAMember
+from raftkv.peers.identity import sync_directory
+from raftkv.server.wiring import (
+    security_of,
+)
+
+log = logging.getLogger("raftkv.server")
+
+REPLACING = "replacing"  # a marker in the empty data directory of a node that replaces its lost member
+
+
+def should_replace(config: Config, error: BaseException) -> bool:
+    """Whether `--replace-lost` applies to this fatal error."""
+    return config.replace_lost and (
+        isinstance(error, DiskLost)
+        or (isinstance(error, NotAMember) and (config.data_dir / REPLACING).exists())
+    )
+
+
+def replace_lost_member(config: Config) -> None:
+    """Replaces the lost member of this name with this node, whose disk is empty.
+
+    The next start joins the cluster, or tries this again. Blocking is harmless, because the node serves no
+    clients.
+
+    It first asks the leader whether the member exists, because the peer that rejected this node may itself
+    have been removed and have a stale membership. Between the removal and the addition the member does not
+    exist, just as after a deliberate removal. The REPLACING marker lets the next start tell the two apart.
+    """
+    from raftkv.client import SyncClient  # Importing aiohttp would slow down every start.
+
+    marker = config.data_dir / REPLACING
+    api = security_of(config).api
+    others = [member.client_url for member in config.members if member.name != config.name]
+    token = config.bootstrap_token if config.auth == "tokens" else None
+    try:
+        with SyncClient(others, tls=api.client if api else None, token=token) as client:
+            if not marker.exists():
+                client.remove_member(config.name, dry_run=True)  # raises NotFound
+                marker.touch()
+                sync_directory(config.data_dir)
+            with contextlib.suppress(NotFound):  # an earlier start removed it
+                client.remove_member(config.name)
+            client.add_member(
+                config.name, peer=config.member.peer, client_url=config.client_url, auto_promote=True
+            )
+    except (ClientError, OSError) as error:
+        log.warning("lost_member_not_replaced %s", error)
+    else:
+        marker.unlink()
+        log.warning("lost_member_replaced next_start=joins_as_learner")
