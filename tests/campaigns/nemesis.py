@@ -155,7 +155,7 @@ class Report:
         yield f"nodes {self.nodes}, partitions: {self.partitions}, {self.seconds:.0f} s under load"
         yield (
             f"operations {self.operations}, revisions {self.revisions}, watches {self.watches}, "
-            f"judged in {self.check_s:.1f} s"
+            f"checked in {self.check_s:.1f} s"
         )
         yield "  " + ", ".join(f"{name} {count}" for name, count in self.outcomes.items())
         yield f"faults {sum(self.faults.values())}"
@@ -389,7 +389,7 @@ class Campaign:
             watch.cancel()
 
     async def _watch(self) -> None:
-        """Records an unexpected node exit as a violation, and restarts the node so the run can go on."""
+        """Records an unexpected node exit as a violation, and restarts the node so the run can continue."""
         while True:
             await asyncio.sleep(0.2)
             for name, state in self._state.items():
@@ -429,7 +429,7 @@ class Campaign:
         report.operations, report.revisions = len(history.calls), len(history.log)
         report.watches = len(history.watches)
         report.outcomes = Counter(
-            "answered" if call.response else "unknown" if call.unresolved else "not applied"
+            "ok" if call.response else "unknown" if call.unresolved else "not applied"
             for call in history.calls
         )
         intervals = quorum_intervals(self._availability, end)

@@ -55,7 +55,7 @@ class Restart:
         role = f"led, then {self.new_leader}" if self.led else "followed"
         return (
             f"{self.name} ({role}): stopped in {self.stop_s:.2f} s with code {self.exit_code}, "
-            f"said {self.unready} times that it is not ready, and was ready {self.start_s:.2f} s after"
+            f"reported not ready {self.unready} times, and was ready again after {self.start_s:.2f} s"
         )
 
 

@@ -113,7 +113,7 @@ class Recorder(Watcher):
 
     def record_message(self, node: str, watch: Watch, message: Message) -> None:
         if message.kind == "compacted":
-            raise Violation("compaction", f"nobody compacted the history beyond {watch}")
+            raise Violation("compaction", f"the history was compacted beyond {watch} without a request")
         super().record_message(node, watch, message)
         if message.kind == "events":
             changes = {event.key: event.item for event in message.events}

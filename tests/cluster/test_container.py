@@ -467,7 +467,7 @@ def test_postman_collection_passes(compose: Compose) -> None:
     targets the leader, which serves the publishing operations."""
     if shutil.which("node") is None or shutil.which("npm") is None:
         pytest.skip("needs node and npm")
-    wait_for("the store answers", lambda: _snapshot_created(compose))
+    wait_for("the store responds", lambda: _snapshot_created(compose))
     leader = compose.leader()
     follower = next(name for name in NAMES if name != leader)
     result = subprocess.run(

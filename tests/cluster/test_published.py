@@ -131,8 +131,8 @@ def test_paused_osd_blocks_neither_writes_nor_compaction_and_publishing_resumes(
         ceph.run("pause-osd")
         before = writer.acknowledged
         writer.longest_s = 0.0
-        wait_until(lambda: published.archive().get("state") == "failing", "the failure is told")
-        wait_until(lambda: writer.acknowledged > before + 1_000, "writes go on")
+        wait_until(lambda: published.archive().get("state") == "failing", "the failure is reported")
+        wait_until(lambda: writer.acknowledged > before + 1_000, "writes continue")
         assert writer.longest_s < STORE_TIMEOUT_S, "no write waits for the store"
         leader = nodes.status(nodes.wait_leader())
         assert leader is not None

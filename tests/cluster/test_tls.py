@@ -90,7 +90,7 @@ def write_status(nodes: LocalCluster, node: str, context: ssl.SSLContext | None)
         connection.request("PUT", "/v1/kv/intruder?timeout=60s", b"was here")
         return connection.getresponse().status
     except http.client.HTTPException as error:
-        raise OSError("no answer") from error
+        raise OSError("no response") from error
     finally:
         connection.close()
 
@@ -384,7 +384,7 @@ def test_member_with_an_expired_certificate_is_rejected_until_renewal(
     expired = certificates.authority.node(name, days=-1)
     replace(nodes, name, expired.certificate, expired.key)
     nodes.start(name)
-    wait_until(lambda: "certificate_expired use=peer" in nodes.log_path(name).read_text(), "it says nothing")
+    wait_until(lambda: "certificate_expired use=peer" in nodes.log_path(name).read_text(), "not logged")
     others = [member for member in nodes.names if member != name]
     wait_until(
         lambda: any("has expired" in nodes.log_path(other).read_text() for other in others),

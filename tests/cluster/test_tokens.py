@@ -310,7 +310,7 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
         parts = {chunk.name: packed.extractfile(chunk) for chunk in packed if chunk.isfile()}
         everything |= {f"bundle {name}": part.read() for name, part in parts.items() if part is not None}
     assert any(name.startswith("bundle ") for name in everything)
-    everything |= {"said": output, **{f"inspect {at}": text for at, text in enumerate(inspected)}}
+    everything |= {"output": output, **{f"inspect {at}": text for at, text in enumerate(inspected)}}
     for where, data in everything.items():
         for needle in needles:
             assert needle not in data, f"a secret is in {where}"

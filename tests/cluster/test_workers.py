@@ -56,7 +56,7 @@ def workers_of(nodes: LocalCluster, name: str) -> list[int]:
 
 def term_of(nodes: LocalCluster, name: str) -> int:
     """New connections to a dead worker wait for the next one."""
-    status: dict[str, int] = wait_until(lambda: nodes.status(name), f"{name} does not answer")
+    status: dict[str, int] = wait_until(lambda: nodes.status(name), f"{name} does not respond")
     return status["term"]
 
 

@@ -127,12 +127,12 @@ async def test_etcd_api_requests_are_recorded(node: Node) -> None:
     caller = Caller(node.api.port, token=admin(node).text)
     watch_request = etcd.WatchRequest(create_request=etcd.WatchCreateRequest(key=b"w/", range_end=b"w0"))
     lock = "/v3lockpb.Lock/Lock"
-    await caller.ask(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)
-    await caller.ask(RANGE, etcd.RangeRequest(key=b"a"), etcd.RangeResponse)
-    await caller.ask_json("/v3/kv/put", etcd.PutRequest(key=b"a", prev_kv=True))
+    await caller.call(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)
+    await caller.call(RANGE, etcd.RangeRequest(key=b"a"), etcd.RangeResponse)
+    await caller.call_json("/v3/kv/put", etcd.PutRequest(key=b"a", prev_kv=True))
     await caller.first(WATCH, watch_request, etcd.WatchResponse)
     await caller.first_json("/v3/watch", watch_request)
-    assert (await caller.ask(lock, etcd.LockRequest(name=b"l"), etcd.LockResponse)).key
+    assert (await caller.call(lock, etcd.LockRequest(name=b"l"), etcd.LockResponse)).key
     await caller.first(OBSERVE, etcd.LeaderRequest(name=b"l"), etcd.LeaderResponse)
     await caller.close()
     lines = await stop_and_read_log(node)
@@ -200,7 +200,7 @@ async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> N
     batch = await node.http("POST", "/v1/batch", b'{"key": "a", "value": "1"}\n', token.headers)
     assert batch.lines[0]["code"] == "not_audited"
     caller = Caller(node.api.port, token=token.text)
-    refused = await caller.ask(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)
+    refused = await caller.call(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)
     assert refused[0] == 14
     await caller.close()
     assert len(node.consensus.proposed) == proposed

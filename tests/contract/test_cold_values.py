@@ -265,15 +265,15 @@ ETCD = [
 async def etcd_transcript(node):
     client, transcript = node.etcd, []
     for method, message in ETCD:
-        response = await client.ask(f"{KV}/{method}", message, getattr(etcd, f"{method}Response"))
+        response = await client.call(f"{KV}/{method}", message, getattr(etcd, f"{method}Response"))
         assert not isinstance(response, tuple), (message, response)
         transcript.append(response)
-    transcript.append(await client.ask_json("/v3/kv/range", etcd.RangeRequest(**ALL)))
+    transcript.append(await client.call_json("/v3/kv/range", etcd.RangeRequest(**ALL)))
     for revision in (0, FLOOR + 1):
         message = etcd.HashKVRequest(revision=revision)
-        transcript.append((await client.ask(f"{MAINTENANCE}/HashKV", message, etcd.HashKVResponse)).hash)
+        transcript.append((await client.call(f"{MAINTENANCE}/HashKV", message, etcd.HashKVResponse)).hash)
     leader = etcd.LeaderRequest(name=b"lock")
-    transcript.append(await client.ask("/v3electionpb.Election/Leader", leader, etcd.LeaderResponse))
+    transcript.append(await client.call("/v3electionpb.Election/Leader", leader, etcd.LeaderResponse))
     transcript.append(await client.first("/v3electionpb.Election/Observe", leader, etcd.LeaderResponse))
     transcript.append(await streamed(node, f"{KV}/RangeStream", etcd.RangeRequest(**ALL)))
     transcript.append(await streamed(node, f"{MAINTENANCE}/Snapshot", etcd.SnapshotRequest()))
@@ -399,7 +399,7 @@ async def test_a_lost_value_is_an_error_on_both_apis(node, damage):
         reply = await node.http("GET", target)
         assert (reply.status, reply.json["code"]) == (500, "value_lost")
         assert name in reply.json["detail"]
-    assert (await node.etcd.ask(f"{KV}/Range", etcd.RangeRequest(**ALL), etcd.RangeResponse))[
+    assert (await node.etcd.call(f"{KV}/Range", etcd.RangeRequest(**ALL), etcd.RangeResponse))[
         0
     ] == Code.DATA_LOSS
     async with watch(node, prev_kv=True) as stream:
@@ -477,13 +477,13 @@ async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcd
         ("Txn", etcd.TxnRequest(success=[range_op(key=b"large")])),
         ("Put", etcd.PutRequest(key=b"large", ignore_value=True)),
     ):
-        code, text = await node.etcd.ask(f"{KV}/{method}", message, getattr(etcd, f"{method}Response"))
+        code, text = await node.etcd.call(f"{KV}/{method}", message, getattr(etcd, f"{method}Response"))
         assert (code, "large" in text) == (Code.FAILED_PRECONDITION, True)
     code, text = await node.etcd.first(
         f"{MAINTENANCE}/Snapshot", etcd.SnapshotRequest(), etcd.SnapshotResponse
     )
     assert (code, "too large for an etcd snapshot" in text) == (Code.FAILED_PRECONDITION, True)
-    keys = await node.etcd.ask(f"{KV}/Range", etcd.RangeRequest(**ALL, keys_only=True), etcd.RangeResponse)
+    keys = await node.etcd.call(f"{KV}/Range", etcd.RangeRequest(**ALL, keys_only=True), etcd.RangeResponse)
     assert b"large" in [kv.key for kv in keys.kvs]
 
 

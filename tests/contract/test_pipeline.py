@@ -77,7 +77,7 @@ async def test_a_follower_forwards_a_write_as_an_operation(
 
 async def test_a_follower_forwards_a_grpc_write_as_an_operation(follower: Node, leader: FakeNode) -> None:
     caller = Caller(follower.api.port)
-    response = await caller.ask(PUT, etcd.PutRequest(key=b"a", value=b"v"), etcd.PutResponse)
+    response = await caller.call(PUT, etcd.PutRequest(key=b"a", value=b"v"), etcd.PutResponse)
     await caller.close()
     assert (response.header.revision, follower.consensus.proposed) == (2, [Put(b"a", b"v")])
     assert leader.requests == []

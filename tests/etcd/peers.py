@@ -42,11 +42,11 @@ class Caller:
         self._metadata += (("hasleader", "true"),)
 
     async def auth(self, method: str, **fields: Any) -> Any:
-        """Calls a method of the Auth service, as `ask` does."""
+        """Calls a method of the Auth service, as `call` does."""
         spec = AUTH_METHODS[method]
-        return await self.ask(spec.path, spec.request(**fields), spec.response)
+        return await self.call(spec.path, spec.request(**fields), spec.response)
 
-    async def ask(
+    async def call(
         self, path: str, request: Message, response_type: type[Message], *, timeout_s: float = 20.0
     ) -> Any:
         """Returns the response, or `(code, message)` for an error."""
@@ -60,7 +60,7 @@ class Caller:
         except grpc.aio.AioRpcError as error:
             return error.code().value[0], error.details()
 
-    async def ask_json(self, path: str, request: Message) -> dict[str, Any]:
+    async def call_json(self, path: str, request: Message) -> dict[str, Any]:
         """Returns the gateway's response without cluster-specific fields."""
         body = json.dumps(MessageToDict(request, preserving_proto_field_name=True))
         async with self._session.post(f"http://{self._address}{path}", data=body) as http_response:

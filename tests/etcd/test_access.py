@@ -158,17 +158,17 @@ async def test_every_method_by_every_caller(name: str) -> None:
         spec = BY_NAME[method]
         allowed = all(permits(grants, need) for need in needs)
         response_type = getattr(etcd, spec.request.__name__.replace("Request", "Response"))
-        response = await caller.ask(spec.path, request, response_type)
+        response = await caller.call(spec.path, request, response_type)
         if (isinstance(response, tuple) and response[0] == Code.PERMISSION_DENIED) is allowed:
             wrong.append((method, request, allowed, response))
         if not (allowed and method in HOLDS):
             for path in spec.json:
-                json_response = await caller.ask_json(f"/v3{path}", request)
+                json_response = await caller.call_json(f"/v3{path}", request)
                 denied = json_response.get("code") == Code.PERMISSION_DENIED
                 if denied is allowed:
                     wrong.append((method, request, allowed, json_response))
         if needs != OPEN:
-            response = await stranger.ask(spec.path, request, response_type)
+            response = await stranger.call(spec.path, request, response_type)
             assert response == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
     for key in (b"app/e/1", b"other/e/1"):  # the elected candidates
         node.consensus.machine.apply(
@@ -198,9 +198,9 @@ async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.Mon
         monkeypatch.setattr(result, "methods", lambda: (*methods(), new))
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     caller = Caller(node.api.port, token=admit(make(("admin", b"")), node).text)
-    response = await caller.ask(new.path, etcd.RangeRequest(), etcd.RangeResponse)
+    response = await caller.call(new.path, etcd.RangeRequest(), etcd.RangeResponse)
     assert response == (Code.PERMISSION_DENIED, "etcdserver: permission denied")
-    assert (await caller.ask_json("/v3/kv/new", etcd.RangeRequest()))["code"] == Code.PERMISSION_DENIED
+    assert (await caller.call_json("/v3/kv/new", etcd.RangeRequest()))["code"] == Code.PERMISSION_DENIED
     await caller.close()
     await node.api.close()
 
@@ -212,9 +212,9 @@ async def test_a_user_is_a_token() -> None:
     secret = token.text.rpartition("_")[2]
     path = "/etcdserverpb.Auth/Authenticate"
     request = etcd.AuthenticateRequest(name=token.record.id, password=secret)
-    assert (await caller.ask(path, request, etcd.AuthenticateResponse)).token == token.text
+    assert (await caller.call(path, request, etcd.AuthenticateResponse)).token == token.text
     request.password = secret[:-1] + ("0" if secret[-1] != "0" else "1")
-    refused = await caller.ask(path, request, etcd.AuthenticateResponse)
+    refused = await caller.call(path, request, etcd.AuthenticateResponse)
     assert refused == (3, "etcdserver: authentication failed, invalid user ID or password")
     assert node.api.admission.audit.denials == {"unauthenticated": 1}
     await caller.close()

@@ -72,7 +72,7 @@ async def test_a_node_responds_as_etcd_does(both: tuple[Caller, Caller]) -> None
         requests = Requests(Random(seed))
         for number in range(REQUESTS):
             path, request, response_type = requests.draw()
-            actual, expected = [await client.ask(path, request, response_type) for client in (ours, theirs)]
+            actual, expected = [await client.call(path, request, response_type) for client in (ours, theirs)]
             if comparable(request, actual) != comparable(request, expected):
                 pytest.fail(
                     f"seed {seed}, request {number}: {path} {line(request)}\n"
@@ -105,7 +105,7 @@ async def test_users_and_permissions_behave_as_in_etcd(
                 )
                 tokens[client, caller_name] = getattr(signed_in, "token", None)
             client.use(tokens.get((client, caller_name)))
-        ours, theirs = [await client.ask(path, request, kind) for client in both]
+        ours, theirs = [await client.call(path, request, kind) for client in both]
         assert normalized(ours) == normalized(theirs), f"as {caller_name}: {path} {line(request)}"
         outcomes[theirs[1] if isinstance(theirs, tuple) else "ok"] += 1
         return theirs
@@ -214,12 +214,14 @@ async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
             if isinstance(request, etcd.CompactionRequest):
                 continue  # etcd serves a watch from the past on a timer, and a compaction would race with it.
             for client in both:
-                response = await client.ask(path, request, response_type)
+                response = await client.call(path, request, response_type)
             if isinstance(response, Message):
                 requests.learn(request, response)
         for client in both:
             last_request = etcd.PutRequest(key=b"last")
-            start = (await client.ask("/etcdserverpb.KV/Put", last_request, etcd.PutResponse)).header.revision
+            start = (
+                await client.call("/etcdserverpb.KV/Put", last_request, etcd.PutResponse)
+            ).header.revision
         for stream, events in zip(streams, seen, strict=True):
             await caught_up(stream, events, start, expected=seen[0])
             stream.cancel()
@@ -301,7 +303,7 @@ async def test_the_gateway_writes_json_as_etcd_does(both: tuple[Caller, Caller])
         for _ in range(REQUESTS):
             _, request, response_type = requests.draw()
             path = PATHS[type(request)][1]
-            actual, expected = [await client.ask_json(path, request) for client in both]
+            actual, expected = [await client.call_json(path, request) for client in both]
             if "message" in expected:
                 expected.setdefault("error", expected["message"])  # 3.6 and newer send only one
             if actual != expected:

@@ -49,7 +49,7 @@ async def clusters(tmp_path):
 
 async def send(caller, request):
     kind = getattr(etcd, type(request).__name__.replace("Request", "Response"))
-    return await caller.ask(PATHS[type(request)][0], request, kind, timeout_s=HANG_S)
+    return await caller.call(PATHS[type(request)][0], request, kind, timeout_s=HANG_S)
 
 
 async def compare(both, request):

@@ -67,11 +67,11 @@ async def test_a_cancelled_lock_request_leaves_the_queue_without_an_error(node: 
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     caller = Caller(node.api.port)
     for lease, expected, timeout_s in ((1, "header", 20), (2, "Deadline Exceeded", 0.5)):
-        await caller.ask(
+        await caller.call(
             f"{LEASE}/LeaseGrant", etcd.LeaseGrantRequest(ID=lease, TTL=60), etcd.LeaseGrantResponse
         )
         request = etcd.LockRequest(name=b"l", lease=lease)
-        response = await caller.ask("/v3lockpb.Lock/Lock", request, etcd.LockResponse, timeout_s=timeout_s)
+        response = await caller.call("/v3lockpb.Lock/Lock", request, etcd.LockResponse, timeout_s=timeout_s)
         assert expected in str(response)
     await until(lambda: [item.key for item in node.consensus.machine.scan(b"", None, 9)] == [b"l/1"])
     await caller.close()
@@ -85,7 +85,7 @@ async def test_range_gets_a_response_while_the_leader_holds_a_read_lease(node: N
     await node.http("PUT", "/v1/kv/a", b"1")
     node.consensus.read_lease = True
     caller = Caller(node.api.port)
-    response = await caller.ask(RANGE, etcd.RangeRequest(key=b"a", **fields), etcd.RangeResponse)
+    response = await caller.call(RANGE, etcd.RangeRequest(key=b"a", **fields), etcd.RangeResponse)
     await caller.close()
     assert [kv.key for kv in response.kvs] == [b"a"]
     assert (await node.http("GET", "/v1/kv/a")).body == b"1"
@@ -95,7 +95,7 @@ async def test_the_grpc_health_check_reports_serving(node: Node) -> None:
     """Kubernetes uses it for gRPC probes, for example."""
     caller = Caller(node.api.port)
     response = [
-        await caller.ask("/grpc.health.v1.Health/Check", request, etcd.HealthCheckResponse)
+        await caller.call("/grpc.health.v1.Health/Check", request, etcd.HealthCheckResponse)
         for request in (etcd.HealthCheckRequest(), etcd.HealthCheckRequest(service="other"))
     ]
     assert response == [etcd.HealthCheckResponse(status="SERVING"), (Code.NOT_FOUND, "unknown service")]
@@ -130,7 +130,7 @@ async def test_member_list_needs_a_leader_only_if_linearizable(node: Node) -> No
     node.consensus.follow(None, None)
     for newest in (False, True):
         request = etcd.MemberListRequest(linearizable=newest)
-        response = await caller.ask("/etcdserverpb.Cluster/MemberList", request, etcd.MemberListResponse)
+        response = await caller.call("/etcdserverpb.Cluster/MemberList", request, etcd.MemberListResponse)
         assert response == (Code.UNAVAILABLE, "etcdserver: no leader") if newest else response.members
     await caller.close()
 
@@ -142,7 +142,7 @@ async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node:
     caller = Caller(node.api.port)
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", revision=2))
     for count in (1, 2):
-        response = await caller.ask(TXN, etcd.TxnRequest(success=[read] * count), etcd.TxnResponse)
+        response = await caller.call(TXN, etcd.TxnRequest(success=[read] * count), etcd.TxnResponse)
         assert response[0] == Code.INVALID_ARGUMENT if count == 2 else response.succeeded
     await caller.close()
 
@@ -159,7 +159,7 @@ async def test_a_transaction_reads_a_bounded_number_of_keys(
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", keys_only=True))
     now = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", revision=5))
     for steps, allowed in (((read, put), True), ((read, read, put), False), ((now, now), True)):
-        response = await caller.ask(TXN, etcd.TxnRequest(success=steps), etcd.TxnResponse)
+        response = await caller.call(TXN, etcd.TxnRequest(success=steps), etcd.TxnResponse)
         assert response.succeeded if allowed else response[0] == Code.INVALID_ARGUMENT
     assert node.service.machine.revision == 6  # the revision of the first put
     await caller.close()
@@ -174,7 +174,7 @@ async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) 
         etcd.TxnRequest(success=[within] * 50),
         etcd.TxnRequest(success=[etcd.RequestOp()] * limit),
     ):
-        response = await caller.ask(TXN, request, etcd.TxnResponse)
+        response = await caller.call(TXN, request, etcd.TxnResponse)
         assert response == (Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
     await caller.close()
 
@@ -199,10 +199,10 @@ async def test_meaningless_numbers_are_rejected(node: Node) -> None:
     """A client that is newer than the node may send them."""
     caller = Caller(node.api.port)
     for fields in ({"sort_target": 9}, {"sort_order": 9}):
-        response = await caller.ask(RANGE, etcd.RangeRequest(key=b"a", **fields), etcd.RangeResponse)
+        response = await caller.call(RANGE, etcd.RangeRequest(key=b"a", **fields), etcd.RangeResponse)
         assert response == (Code.INVALID_ARGUMENT, "etcdserver: invalid sort option")
     for fields in ({"target": 9}, {"result": 9}):
         compare = etcd.Compare(key=b"a", **fields)
-        response = await caller.ask(TXN, etcd.TxnRequest(compare=[compare]), etcd.TxnResponse)
+        response = await caller.call(TXN, etcd.TxnRequest(compare=[compare]), etcd.TxnResponse)
         assert response[0] == Code.INVALID_ARGUMENT
     await caller.close()

@@ -87,8 +87,8 @@ async def test_etcd_clients_are_never_redirected(node: Node) -> None:
     follower = await start_node(Limits(), "n2", other=etcd_api(), route="redirect")
     follower.consensus.follow("n1", f"http://127.0.0.1:{node.api.port}")
     caller = Caller(follower.api.port)
-    assert (await caller.ask(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)).header.revision == 2
-    assert await caller.ask_json("/v3/kv/put", etcd.PutRequest(key=b"a")) == {"header": {"revision": "3"}}
+    assert (await caller.call(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)).header.revision == 2
+    assert await caller.call_json("/v3/kv/put", etcd.PutRequest(key=b"a")) == {"header": {"revision": "3"}}
     await caller.close()
     await follower.close()
 

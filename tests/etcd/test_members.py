@@ -20,7 +20,7 @@ class Cluster:
         request, response = getattr(pb, f"{method}Request")(**fields), getattr(pb, f"{method}Response")
         async with asyncio.timeout(HANG_S):
             while True:
-                result = await self.caller.ask(f"/etcdserverpb.Cluster/{method}", request, response)
+                result = await self.caller.call(f"/etcdserverpb.Cluster/{method}", request, response)
                 if not isinstance(result, tuple):
                     return result
                 if result[0] != errors.Code.UNAVAILABLE and "one at a time" not in result[1]:

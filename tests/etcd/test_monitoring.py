@@ -51,9 +51,9 @@ async def test_only_the_linearizable_read_fails_on_a_node_that_is_not_ready(node
 
 async def test_metrics_count_grpc_calls_by_method_and_code(node):
     caller = Caller(node.api.port)
-    await caller.ask(PUT, etcd.PutRequest(key=b"key", value=b"value"), etcd.PutResponse)
-    await caller.ask(RANGE, etcd.RangeRequest(key=b"key", revision=99), etcd.RangeResponse)
-    await caller.ask("/made.Up/Method", etcd.PutRequest(), etcd.PutResponse)
+    await caller.call(PUT, etcd.PutRequest(key=b"key", value=b"value"), etcd.PutResponse)
+    await caller.call(RANGE, etcd.RangeRequest(key=b"key", revision=99), etcd.RangeResponse)
+    await caller.call("/made.Up/Method", etcd.PutRequest(), etcd.PutResponse)
     create = etcd.WatchRequest(create_request=etcd.WatchCreateRequest(key=b"key"))
     await caller.first(WATCH, create, etcd.WatchResponse)
     await caller.close()
@@ -80,10 +80,10 @@ async def test_metrics_count_grpc_calls_by_method_and_code(node):
 async def test_hash_of_a_revision_does_not_change_with_later_writes(node):
     caller, path = Caller(node.api.port), "/etcdserverpb.Maintenance/HashKV"
     for key in (b"a", b"b", b"c"):
-        await caller.ask(PUT, etcd.PutRequest(key=key, value=key), etcd.PutResponse)
-    before = await caller.ask(path, etcd.HashKVRequest(), etcd.HashKVResponse)
-    await caller.ask(PUT, etcd.PutRequest(key=b"a", value=b"later"), etcd.PutResponse)
-    past = await caller.ask(path, etcd.HashKVRequest(revision=before.header.revision), etcd.HashKVResponse)
-    now = await caller.ask(path, etcd.HashKVRequest(), etcd.HashKVResponse)
+        await caller.call(PUT, etcd.PutRequest(key=key, value=key), etcd.PutResponse)
+    before = await caller.call(path, etcd.HashKVRequest(), etcd.HashKVResponse)
+    await caller.call(PUT, etcd.PutRequest(key=b"a", value=b"later"), etcd.PutResponse)
+    past = await caller.call(path, etcd.HashKVRequest(revision=before.header.revision), etcd.HashKVResponse)
+    now = await caller.call(path, etcd.HashKVRequest(), etcd.HashKVResponse)
     await caller.close()
     assert past.hash == before.hash != now.hash

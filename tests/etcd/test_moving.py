@@ -81,7 +81,7 @@ async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) ->
         ):
             theirs = Caller(port)
             writer = Writer(theirs, Random(5))
-            await ours.ask(*put(b"only in raftkv", b"x"))
+            await ours.call(*put(b"only in raftkv", b"x"))
             await writer.fill()
             command = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", "raftkv", "--endpoints", nodes.api_url("n1")),
@@ -111,7 +111,7 @@ async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) ->
                 assert output.decode().endswith(f": {len(expected)}\n")
                 assert await everything(ours) == expected
                 for lease in {entry[2] for entry in expected} - {0}:
-                    left = await ours.ask(*time_to_live(lease))
+                    left = await ours.call(*time_to_live(lease))
                     assert (left.grantedTTL, left.TTL > 0) == (LEASE_SECONDS, True)
             finally:
                 if command.returncode is None:
@@ -132,35 +132,35 @@ class Writer:
         for lease in LEASES:
             await self._grant(lease)
         for number in range(KEYS):
-            await self._caller.ask(*put(b"%04d" % number, b"first", lease=self._lease()))
+            await self._caller.call(*put(b"%04d" % number, b"first", lease=self._lease()))
 
     async def write(self) -> None:
         kind = self._random.random()
         if kind < 0.7:
-            await self._caller.ask(*put(self._key(), self._random.randbytes(20), lease=self._lease()))
+            await self._caller.call(*put(self._key(), self._random.randbytes(20), lease=self._lease()))
         elif kind < 0.9:
             first = self._key()
-            await self._caller.ask(*delete(first, first + b"\xff"))
+            await self._caller.call(*delete(first, first + b"\xff"))
         elif kind < 0.98:
             puts = [etcd.RequestOp(request_put=put(self._key(), b"together")[1]) for _ in range(2)]
             txn = etcd.TxnRequest(
                 success=puts if puts[0].request_put.key != puts[1].request_put.key else puts[:1]
             )
-            await self._caller.ask("/etcdserverpb.KV/Txn", txn, etcd.TxnResponse)
+            await self._caller.call("/etcdserverpb.KV/Txn", txn, etcd.TxnResponse)
         else:
             lease = self._random.choice(LEASES)
             revoked = etcd.LeaseRevokeRequest(ID=lease)
-            await self._caller.ask("/etcdserverpb.Lease/LeaseRevoke", revoked, etcd.LeaseRevokeResponse)
+            await self._caller.call("/etcdserverpb.Lease/LeaseRevoke", revoked, etcd.LeaseRevokeResponse)
             await self._grant(lease)
 
     async def compact(self) -> None:
-        now = (await self._caller.ask(*put(b"now", b""))).header.revision
+        now = (await self._caller.call(*put(b"now", b""))).header.revision
         request = etcd.CompactionRequest(revision=now)
-        await self._caller.ask("/etcdserverpb.KV/Compact", request, etcd.CompactionResponse)
+        await self._caller.call("/etcdserverpb.KV/Compact", request, etcd.CompactionResponse)
 
     async def _grant(self, lease: int) -> None:
         request = etcd.LeaseGrantRequest(ID=lease, TTL=LEASE_SECONDS)
-        await self._caller.ask("/etcdserverpb.Lease/LeaseGrant", request, etcd.LeaseGrantResponse)
+        await self._caller.call("/etcdserverpb.Lease/LeaseGrant", request, etcd.LeaseGrantResponse)
 
     def _key(self) -> bytes:
         key = b"%04d" % self._random.randrange(KEYS)
@@ -189,5 +189,5 @@ def time_to_live(lease: int) -> Call:
 
 async def everything(caller: Caller) -> list[tuple[bytes, bytes, int]]:
     request = etcd.RangeRequest(key=b"\0", range_end=b"\0")
-    response = await caller.ask("/etcdserverpb.KV/Range", request, etcd.RangeResponse)
+    response = await caller.call("/etcdserverpb.KV/Range", request, etcd.RangeResponse)
     return [(kv.key, kv.value, kv.lease) for kv in response.kvs]

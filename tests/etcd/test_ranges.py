@@ -57,7 +57,7 @@ async def test_a_list_is_the_state_at_the_revision_in_its_header(
     monkeypatch.setattr(scans, "KEYS_PER_STEP", 2)
     monkeypatch.setattr(Request, "next_turn", write_between_steps)
     request = etcd.RangeRequest(key=b"p/", range_end=b"p0", **options)
-    response = await client.ask(f"{KV}/Range", request, etcd.RangeResponse)
+    response = await client.call(f"{KV}/Range", request, etcd.RangeResponse)
     assert node.service.machine.revision > revision
     assert (response.header.revision, response.count, len(response.kvs)) == (revision, 7, 7)
 
@@ -73,7 +73,7 @@ async def test_a_transaction_over_the_key_limit_is_rejected_and_not_truncated(
     if nested:
         delete = etcd.RequestOp(request_txn=etcd.TxnRequest(success=[delete]))
     marker = etcd.RequestOp(request_put=etcd.PutRequest(key=b"emptied"))
-    code, _ = await client.ask(f"{KV}/Txn", etcd.TxnRequest(success=[delete, marker]), etcd.TxnResponse)
+    code, _ = await client.call(f"{KV}/Txn", etcd.TxnRequest(success=[delete, marker]), etcd.TxnResponse)
     assert (code, node.service.machine.keys) == (Code.INVALID_ARGUMENT, 6)
 
 
@@ -93,13 +93,13 @@ async def test_at_level_5_ranges_of_any_size_are_read_compared_and_deleted_atomi
     whole, part = {"key": b"p/", "range_end": b"p0"}, {"key": b"p/00003", "range_end": b"p/00005"}
     reads = [{"request_range": keys} for keys in (part, whole, {"key": b"p/00001"}, {"key": b"q"})]
     request = etcd.TxnRequest(compare=[{**whole, "target": "VERSION", "version": 1}], success=reads)
-    response = await client.ask(f"{KV}/Txn", request, etcd.TxnResponse)
+    response = await client.call(f"{KV}/Txn", request, etcd.TxnResponse)
     assert [len(part.response_range.kvs) for part in response.responses] == [2, 8, 1, 0]
     for prev_kv in (True, False):
         await fill(node, 8)
         revision = node.service.machine.revision
         delete = etcd.DeleteRangeRequest(**whole, prev_kv=prev_kv)
-        deleted = await client.ask(f"{KV}/DeleteRange", delete, etcd.DeleteRangeResponse)
+        deleted = await client.call(f"{KV}/DeleteRange", delete, etcd.DeleteRangeResponse)
         assert (deleted.deleted, len(deleted.prev_kvs)) == (8, 8 * prev_kv)
         assert deleted.header.revision == revision + 1
 
@@ -128,12 +128,12 @@ async def test_a_streamed_response_equals_a_buffered_one(
 ) -> None:
     await fill(node, 20, b"v" * 100)
     request = etcd.RangeRequest(key=b"p/", range_end=b"p0", **options)
-    expected = await client.ask(f"{KV}/Range", request, etcd.RangeResponse)
-    expected_json = await client.ask_json("/v3/kv/range", request)
+    expected = await client.call(f"{KV}/Range", request, etcd.RangeResponse)
+    expected_json = await client.call_json("/v3/kv/range", request)
     monkeypatch.setattr(ranges, "PART_BYTES", 20)
     monkeypatch.setattr(gateway, "INLINE_BYTES_MAX", 50)
-    assert await client.ask(f"{KV}/Range", request, etcd.RangeResponse) == expected
-    assert await client.ask_json("/v3/kv/range", request) == expected_json
+    assert await client.call(f"{KV}/Range", request, etcd.RangeResponse) == expected
+    assert await client.call_json("/v3/kv/range", request) == expected_json
     # Each `RangeStreamResponse` is read as a `KeyValue`, whose field 1 then holds the encoded chunk.
     context = client.stream(f"{KV}/RangeStream", etcd.RangeRequest, etcd.KeyValue)
     await context.write(request)
@@ -152,7 +152,7 @@ async def test_a_list_may_be_larger_than_the_memory_for_responses() -> None:
     node.consensus.keep_history()
     await fill(node, 35, bytes(100_000))
     client = Caller(node.api.port)
-    response = await client.ask(
+    response = await client.call(
         f"{KV}/Range", etcd.RangeRequest(key=b"p/", range_end=b"p0"), etcd.RangeResponse
     )
     assert len(response.kvs) == 35
@@ -169,9 +169,9 @@ async def test_range_stream_rejects_what_etcd_does(client: Caller, options: dict
 async def test_the_first_write_through_etcds_api_makes_the_history_last(node: Node, client: Caller) -> None:
     await reach_level_5(node)
     await node.http("PUT", "/v1/kv/a", b"")
-    await client.ask(f"{KV}/Range", etcd.RangeRequest(key=b"a"), etcd.RangeResponse)
+    await client.call(f"{KV}/Range", etcd.RangeRequest(key=b"a"), etcd.RangeResponse)
     assert not node.service.machine.history.lasts
-    await client.ask(f"{KV}/Put", etcd.PutRequest(key=b"a"), etcd.PutResponse)
+    await client.call(f"{KV}/Put", etcd.PutRequest(key=b"a"), etcd.PutResponse)
     assert node.service.machine.history.lasts
 
 
@@ -183,7 +183,7 @@ async def test_a_compaction_that_comes_too_late_raises_an_alarm(node: Node, clie
     await fill(node, 5, bytes(400_000))
     assert await alarms() == []
     for revision, expected in ((2, ["history_cut"]), (6, [])):
-        await client.ask(f"{KV}/Compact", etcd.CompactionRequest(revision=revision), etcd.CompactionResponse)
+        await client.call(f"{KV}/Compact", etcd.CompactionRequest(revision=revision), etcd.CompactionResponse)
         assert await alarms() == expected
 
 
@@ -193,7 +193,7 @@ async def test_a_value_may_be_as_large_as_in_etcd_unless_the_limit_is_set(limits
     node.consensus.keep_history()
     client = Caller(node.api.port)
     stored, rejected = [
-        await client.ask(f"{KV}/Put", etcd.PutRequest(key=b"a", value=bytes(size)), etcd.PutResponse)
+        await client.call(f"{KV}/Put", etcd.PutRequest(key=b"a", value=bytes(size)), etcd.PutResponse)
         for size in (most, most + 1)
     ]
     assert (stored.header.revision, rejected) == (

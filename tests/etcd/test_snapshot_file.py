@@ -146,12 +146,12 @@ async def etcdctl(*args):
 async def contents(port):
     caller = Caller(port)
     try:
-        response = await caller.ask(KV + "Range", EVERYTHING, pb.RangeResponse)
+        response = await caller.call(KV + "Range", EVERYTHING, pb.RangeResponse)
         request = pb.LeaseTimeToLiveRequest(ID=77, keys=True)
-        lease = await caller.ask(LEASE + "LeaseTimeToLive", request, pb.LeaseTimeToLiveResponse)
-        put = await caller.ask(KV + "Put", pb.PutRequest(key=b"new"), pb.PutResponse)
+        lease = await caller.call(LEASE + "LeaseTimeToLive", request, pb.LeaseTimeToLiveResponse)
+        put = await caller.call(KV + "Put", pb.PutRequest(key=b"new"), pb.PutResponse)
         assert put.header.revision > response.header.revision
-        await caller.ask(KV + "DeleteRange", pb.DeleteRangeRequest(key=b"new"), pb.DeleteRangeResponse)
+        await caller.call(KV + "DeleteRange", pb.DeleteRangeRequest(key=b"new"), pb.DeleteRangeResponse)
         return response.header.revision, (list(response.kvs), lease.grantedTTL, sorted(lease.keys))
     finally:
         await caller.close()
@@ -163,14 +163,14 @@ async def test_data_moves_from_etcd_to_raftkv_and_back(tmp_path):
         (tmp_path / name).mkdir()
     async with real_etcd(tmp_path / "first") as port:
         caller = Caller(port)
-        await caller.ask(LEASE + "LeaseGrant", pb.LeaseGrantRequest(ID=77, TTL=3600), pb.LeaseGrantResponse)
+        await caller.call(LEASE + "LeaseGrant", pb.LeaseGrantRequest(ID=77, TTL=3600), pb.LeaseGrantResponse)
         for batch in range(12):
             puts = [
                 pb.PutRequest(key=b"\xff%d" % (n * batch), value=os.urandom(n * 40), lease=77 * (n % 9 == 0))
                 for n in range(1, 100)
             ]
             unique = {put.key: pb.RequestOp(request_put=put) for put in puts}.values()
-            await caller.ask(KV + "Txn", pb.TxnRequest(success=unique), pb.TxnResponse)
+            await caller.call(KV + "Txn", pb.TxnRequest(success=unique), pb.TxnResponse)
         await caller.close()
         first_revision, expected = await contents(port)
         assert len(expected[0]) > 300

@@ -79,7 +79,7 @@ class Client(Caller):
         await self.do("RoleGrantPermission", name="admin", perm=permission)
 
     async def put(self, key):
-        response = await self.ask(PUT, pb.PutRequest(key=key), pb.PutResponse)
+        response = await self.call(PUT, pb.PutRequest(key=key), pb.PutResponse)
         return response if isinstance(response, tuple) else None
 
     async def status(self, method, path, **options):
@@ -121,8 +121,8 @@ async def two_clients(**options):
         async with asyncio.timeout(HANG_S):
             yield node, *clients
     finally:
-        for each in clients:
-            await each.close()
+        for client in clients:
+            await client.close()
         await node.close()
 
 
@@ -257,10 +257,10 @@ async def test_both_apis_show_one_model():
         assert list((await root.do("RoleGet", role="apps")).perm) == [
             pb.Permission(key=b"app/", range_end=b"app0")
         ]
-        roles = {each["name"]: each["grants"] for each in (await root.json("/v1/roles"))["roles"]}
+        roles = {role["name"]: role["grants"] for role in (await root.json("/v1/roles"))["roles"]}
         ranges = ({"start": "b", "end": "d"}, {"key_base64": "/w=="})
         assert roles["admin"] == [{"role": role, **keys} for keys in ranges for role in ("read", "write")]
-        tokens = {each["name"]: each for each in (await root.json("/v1/tokens"))["tokens"]}
+        tokens = {token["name"]: token for token in (await root.json("/v1/tokens"))["tokens"]}
         assert tokens["alice"]["user"] == {"roles": ["admin"]}
         for path in (f"tokens/{tokens['root']['id']}", "roles/root"):
             assert await root.status("DELETE", f"/v1/{path}") == 409
@@ -268,7 +268,7 @@ async def test_both_apis_show_one_model():
         # The role that etcd calls "admin" is not the built-in one.
         client.use(admit(make(("admin", b"x")), node).text)
         assert (await client.put(b"x"), await client.put(b"b")) == (None, DENIED)
-        assert [each["name"] for each in (await client.json("/v1/tokens"))["tokens"]] == ["t"]
+        assert [token["name"] for token in (await client.json("/v1/tokens"))["tokens"]] == ["t"]
         assert await client.status("DELETE", f"/v1/tokens/{tokens['alice']['id']}") == 403
 
 
@@ -287,28 +287,28 @@ async def test_auth_enable_holds_on_every_node_and_after_a_restart(tmp_path):
         await follower.add_users()
         await follower.do("AuthEnable")
         token = await follower.sign_in("alice")
-        for each in reversed(clients):
-            each.use(None)
-            assert await each.status("GET", "/v1/kv/b") == await each.status("PUT", "/v1/kv/b") == 401
-            each.use(token)
-            assert (await each.put(b"b"), await each.put(b"a")) == (None, DENIED)
-            each.use(None)
+        for client in reversed(clients):
+            client.use(None)
+            assert await client.status("GET", "/v1/kv/b") == await client.status("PUT", "/v1/kv/b") == 401
+            client.use(token)
+            assert (await client.put(b"b"), await client.put(b"a")) == (None, DENIED)
+            client.use(None)
 
         local.kill_all()
         local.start_all()
         async with asyncio.timeout(HANG_S):  # no write gets in while the nodes replay their logs
-            for each in clients:
-                while (refusal := await each.put(b"a")) != ANONYMOUS:
+            for client in clients:
+                while (refusal := await client.put(b"a")) != ANONYMOUS:
                     assert refusal is not None
                     await asyncio.sleep(0.005)
             follower.use(token)
             while isinstance(
-                found := await follower.ask(RANGE, pb.RangeRequest(key=b"b"), pb.RangeResponse), tuple
+                response := await follower.call(RANGE, pb.RangeRequest(key=b"b"), pb.RangeResponse), tuple
             ):
-                assert found[0] == Code.UNAVAILABLE
-        assert found.count == 1
-        for each in clients:
-            await each.close()
+                assert response[0] == Code.UNAVAILABLE
+        assert response.count == 1
+        for client in clients:
+            await client.close()
 
 
 def test_an_anonymous_command_behind_auth_enable_has_no_effect():
@@ -329,7 +329,7 @@ def test_an_anonymous_command_behind_auth_enable_has_no_effect():
 # --- random commands against an oracle -------------------------------------------------------------------
 
 BOUNDS = (b"\0", b"a", b"a\0", b"a/", b"a/1", b"a0", b"b", b"c", b"\xff")
-# One key from each interval that the bounds, and the keys right after them, make.
+# One key from each interval between the bounds and their successors.
 PROBES = {key + tail for key in BOUNDS for tail in (b"", b"\0", b"\0\0", b"\xfe")} | {b"\1", b"a/2", b"d"}
 
 
@@ -340,7 +340,7 @@ def new_user(name, token_id, password):
 def keys_in(key, range_end):
     if not range_end:
         return {key}
-    return {each for each in PROBES if key <= each and (range_end == b"\0" or each < range_end)}
+    return {probe for probe in PROBES if key <= probe and (range_end == b"\0" or probe < range_end)}
 
 
 class Oracle:
@@ -364,8 +364,8 @@ class Oracle:
             case users.AddRole():
                 self.roles.setdefault(role, {})
             case users.RemoveRole() if self.roles.pop(role, None) is not None:
-                for each in self.users.values():
-                    each.discard(role)
+                for user in self.users.values():
+                    user.discard(role)
             case users.GrantPermission(permission=new) if role in self.roles:
                 self.roles[role][new.key, new.range_end] = new.reads, new.writes
             case users.RevokePermission() if role in self.roles:
@@ -374,7 +374,7 @@ class Oracle:
     def keys(self, name, *, writes):
         if "root" in self.users[name]:
             return PROBES
-        ranges = (each for role in self.users[name] for each in self.roles[role].items())
+        ranges = (item for role in self.users[name] for item in self.roles[role].items())
         return {key for bounds, access in ranges if access[writes] for key in keys_in(*bounds)}
 
 
@@ -397,7 +397,7 @@ def draw_command(random, number):
         (6, users.GrantPermission(False, role, Permission(*draw_range(random), *access))),
         (9, users.RevokePermission(False, role, *draw_range(random))),
     )
-    return random.choices([each for _, each in weighted], [weight for weight, _ in weighted])[0]
+    return random.choices([choice for _, choice in weighted], [weight for weight, _ in weighted])[0]
 
 
 def is_permitted(caller, operation):

@@ -506,7 +506,7 @@ class BackupWorld(World):
             span.begin.index <= max(due, FOUNDED_INDEX),
             f"entries from {due} on should be restorable: {spans}",
         )
-        self.counts["promises checked"] += 1
+        self.counts["windows checked"] += 1
 
     def _has_any(self) -> bool:
         """Returns whether any state can be restored."""

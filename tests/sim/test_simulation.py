@@ -66,7 +66,7 @@ def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert "24 seeds, 0 violations" in result.stdout
-    for event in ("restored", "refused", "promises checked", "store responses lost", "chunks shared"):
+    for event in ("restored", "refused", "windows checked", "store responses lost", "chunks shared"):
         assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
