@@ -72,7 +72,7 @@ def _install_in_libraries() -> None:
     from raftkv.peers import transport
     from raftkv.service import resources
     from raftkv.system import watched_files
-    from raftkv.workers import following, lending
+    from raftkv.workers import lending, watchers
     from tests.sim.program.workers import Child, Socket
 
     def open_socket(kind: type, *arguments: Any, **kwargs: Any) -> Any:
@@ -80,7 +80,7 @@ def _install_in_libraries() -> None:
 
     socket.socket.__new__ = open_socket
     asyncio.create_subprocess_exec = Child.start
-    for module in (taskgroups, connector, app, transport, following, lending):
+    for module in (taskgroups, connector, app, transport, watchers, lending):
         module.set = OrderedSet  # type: ignore[attr-defined]
     aiohappyeyeballs.start_connection = _start_connection  # type: ignore[assignment]
     OsDisk.__new__ = _open_disk  # type: ignore[assignment,method-assign]
