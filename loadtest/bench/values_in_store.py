@@ -40,7 +40,7 @@ MEMORY_BYTES_MAX = 512 * MIB
 VALUE_BYTES = 50_000
 COLD_BYTES = 4096
 CLIENTS = 12
-ROUNDS = 5
+ROUNDS = 9
 ROUND_SECONDS = 2
 PAUSE_SECONDS = 60
 FULL_SECONDS_MAX = 120  # how long a write may be rejected while values move to the store
@@ -106,20 +106,20 @@ def measure(directory: Path, size_bytes: int) -> Iterator[Result]:
 
 
 def cpu_ratio(title: str, cluster: LocalCluster, plain: LocalCluster, case: Case, target: float) -> Result:
-    """Loads the two clusters in turns, and compares the CPU time of all their nodes for a request."""
+    """Compares the CPU time that all nodes of each cluster spend on a request.
 
-    def microseconds(nodes: LocalCluster, seconds: int) -> float:
+    Both clusters are loaded at the same time, because the speed of a shared machine changes within seconds.
+    """
+
+    def microseconds(nodes: LocalCluster) -> float:
         url, before = nodes.api_url(nodes.wait_leader()), cpu_seconds(pids(nodes))
-        load = wrk(url, requests.requests("raftkv", case, "small"), case, seconds)
+        load = wrk(url, requests.requests("raftkv", case, "small"), case, ROUND_SECONDS)
         if load.errors:
             raise RuntimeError(f"{title}: {load.errors} requests failed")
         return (cpu_seconds(pids(nodes)) - before) / load.requests * 1e6
 
-    for each in (cluster, plain):
-        microseconds(each, 1)
-    rounds = [
-        (microseconds(cluster, ROUND_SECONDS), microseconds(plain, ROUND_SECONDS)) for _ in range(ROUNDS)
-    ]
+    with ThreadPoolExecutor(2) as pool:
+        _warm_up, *rounds = [tuple(pool.map(microseconds, (cluster, plain))) for _ in range(1 + ROUNDS)]
     ratios = [flag / without for flag, without in rounds]
     flag, without = map(statistics.median, zip(*rounds, strict=True))
     detail = f"{flag:.1f} µs / {without:.1f} µs; rounds from {min(ratios):.2f} to {max(ratios):.2f}"
