@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 import pytest
-from hypothesis import given
+from hypothesis import record
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -29,7 +29,7 @@ from raftkv.server.log_setup import values_of
 from tests.contract.tokens import Made, make
 from tests.unit.test_machine_model import Commands
 
-# --- text and hashes -------------------------------------------------------------------------------------
+# --- Token format and hashes -----------------------------------------------------------------------------
 
 
 def test_new_token_is_well_formed_and_contains_its_id() -> None:
@@ -55,7 +55,7 @@ def test_new_token_is_well_formed_and_contains_its_id() -> None:
         "rkv_0123456789abcdef_" + "é" * 40,
     ],
 )
-def test_malformed_tokens(text: str) -> None:
+def test_malformed_tokens_are_rejected(text: str) -> None:
     assert split(text) is None
 
 
@@ -73,7 +73,7 @@ def test_invalid_scrypt_cost_matches_no_secret(cost: tuple[int, int, int]) -> No
     assert not is_secret_of(b"secret", Token("id", "n", (), b"salt", b"", cost, 0))
 
 
-# --- what a token permits --------------------------------------------------------------------------------
+# --- Permissions -----------------------------------------------------------------------------------------
 
 
 def caller(*grants: tuple[str, bytes], rate: int = 0) -> Caller:
@@ -84,43 +84,43 @@ Prefixes = st.sampled_from([b"", b"k", b"k0", b"k1", b"\xff"])
 Grants = st.lists(st.tuples(st.sampled_from(["read", "write", "admin"]), Prefixes), max_size=4)
 
 
-@given(Commands, Grants)
+@record(Commands, Grants)
 def test_transaction_needs_the_permissions_of_its_parts(
     command: Command, grants: list[tuple[str, bytes]]
 ) -> None:
     """This covers both branches, and read permission for the compared keys."""
     if not isinstance(command, Transaction):
         return
-    asked = caller(*grants)
+    requester = caller(*grants)
     parts: list[Command | Get] = [*command.success, *command.failure]
     parts += [Get(compare.key) for compare in command.compare]
-    assert permitted(asked, command) == all(permitted(asked, part) for part in parts)
+    assert permitted(requester, command) == all(permitted(requester, part) for part in parts)
 
 
-@given(Commands, Grants)
+@record(Commands, Grants)
 def test_more_grants_never_permit_less(command: Command, grants: list[tuple[str, bytes]]) -> None:
     allowed = permitted(caller(*grants), command)
-    for at in range(len(grants)):
-        if permitted(caller(*grants[:at], *grants[at + 1 :]), command):
+    for index in range(len(grants)):
+        if permitted(caller(*grants[:index], *grants[index + 1 :]), command):
             assert allowed
 
 
-@given(Commands)
-def test_nothing_is_permitted_without_a_grant_and_all_to_an_administrator(command: Command) -> None:
+@record(Commands)
+def test_no_grant_permits_nothing_and_an_admin_grant_permits_everything(command: Command) -> None:
     empty = Transaction((), (), ())
-    without = command == empty or (isinstance(command, Transaction) and not _asks(command))
+    without = command == empty or (isinstance(command, Transaction) and not _accesses_keys(command))
     assert permitted(caller(), command) == without
     assert permitted(caller(("admin", b"")), command)
     assert permitted(ANYONE, command)
 
 
-def _asks(transaction: Transaction) -> bool:
+def _accesses_keys(transaction: Transaction) -> bool:
     return bool(transaction.compare or transaction.success or transaction.failure)
 
 
-def permitted(asked: Caller, command: Command | Get) -> bool:
+def permitted(requester: Caller, command: Command | Get) -> bool:
     try:
-        command.permit(asked)
+        command.permit(requester)
     except Forbidden:
         return False
     return True
@@ -154,7 +154,7 @@ def test_bucket_holds_one_second_of_tokens_and_refills() -> None:
 # --- the guard -------------------------------------------------------------------------------------------
 
 
-class World:
+class Harness:
     """A state machine and a guard with a virtual clock. `refresh` simulates catching up with the leader."""
 
     def __init__(self) -> None:
@@ -173,73 +173,73 @@ class World:
     def run(self, command: Command) -> None:
         self.machine.apply(self.machine.applied_index + 1, 0, command)
 
-    def has(self, *grants: tuple[str, bytes], **more: int) -> Made:
-        made = make(*grants, **more)
-        self.run(CreateToken(made.record))
-        return made
+    def add_token(self, *grants: tuple[str, bytes], **options: int) -> Made:
+        token = make(*grants, **options)
+        self.run(CreateToken(token.record))
+        return token
 
 
 @pytest.fixture
-async def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    new_world = World()
-    real = hasher.is_secret_of
+async def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
+    harness = Harness()
+    original = hasher.is_secret_of
 
     def counted(secret: bytes, token: Token) -> bool:
-        new_world.verified += 1
-        return real(secret, token)
+        harness.verified += 1
+        return original(secret, token)
 
     monkeypatch.setattr(hasher, "is_secret_of", counted)
-    return new_world
+    return harness
 
 
-def bearer(made: Made) -> str:
-    return made.headers["Authorization"]
+def bearer(token: Made) -> str:
+    return token.headers["Authorization"]
 
 
-async def test_concurrent_requests_share_one_token_verification(world: World) -> None:
-    made = world.has(("read", b""))
+async def test_concurrent_requests_share_one_token_verification(harness: Harness) -> None:
+    token = harness.add_token(("read", b""))
     with pytest.raises(Unverified):
-        world.guard.caller(bearer(made))
-    callers = await asyncio.gather(*(world.guard.identify(bearer(made), timeout_s=60) for _ in range(20)))
-    assert {caller.id for caller in callers} == {made.record.id}
-    assert world.guard.caller(bearer(made)) is callers[0]
-    assert world.guard.caller(bearer(made).replace("Bearer", "bearer")) is callers[0]
-    assert (world.verified, world.refreshed) == (1, 0)
+        harness.guard.caller(bearer(token))
+    callers = await asyncio.gather(*(harness.guard.identify(bearer(token), timeout_s=60) for _ in range(20)))
+    assert {caller.id for caller in callers} == {token.record.id}
+    assert harness.guard.caller(bearer(token)) is callers[0]
+    assert harness.guard.caller(bearer(token).replace("Bearer", "bearer")) is callers[0]
+    assert (harness.verified, harness.refreshed) == (1, 0)
 
 
-async def test_a_change_of_other_tokens_costs_no_verification_and_resets_no_rate(world: World) -> None:
-    made = world.has(("read", b""), rate=3)
-    caller = await world.guard.identify(bearer(made), timeout_s=60)
+async def test_a_change_of_other_tokens_costs_no_verification_and_resets_no_rate(harness: Harness) -> None:
+    token = harness.add_token(("read", b""), rate=3)
+    caller = await harness.guard.identify(bearer(token), timeout_s=60)
     for _ in range(3):
-        world.guard.check_rate(caller)
-    epoch = world.guard.epoch
-    other = world.has(("admin", b""))
-    world.guard.recheck_token(caller)
-    world.run(RevokeToken(other.record.id))
-    assert world.guard.caller(bearer(made)) is caller
-    assert world.guard.epoch is not epoch
+        harness.guard.check_rate(caller)
+    epoch = harness.guard.epoch
+    other = harness.add_token(("admin", b""))
+    harness.guard.recheck_token(caller)
+    harness.run(RevokeToken(other.record.id))
+    assert harness.guard.caller(bearer(token)) is caller
+    assert harness.guard.epoch is not epoch
     with pytest.raises(RateLimited):
-        world.guard.check_rate(caller)
-    assert world.verified == 1
+        harness.guard.check_rate(caller)
+    assert harness.verified == 1
 
 
-async def test_role_change_applies_immediately_without_reverification(world: World) -> None:
-    world.has(("admin", b""))
-    made = world.has(("deployer", b""), ("read", b"own/"))
-    caller = await world.guard.identify(bearer(made), timeout_s=60)
+async def test_role_change_applies_immediately_without_reverification(harness: Harness) -> None:
+    harness.add_token(("admin", b""))
+    token = harness.add_token(("deployer", b""), ("read", b"own/"))
+    caller = await harness.guard.identify(bearer(token), timeout_s=60)
     for grants, reads in (
         ((Grant("read", b"app/"),), True),
         ((Grant("write", b"app/"),), False),
         ((Grant("admin", b""),), True),
         ((), False),
     ):
-        world.run(SetRole(Role("deployer", grants)))
+        harness.run(SetRole(Role("deployer", grants)))
         with pytest.raises(Unauthenticated):
-            world.guard.recheck_token(caller)  # a request that has waited is checked again
-        caller = world.guard.caller(bearer(made))
+            harness.guard.recheck_token(caller)  # a request that has waited is checked again
+        caller = harness.guard.caller(bearer(token))
         assert caller.may("read", b"app/x") is reads
         assert caller.may("read", b"own/x")
-    assert world.verified == 1
+    assert harness.verified == 1
 
 
 def test_operator_cannot_access_keys_or_grant_access() -> None:
@@ -260,89 +260,89 @@ def test_operator_cannot_access_keys_or_grant_access() -> None:
 def test_only_an_administrator_of_all_keys_assigns_roles() -> None:
     """A role can be widened later, beyond the prefix of the administrator who assigned it."""
     for role in ("operator", "deployer"):
-        given = make((role, b"")).record
-        assert Caller(make(("admin", b"")).record).administers(given)
-        assert not Caller(make(("admin", b"a/")).record).administers(given)
+        record = make((role, b"")).record
+        assert Caller(make(("admin", b"")).record).administers(record)
+        assert not Caller(make(("admin", b"a/")).record).administers(record)
 
 
-async def test_cached_state_is_dropped_with_the_token(world: World) -> None:
-    world.has(("admin", b""))
-    made = world.has(("read", b""))
-    caller = await world.guard.identify(bearer(made), timeout_s=60)
-    world.guard.recheck_token(caller)
-    world.run(RevokeToken(made.record.id))
+async def test_cached_state_is_dropped_with_the_token(harness: Harness) -> None:
+    harness.add_token(("admin", b""))
+    token = harness.add_token(("read", b""))
+    caller = await harness.guard.identify(bearer(token), timeout_s=60)
+    harness.guard.recheck_token(caller)
+    harness.run(RevokeToken(token.record.id))
     with pytest.raises(Unauthenticated):
-        world.guard.recheck_token(caller)
+        harness.guard.recheck_token(caller)
     with pytest.raises(Unauthenticated):
-        await world.guard.identify(bearer(made), timeout_s=60)
+        await harness.guard.identify(bearer(token), timeout_s=60)
 
 
-def create_as(creator: Made, *grants: tuple[str, bytes], **more: int) -> Made:
+def create_as(creator: Made, *grants: tuple[str, bytes], **options: int) -> Made:
     """Creates a token as a limited administrator does."""
-    made = make(*grants, **more)
-    return Made(made.text, replace(made.record, created_by=creator.record.id + ENDS_WITH_MAKER))
+    token = make(*grants, **options)
+    return Made(token.text, replace(token.record, created_by=creator.record.id + ENDS_WITH_MAKER))
 
 
-async def test_token_ends_with_its_creator_and_shares_its_rate(world: World) -> None:
-    world.has(("admin", b""))
-    creator = world.has(("admin", b"a/"), rate=3, expires_ms=1_002_000)
+async def test_token_ends_with_its_creator_and_shares_its_rate(harness: Harness) -> None:
+    harness.add_token(("admin", b""))
+    creator = harness.add_token(("admin", b"a/"), rate=3, expires_ms=1_002_000)
     child = create_as(creator, ("admin", b"a/"))
     grandchild = create_as(child, ("read", b"a/"), rate=100)
     for token in (grandchild, child):  # in any order
-        world.run(CreateToken(token.record))
+        harness.run(CreateToken(token.record))
     callers = [
-        await world.guard.identify(bearer(token), timeout_s=60) for token in (creator, child, grandchild)
+        await harness.guard.identify(bearer(token), timeout_s=60) for token in (creator, child, grandchild)
     ]
     for caller in callers:
         caller.bucket.take(5.0)  # type: ignore[union-attr]
     for caller in callers:
         with pytest.raises(RateLimited):
             caller.bucket.take(5.0)  # type: ignore[union-attr]
-    assert [token.id for token in world.machine.tokens.made_from(creator.record.id)] == [
+    assert [token.id for token in harness.machine.tokens.made_from(creator.record.id)] == [
         child.record.id,
         grandchild.record.id,
     ]
-    world.now = 1002.0
+    harness.now = 1002.0
     with pytest.raises(Unauthenticated, match="expired"):
-        world.guard.recheck_token(callers[2])
-    world.now = 1000.0
-    world.run(RevokeToken(creator.record.id))
+        harness.guard.recheck_token(callers[2])
+    harness.now = 1000.0
+    harness.run(RevokeToken(creator.record.id))
     for token in (creator, child, grandchild):
         with pytest.raises(Unauthenticated):
-            await world.guard.identify(bearer(token), timeout_s=60)
+            await harness.guard.identify(bearer(token), timeout_s=60)
 
 
-async def test_token_permits_no_more_than_its_creator_can_currently_grant(world: World) -> None:
+async def test_token_permits_no_more_than_its_creator_can_currently_grant(harness: Harness) -> None:
     """One of its creator's roles may have changed."""
-    world.has(("admin", b""))
-    world.run(SetRole(Role("deputy", (Grant("admin", b""),))))
-    creator = world.has(("deputy", b""))
+    harness.add_token(("admin", b""))
+    harness.run(SetRole(Role("deputy", (Grant("admin", b""),))))
+    creator = harness.add_token(("deputy", b""))
     child = create_as(creator, ("admin", b""), ("deputy", b""), ("operator", b""), ("read", b"app/x"))
     grandchild = create_as(child, ("write", b"other/"), ("write", b"app/x/"))
     for token in (child, grandchild):
-        world.run(CreateToken(token.record))
-        await world.guard.identify(bearer(token), timeout_s=60)
-    world.guard.caller(bearer(child)).check_cluster()
-    world.run(SetRole(Role("deputy", (Grant("admin", b"app/"),))))
-    assert world.guard.caller(bearer(child)).grants == (Grant("admin", b"app/"), Grant("read", b"app/x"))
-    assert world.guard.caller(bearer(grandchild)).grants == (Grant("write", b"app/x/"),)
-    world.run(DeleteRole("deputy"))
-    assert world.guard.caller(bearer(child)).grants == world.guard.caller(bearer(grandchild)).grants == ()
+        harness.run(CreateToken(token.record))
+        await harness.guard.identify(bearer(token), timeout_s=60)
+    harness.guard.caller(bearer(child)).check_cluster()
+    harness.run(SetRole(Role("deputy", (Grant("admin", b"app/"),))))
+    assert harness.guard.caller(bearer(child)).grants == (Grant("admin", b"app/"), Grant("read", b"app/x"))
+    assert harness.guard.caller(bearer(grandchild)).grants == (Grant("write", b"app/x/"),)
+    harness.run(DeleteRole("deputy"))
+    assert harness.guard.caller(bearer(child)).grants == harness.guard.caller(bearer(grandchild)).grants == ()
 
 
-async def test_same_id_with_another_secret_is_a_different_token(world: World) -> None:
-    world.has(("admin", b""))
-    made = world.has(("read", b""))
-    await world.guard.identify(bearer(made), timeout_s=60)
-    world.run(RevokeToken(made.record.id))
+async def test_same_id_with_another_secret_is_a_different_token(harness: Harness) -> None:
+    harness.add_token(("admin", b""))
+    token = harness.add_token(("read", b""))
+    await harness.guard.identify(bearer(token), timeout_s=60)
+    harness.run(RevokeToken(token.record.id))
     salt = b"another"
-    text = f"rkv_{made.record.id}_{'y' * 40}"
-    world.run(
+    text = f"rkv_{token.record.id}_{'y' * 40}"
+    harness.run(
         CreateToken(
             Token(
-                made.record.id,
+                token.record.id,
                 "n",
-                made.record.grants,
+                token.record.grants,
                 salt,
                 hashed(b"y" * 40, salt, RANDOM_SECRET_COST),
                 RANDOM_SECRET_COST,
@@ -351,63 +351,63 @@ async def test_same_id_with_another_secret_is_a_different_token(world: World) ->
         )
     )
     with pytest.raises(Unauthenticated):
-        await world.guard.identify(bearer(made), timeout_s=60)
-    assert (await world.guard.identify(f"Bearer {text}", timeout_s=60)).name == "n"
+        await harness.guard.identify(bearer(token), timeout_s=60)
+    assert (await harness.guard.identify(f"Bearer {text}", timeout_s=60)).name == "n"
 
 
-async def test_replacing_the_state_machine_invalidates_cached_tokens(world: World) -> None:
+async def test_replacing_the_state_machine_invalidates_cached_tokens(harness: Harness) -> None:
     """This happens when a snapshot is installed."""
-    made = world.has(("read", b""))
-    await world.guard.identify(bearer(made), timeout_s=60)
-    world.machine = Machine()
+    token = harness.add_token(("read", b""))
+    await harness.guard.identify(bearer(token), timeout_s=60)
+    harness.machine = Machine()
     with pytest.raises(Unauthenticated):
-        await world.guard.identify(bearer(made), timeout_s=60)
+        await harness.guard.identify(bearer(token), timeout_s=60)
 
 
-async def test_unknown_token_is_looked_up_once_and_never_hashed(world: World) -> None:
-    made = make(("read", b""))
+async def test_unknown_token_is_looked_up_once_and_never_hashed(harness: Harness) -> None:
+    token = make(("read", b""))
     for _ in range(5):
         with pytest.raises(Unauthenticated):
-            await world.guard.identify(bearer(made), timeout_s=60)
-    assert (world.refreshed, world.verified) == (1, 0)
+            await harness.guard.identify(bearer(token), timeout_s=60)
+    assert (harness.refreshed, harness.verified) == (1, 0)
 
 
-async def test_lagging_node_catches_up_to_find_a_new_token(world: World) -> None:
-    made = make(("read", b""))
-    world.on_refresh = lambda: world.run(CreateToken(made.record))
-    assert (await world.guard.identify(bearer(made), timeout_s=60)).id == made.record.id
+async def test_lagging_node_catches_up_to_find_a_new_token(harness: Harness) -> None:
+    token = make(("read", b""))
+    harness.on_refresh = lambda: harness.run(CreateToken(token.record))
+    assert (await harness.guard.identify(bearer(token), timeout_s=60)).id == token.record.id
 
 
-async def test_node_that_cannot_catch_up_rejects_no_token_permanently(world: World) -> None:
+async def test_node_that_cannot_catch_up_rejects_no_token_permanently(harness: Harness) -> None:
     """It may be the only node that has not learned of the token yet."""
 
-    def fails() -> None:
+    def fail() -> None:
         raise NoLeader("none")
 
-    world.on_refresh = fails
-    known, new = world.has(("read", b"")), make(("read", b""))
-    assert await world.guard.identify(bearer(known), timeout_s=60)
+    harness.on_refresh = fail
+    known, new = harness.add_token(("read", b"")), make(("read", b""))
+    assert await harness.guard.identify(bearer(known), timeout_s=60)
     with pytest.raises(NoLeader):
-        await world.guard.identify(bearer(new), timeout_s=60)
-    world.on_refresh = lambda: world.run(CreateToken(new.record))
-    assert (await world.guard.identify(bearer(new), timeout_s=60)).id == new.record.id
+        await harness.guard.identify(bearer(new), timeout_s=60)
+    harness.on_refresh = lambda: harness.run(CreateToken(new.record))
+    assert (await harness.guard.identify(bearer(new), timeout_s=60)).id == new.record.id
 
 
-async def test_rejected_token_is_accepted_once_it_is_created(world: World) -> None:
-    made = make(("read", b""))
+async def test_rejected_token_is_accepted_once_it_is_created(harness: Harness) -> None:
+    token = make(("read", b""))
     with pytest.raises(Unauthenticated):
-        await world.guard.identify(bearer(made), timeout_s=60)
-    world.run(CreateToken(made.record))
-    assert await world.guard.identify(bearer(made), timeout_s=60)
+        await harness.guard.identify(bearer(token), timeout_s=60)
+    harness.run(CreateToken(token.record))
+    assert await harness.guard.identify(bearer(token), timeout_s=60)
 
 
-async def test_expiry_uses_the_wall_clock(world: World) -> None:
-    made = world.has(("read", b""), expires_ms=1_001_000)
-    caller = await world.guard.identify(bearer(made), timeout_s=60)
-    world.now = 1000.999
-    assert world.guard.caller(bearer(made)) is caller
-    world.now = 1001.0
-    for check in (lambda: world.guard.caller(bearer(made)), lambda: world.guard.recheck_token(caller)):
+async def test_expiry_uses_the_wall_clock(harness: Harness) -> None:
+    token = harness.add_token(("read", b""), expires_ms=1_001_000)
+    caller = await harness.guard.identify(bearer(token), timeout_s=60)
+    harness.now = 1000.999
+    assert harness.guard.caller(bearer(token)) is caller
+    harness.now = 1001.0
+    for check in (lambda: harness.guard.caller(bearer(token)), lambda: harness.guard.recheck_token(caller)):
         with pytest.raises(Unauthenticated, match="expired"):
             check()
 
@@ -415,87 +415,89 @@ async def test_expiry_uses_the_wall_clock(world: World) -> None:
 @pytest.mark.parametrize(
     "header", [None, "", "Bearer", "Bearer ", "Basic eA==", "rkv_x", "Bearer x", "Bearer  x y"]
 )
-async def test_non_bearer_credentials_are_rejected_immediately(world: World, header: str | None) -> None:
+async def test_non_bearer_credentials_are_rejected_immediately(harness: Harness, header: str | None) -> None:
     with pytest.raises(Unauthenticated):
-        await world.guard.identify(header, timeout_s=60)
-    assert (world.refreshed, world.verified) == (0, 0)
+        await harness.guard.identify(header, timeout_s=60)
+    assert (harness.refreshed, harness.verified) == (0, 0)
 
 
-async def test_waiters_and_caches_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiters_and_caches_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guards, "REMEMBERED_MAX", 10)
-    made = world.has(("read", b""))
-    await world.guard.identify(bearer(made), timeout_s=60)
+    token = harness.add_token(("read", b""))
+    await harness.guard.identify(bearer(token), timeout_s=60)
     for n in range(30):
         with pytest.raises(Unauthenticated):
-            await world.guard.identify(f"Bearer rkv_{made.record.id}_{n:040d}", timeout_s=60)
-    assert len(world.guard._invalid) == 10
-    assert world.guard.caller(bearer(made))
+            await harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:040d}", timeout_s=60)
+    assert len(harness.guard._invalid) == 10
+    assert harness.guard.caller(bearer(token))
 
-    world.hasher._slots.most = 5
+    harness.hasher._slots.most = 5
     outcomes = await asyncio.gather(
-        *(world.guard.identify(f"Bearer rkv_{made.record.id}_{n:041d}", timeout_s=60) for n in range(20)),
+        *(harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:041d}", timeout_s=60) for n in range(20)),
         return_exceptions=True,
     )
     assert sum(isinstance(outcome, Overloaded) for outcome in outcomes) == 15
     assert sum(isinstance(outcome, Unauthenticated) for outcome in outcomes) == 5
 
 
-async def test_guessed_secrets_do_not_lock_out_other_tokens(world: World) -> None:
+async def test_guessed_secrets_do_not_lock_out_other_tokens(harness: Harness) -> None:
     """The token with the fewest queued attempts goes next, and gets a slot even if the queue is full."""
-    attacked, good = world.has(("read", b"")), world.has(("read", b""))
+    attacked, innocent = harness.add_token(("read", b"")), harness.add_token(("read", b""))
     guesses = [f"Bearer rkv_{attacked.record.id}_{n:040d}" for n in range(200)]
     checks = [
-        asyncio.create_task(world.guard.identify(guess, timeout_s=60, address="10.0.0.9"))
+        asyncio.create_task(harness.guard.identify(guess, timeout_s=60, address="10.0.0.9"))
         for guess in guesses
     ]
     await asyncio.sleep(0)
-    for made, address in ((good, "10.0.0.9"), (attacked, "10.0.0.1")):
-        assert (await world.guard.identify(bearer(made), timeout_s=60, address=address)).id == made.record.id
-    assert not all(check.done() for check in checks), "it waited for none of them"
+    for token, address in ((innocent, "10.0.0.9"), (attacked, "10.0.0.1")):
+        assert (
+            await harness.guard.identify(bearer(token), timeout_s=60, address=address)
+        ).id == token.record.id
+    assert not all(check.done() for check in checks), "a valid token must not wait behind the guesses"
     outcomes = await asyncio.gather(*checks, return_exceptions=True)
     assert {type(outcome) for outcome in outcomes} == {Unauthenticated, Overloaded}
 
 
-async def test_guessed_secrets_cost_a_node_a_tenth_of_a_core(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_guessed_secrets_use_at_most_a_tenth_of_a_core(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other tokens are not delayed."""
-    attacked, good = world.has(("read", b"")), world.has(("read", b""))
-    took = 0.0
+    attacked, innocent = harness.add_token(("read", b"")), harness.add_token(("read", b""))
+    elapsed_s = 0.0
 
     def slow(secret: bytes, token: Token) -> bool:
-        nonlocal took
+        nonlocal elapsed_s
         started = time.thread_time()
         while time.thread_time() < started + 0.01:
             pass
-        took += time.thread_time() - started
+        elapsed_s += time.thread_time() - started
         return is_secret_of(secret, token)
 
     monkeypatch.setattr(hasher, "is_secret_of", slow)
     started = time.monotonic()
     for n in range(4):
         with pytest.raises(Unauthenticated):
-            await world.guard.identify(f"Bearer rkv_{attacked.record.id}_{n:040d}", timeout_s=60)
-    assert time.monotonic() - started > 10 * took * 3 / 4  # the pause after the last one doesn't count
+            await harness.guard.identify(f"Bearer rkv_{attacked.record.id}_{n:040d}", timeout_s=60)
+    assert time.monotonic() - started > 10 * elapsed_s * 3 / 4  # the pause after the last one doesn't count
     waiting = asyncio.create_task(
-        world.guard.identify(f"Bearer rkv_{attacked.record.id}_{4:040d}", timeout_s=60)
+        harness.guard.identify(f"Bearer rkv_{attacked.record.id}_{4:040d}", timeout_s=60)
     )
     await asyncio.sleep(0)
-    assert await world.guard.identify(bearer(good), timeout_s=60)
+    assert await harness.guard.identify(bearer(innocent), timeout_s=60)
     assert not waiting.done()
     with pytest.raises(Unauthenticated):
         await waiting
 
 
-async def test_no_retained_state_contains_the_token(world: World) -> None:
-    made = world.has(("read", b""))
-    await world.guard.identify(bearer(made), timeout_s=60)
-    secret = made.text.rpartition("_")[2]
-    assert secret not in repr(vars(world.guard))
-    assert secret not in repr(list(world.machine.tokens))
+async def test_no_retained_state_contains_the_token(harness: Harness) -> None:
+    token = harness.add_token(("read", b""))
+    await harness.guard.identify(bearer(token), timeout_s=60)
+    secret = token.text.rpartition("_")[2]
+    assert secret not in repr(vars(harness.guard))
+    assert secret not in repr(list(harness.machine.tokens))
 
 
-# --- the first token -------------------------------------------------------------------------------------
+# --- The bootstrap token ---------------------------------------------------------------------------------
 
 
 async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -510,17 +512,17 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
             raise failure
         machine.apply(machine.applied_index + 1, 0, command)
 
-    asked = 0
+    requests = 0
 
     async def request_leadership() -> None:
-        nonlocal asked
-        asked += 1
+        nonlocal requests
+        requests += 1
 
     monkeypatch.setattr("raftkv.access.bootstrap.POLL_S", 0.001)
     leads = iter([False] * 50 + [True])
 
-    async def make_it(
-        leading: Callable[[], bool], proposing: Callable[[CreateToken], Awaitable[None]]
+    async def bootstrap(
+        is_leader: Callable[[], bool], submit: Callable[[CreateToken], Awaitable[None]]
     ) -> None:
         hasher = Hasher()
         async with asyncio.timeout(20):
@@ -528,30 +530,30 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
                 text,
                 hasher=hasher,
                 machine=lambda: machine,
-                leads=leading,
-                propose=proposing,
+                leads=is_leader,
+                propose=submit,
                 request_leadership=request_leadership,
                 audit=Audit(),
             )
         hasher.close()
 
-    await make_it(lambda: next(leads, True), propose)
+    await bootstrap(lambda: next(leads, True), propose)
     assert len(proposals) == 2
-    assert asked > 0, "or a leader without a token of its own would keep all others waiting"
+    assert requests > 0, "otherwise a leader without a bootstrap token would block the others"
     assert all(proposal.only_first for proposal in proposals)
     (token,) = machine.tokens
     assert token.is_root
     parts = split(text)
     assert parts is not None
     assert is_secret_of(parts[1], token)
-    await make_it(lambda: True, propose)  # one exists, so nothing is proposed
+    await bootstrap(lambda: True, propose)  # one exists, so nothing is proposed
     assert len(proposals) == 2
 
 
-# --- the audit, and redaction ----------------------------------------------------------------------------
+# --- Auditing and redaction ------------------------------------------------------------------------------
 
 
-def test_denials_are_written_at_a_bounded_rate_for_each_caller(caplog: pytest.LogCaptureFixture) -> None:
+def test_denials_are_logged_at_a_bounded_rate_per_caller(caplog: pytest.LogCaptureFixture) -> None:
     now = 5.0
     audit = Audit(lambda: now)
 
@@ -571,7 +573,7 @@ def test_denials_are_written_at_a_bounded_rate_for_each_caller(caplog: pytest.Lo
     assert audit.denials == {"forbidden": 101, "unauthenticated": 1}
 
 
-def test_actions_are_always_written(caplog: pytest.LogCaptureFixture) -> None:
+def test_admin_actions_are_always_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raftkv.audit")
     audit = Audit(lambda: 5.0)
     for _ in range(50):
@@ -636,7 +638,7 @@ async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_earl
         return loop.call_soon(lambda: None)
 
     with monkeypatch.context() as patch:
-        patch.setattr(asyncio, "get_running_loop", lambda: LoopWith(loop, call_later))
+        patch.setattr(asyncio, "get_running_loop", lambda: PatchedLoop(loop, call_later))
         assert not await hasher.verify(b"wrong", record, "client")
     second = asyncio.create_task(hasher.verify(b"wrong", record, "client"))
     await asyncio.sleep(0)
@@ -645,7 +647,7 @@ async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_earl
     hasher.close()
 
 
-class LoopWith:
+class PatchedLoop:
     """Wraps the event loop with a different `call_later`."""
 
     def __init__(self, loop, call_later) -> None:

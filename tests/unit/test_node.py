@@ -64,13 +64,13 @@ async def test_a_node_stops_once_a_majority_reports_its_removal(
     assert isinstance(fatals[0], IdentityRefused)
     assert "n1 was removed" in str(fatals[0])
     assert sum("refused_by_peer node=n1 peer=n2" in message for message in caplog.messages) == 1, (
-        "it tries often"
+        "it must retry frequently"
     )
 
 
-@pytest.mark.parametrize(("there", "kind"), [(True, DiskLost), (False, NotAMember)])
+@pytest.mark.parametrize(("is_member", "kind"), [(True, DiskLost), (False, NotAMember)])
 async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
-    tmp_path: Path, there: bool, kind: type[Fatal]
+    tmp_path: Path, is_member: bool, kind: type[Fatal]
 ) -> None:
     fatals: list[Fatal] = []
     async with asyncio.timeout(60), Node("n2") as n2:
@@ -78,7 +78,7 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
         membership = Membership(
             "c" * 32, members, tuple((member.name, instance_of(member.name)) for member in members)
         )
-        if not there:
+        if not is_member:
             membership = changed(membership, Remove("n1"), term=1, index=2)
         n2.admission_state = AdmissionState(Identity("n2", instance_of("n2"), "c" * 32), membership, members)
         n1 = RaftNode(

@@ -37,11 +37,11 @@ def certificates(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path)
 
 
-def opened(certificates: Certificates, make: type[Echo] = Echo) -> SecurePort:
+def open_secure_port(certificates: Certificates, protocol_factory: type[Echo] = Echo) -> SecurePort:
     return SecurePort(
         listening_socket("127.0.0.1", 0, 100),
         certificates.api(),
-        make,
+        protocol_factory,
         handshake_seconds_max=5,
         handshakes_max=CONNECTIONS_MAX,
         connections_max=CONNECTIONS_MAX,
@@ -53,7 +53,7 @@ def open_sockets(port: SecurePort) -> int:
     return sum(connection.fileno() >= 0 for connection in port._open)
 
 
-async def echoed(port: SecurePort, tls: ssl.SSLContext) -> Streams:
+async def connect_and_echo(port: SecurePort, tls: ssl.SSLContext) -> Streams:
     """Returns a connection that has received a response, or raises OSError."""
     reader, writer = await asyncio.open_connection(*port.address, ssl=tls)
     writer.write(b"x")
@@ -72,9 +72,9 @@ def test_closed_connections_release_their_slots_however_they_ended(
     loop: str, certificates: Certificates
 ) -> None:
     async def main() -> None:
-        port, tls = opened(certificates), client_context(certificates.ca)
+        port, tls = open_secure_port(certificates), client_context(certificates.ca)
         for _ in range(3 * CONNECTIONS_MAX):
-            await close(await echoed(port, tls))
+            await close(await connect_and_echo(port, tls))
             plain = await asyncio.open_connection(*port.address)
             plain[1].write(b"GET / HTTP/1.1\r\n\r\n")
             assert await plain[0].read() == b""
@@ -89,31 +89,31 @@ def test_handshakes_per_loop_iteration_are_limited(loop: str, certificates: Cert
     """A handshake takes milliseconds, so hundreds in one iteration would cost a leader its followers."""
 
     async def main() -> None:
-        port, running = opened(certificates), asyncio.get_running_loop()
-        turns = [0]
+        port, event_loop = open_secure_port(certificates), asyncio.get_running_loop()
+        iterations = [0]
 
-        class Watched:
+        class RecordingLoop:
             def __getattr__(self, name: str) -> Any:
-                return getattr(running, name)
+                return getattr(event_loop, name)
 
             async def connect_accepted_socket(
                 self, _: object, connection: socket.socket, **__: object
             ) -> None:
-                turns[-1] += 1
+                iterations[-1] += 1
                 connection.close()
 
-        def turn() -> None:
-            turns.append(0)
-            if sum(turns) < CONNECTIONS_MAX:
-                running.call_soon(turn)
+        def count_iteration() -> None:
+            iterations.append(0)
+            if sum(iterations) < CONNECTIONS_MAX:
+                event_loop.call_soon(count_iteration)
 
-        port._loop = cast(asyncio.AbstractEventLoop, Watched())
+        port._loop = cast(asyncio.AbstractEventLoop, RecordingLoop())
         clients = [socket.create_connection(port.address) for _ in range(CONNECTIONS_MAX)]
         for client in clients:
             client.sendall(b"x")
-        running.call_soon(turn)
-        await until(lambda: sum(turns) == CONNECTIONS_MAX)
-        assert max(turns) <= HANDSHAKES_PER_ITERATION
+        event_loop.call_soon(count_iteration)
+        await until(lambda: sum(iterations) == CONNECTIONS_MAX)
+        assert max(iterations) <= HANDSHAKES_PER_ITERATION
         for client in clients:
             client.close()
         port.close()
@@ -125,7 +125,7 @@ def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certif
     """The evicted connections also use no loop iterations."""
 
     async def main() -> None:
-        port, tls = opened(certificates), client_context(certificates.ca)
+        port, tls = open_secure_port(certificates), client_context(certificates.ca)
         slow = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
         await until(lambda: port.handshakes == 1)
         flood = []
@@ -133,10 +133,12 @@ def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certif
             for count in range(1, 2 * CONNECTIONS_MAX):
                 flood.append(socket.create_connection(port.address))
                 flood[-1].sendall(b"\x16")
-                left = min(count, CONNECTIONS_MAX - 1)
-                await until(lambda gone=count - left: port._credentials.refused == gone)
+                remaining = min(count, CONNECTIONS_MAX - 1)
+                await until(lambda evicted=count - remaining: port._credentials.refused == evicted)
                 await until(
-                    lambda left=left: sum(not connection.done() for connection in port._ready) == left
+                    lambda remaining=remaining: (
+                        sum(not connection.done() for connection in port._ready) == remaining
+                    )
                 )
             assert not any(connection.done() for connection in port._ready)
             another = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
@@ -158,15 +160,15 @@ def test_connections_beyond_the_limit_are_refused_until_one_closes(
     loop: str, certificates: Certificates
 ) -> None:
     async def main() -> None:
-        port, tls = opened(certificates), client_context(certificates.ca)
-        held = [await echoed(port, tls) for _ in range(CONNECTIONS_MAX)]
+        port, tls = open_secure_port(certificates), client_context(certificates.ca)
+        connections = [await connect_and_echo(port, tls) for _ in range(CONNECTIONS_MAX)]
         assert (open_sockets(port), port.handshakes) == (CONNECTIONS_MAX, 0)
         with pytest.raises(OSError):  # noqa: PT011  # a reset, or an end in the handshake
-            await echoed(port, tls)
-        await close(held.pop())
+            await connect_and_echo(port, tls)
+        await close(connections.pop())
         await until(lambda: open_sockets(port) == CONNECTIONS_MAX - 1)
-        held.append(await echoed(port, tls))
-        for connection in held:
+        connections.append(await connect_and_echo(port, tls))
+        for connection in connections:
             await close(connection)
         port.close()
 
@@ -176,7 +178,7 @@ def test_connections_beyond_the_limit_are_refused_until_one_closes(
 def test_a_just_closed_connection_has_no_bytes_in_flight(loop: str, certificates: Certificates) -> None:
     """The protocol is notified later. An exception would stop the server from checking other connections."""
     in_flight: list[int | None] = []
-    turns = iter(range(10))
+    iterations = iter(range(10))
 
     class Closing(Echo):
         def data_received(self, data: bytes) -> None:
@@ -184,14 +186,14 @@ def test_a_just_closed_connection_has_no_bytes_in_flight(loop: str, certificates
             self.sample()
 
         def sample(self) -> None:
-            if next(turns, None) is not None:
+            if next(iterations, None) is not None:
                 asyncio.get_running_loop().call_soon(self.sample)
                 in_flight.append(bytes_taken(self._transport))
 
     async def main() -> None:
-        port = opened(certificates, Closing)
+        port = open_secure_port(certificates, Closing)
         with suppress(ConnectionError):
-            await echoed(port, client_context(certificates.ca))
+            await connect_and_echo(port, client_context(certificates.ca))
         for _ in range(10):
             await asyncio.sleep(0)
         port.close()

@@ -30,7 +30,7 @@ def certificates(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path)
 
 
-def test_members_talk_over_tls(loop: str, certificates: Certificates) -> None:
+def test_members_communicate_over_tls(loop: str, certificates: Certificates) -> None:
     async def main() -> None:
         async with (
             Node("n1", credentials=certificates.peer("n1"), limits=FAST_RECONNECT) as n1,
@@ -54,7 +54,7 @@ def test_a_peer_that_disconnects_immediately_is_redialed_immediately(
     """The kernel does this for a process that has just died."""
     connect = Connector._connect
 
-    async def cut(caller: Connector, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
+    async def connect_and_reset(caller: Connector, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
         transport = await connect(caller, protocol)
         dead, _ = listening.accept()
         dead.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -62,7 +62,7 @@ def test_a_peer_that_disconnects_immediately_is_redialed_immediately(
         await until(transport.is_closing)
         return transport
 
-    monkeypatch.setattr(Connector, "_connect", cut)
+    monkeypatch.setattr(Connector, "_connect", connect_and_reset)
 
     async def main() -> None:
         async with Node("n1", credentials=certificates.peer("n1")) as n1:
@@ -98,7 +98,7 @@ def test_the_backlog_of_a_slow_peer_is_counted_over_tls(loop: str, certificates:
     run(loop, main())
 
 
-# --- who calls --------------------------------------------------------------------------------------------
+# --- Dialers ----------------------------------------------------------------------------------------------
 
 
 # Maps each caller to the message that the listener logs for it.
@@ -169,7 +169,7 @@ def test_a_dialer_with_the_members_certificate_is_admitted(loop: str, certificat
     run(loop, main())
 
 
-# --- who is called ----------------------------------------------------------------------------------------
+# --- Listeners --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -248,12 +248,12 @@ def test_connections_that_are_never_closed_do_not_lock_members_out(
     """Any certificate from the members' CA passes TLS, including a client's."""
     monkeypatch.setitem(inbound.SecurePort.__init__.__kwdefaults__, "shutdown_seconds_max", 60)
     client = certificates.caller("client", certificates.authority.client())
-    held: list[socket.socket] = []
+    sockets: list[socket.socket] = []
 
     def call(address: tuple[str, int]) -> None:
         with contextlib.suppress(OSError):
-            held.append(client.wrap_socket(socket.create_connection(address)))
-            held[-1].sendall(b"nonsense")
+            sockets.append(client.wrap_socket(socket.create_connection(address)))
+            sockets[-1].sendall(b"nonsense")
 
     async def main() -> None:
         limits = Limits(unauthenticated_connections_max=3)
@@ -265,7 +265,7 @@ def test_connections_that_are_never_closed_do_not_lock_members_out(
                 await asyncio.to_thread(call, n1.transport.address)
             introduce(n1, n2)
             await connected(n1, n2)
-            for connection in held:
+            for connection in sockets:
                 connection.close()
 
     run(loop, main())

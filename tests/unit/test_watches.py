@@ -87,8 +87,8 @@ class Worker:
         self.watches = HeldWatches(lambda request: self._send(self._poll, request), loop.soon)
         self.sent: deque[tuple[Callable[[Any], None], Any]] = deque()
 
-    def _send(self, to: Callable[[Any], None], message: object) -> None:
-        self.sent.append((to, message))
+    def _send(self, receiver: Callable[[Any], None], message: object) -> None:
+        self.sent.append((receiver, message))
 
     def _poll(self, request: PollWatches) -> None:
         for selection in request.wanted:
@@ -96,8 +96,8 @@ class Worker:
 
     def deliver(self, count: int) -> None:
         for _ in range(min(count, len(self.sent))):
-            to, message = self.sent.popleft()
-            to(message)
+            receiver, message = self.sent.popleft()
+            receiver(message)
 
 
 @dataclass(eq=False)
@@ -122,15 +122,15 @@ class Reader:
         if self.stopped or self.compacted:
             return None
         try:
-            piece = self.feed.after(self.position)
+            message = self.feed.after(self.position)
         except Compacted:
             self.compacted = True
             return None
-        assert piece.position >= self.position
-        self.position = piece.position
-        self.received += piece.message
-        self.messages += bool(piece.message)
-        return not self.feed.is_caught_up(piece.position)
+        assert message.position >= self.position
+        self.position = message.position
+        self.received += message.message
+        self.messages += bool(message.message)
+        return not self.feed.is_caught_up(message.position)
 
     def progress(self, revision: int) -> None:
         self.progressed.append(revision)
@@ -139,7 +139,7 @@ class Reader:
         self.error = error
         self.watches.leave(self.feed, self)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.stopped = False
         self.watches.resume(self.feed, self)
 
@@ -159,10 +159,10 @@ RANGES: tuple[tuple[Range, ...], ...] = (
 )
 
 
-@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+@pytest.mark.parametrize("via_worker", [False, True], ids=["", "by a worker"])
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 1 << 32))
-def test_every_watcher_gets_what_changed_in_its_ranges_and_nothing_else(fronted: bool, seed: int) -> None:
+def test_every_watcher_gets_exactly_the_changes_in_its_ranges(via_worker: bool, seed: int) -> None:
     rng = random.Random(seed)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(feeds, "PIECE_BYTES", rng.choice((10, 1 << 16)))
@@ -171,29 +171,29 @@ def test_every_watcher_gets_what_changed_in_its_ranges_and_nothing_else(fronted:
         patch.setattr(watches, "LOOKUPS_MAX", rng.choice((2, 1 << 13)))
         patch.setattr(watches, "TURN_WORK", rng.choice((1, 3, 250)))
         patch.setattr(held_watches, "TURN_WORK", rng.choice((1, 3, 250)))
-        play(rng, fronted=fronted)
+        run_scenario(rng, via_worker=via_worker)
 
 
-def play(rng: random.Random, *, fronted: bool) -> None:
+def run_scenario(rng: random.Random, *, via_worker: bool) -> None:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
     node = loop.watches(machine)
     worker = Worker(node, loop)
-    watches = cast(Watches, worker.watches) if fronted else node
+    watches = cast(Watches, worker.watches) if via_worker else node
     written: list[tuple[int, bytes]] = []
     readers: list[tuple[Reader, int]] = []
     keys = [b"%b/%d" % (folder, n) for folder in (b"a", b"b") for n in range(5)]
     for index in range(2, 60):
-        if fronted:
+        if via_worker:
             worker.deliver(rng.randrange(4))
-        match rng.randrange(9 if fronted else 8):
+        match rng.randrange(9 if via_worker else 8):
             case 0:
                 since = rng.randrange(1, machine.revision + 1)
                 readers.append((Reader(watches, rng.choice(RANGES), since), since))
             case 1 if readers:
                 rng.choice(readers)[0].stopped = True
             case 2 if readers:
-                rng.choice(readers)[0].go_on()
+                rng.choice(readers)[0].resume()
             case 3:
                 loop.turn()
             case 4 if len(readers) > 3:
@@ -219,7 +219,7 @@ def play(rng: random.Random, *, fronted: bool) -> None:
         worker.watchers.resume()
     for reader, _ in readers:
         if reader.stopped:
-            reader.go_on()
+            reader.resume()
     while loop.turn() or worker.sent:
         worker.deliver(1)
     for reader, since in readers:
@@ -244,8 +244,8 @@ def test_an_idle_watcher_is_not_compacted_by_unrelated_writes() -> None:
     machine.apply(20, 0, Compact(9))
     machine.apply(21, 0, Put(b"idle", b""))
     watches.applied()
-    idle.go_on()
-    slow.go_on()
+    idle.resume()
+    slow.resume()
     while loop.turn():
         pass
     assert (idle.received, idle.compacted) == (b"12:idle ", False)
@@ -288,11 +288,11 @@ def test_watchers_that_start_together_receive_concurrent_writes(monkeypatch: pyt
     monkeypatch.setattr(watches, "TURN_WORK", 1)
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
-    crowd = loop.watches(machine)
-    readers = [Reader(crowd, (prefix(b"a"),), 1) for _ in range(3)]
+    shared = loop.watches(machine)
+    readers = [Reader(shared, (prefix(b"a"),), 1) for _ in range(3)]
     loop.turn()  # Only the first watcher has been polled, and it found nothing.
     machine.apply(2, 0, Put(b"a", b""))
-    crowd.applied()
+    shared.applied()
     for _ in range(100):
         loop.turn()
     assert [reader.received for reader in readers] == [b"2:a "] * 3
@@ -307,7 +307,7 @@ def test_a_short_key_matches_a_range_once_regardless_of_longer_ranges() -> None:
     assert list(index.at(b"a")) == feeds[2:]
 
 
-def started(keep: KeepHistory = KEEP) -> tuple[Machine, Loop, Watches]:
+def start_watches(keep: KeepHistory = KEEP) -> tuple[Machine, Loop, Watches]:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, keep)
     node = loop.watches(machine)
@@ -325,7 +325,7 @@ def test_history_overflow_does_not_cancel_up_to_date_watchers(
     monkeypatch: pytest.MonkeyPatch, lookups_max: int
 ) -> None:
     monkeypatch.setattr(watches, "LOOKUPS_MAX", lookups_max)
-    machine, loop, node = started(KeepHistory(1_000, 1_000, 3_600_000, 0))
+    machine, loop, node = start_watches(KeepHistory(1_000, 1_000, 3_600_000, 0))
     for number in range(5):
         write(machine, Put(b"big/%d" % number, b"x" * 400))
         node.applied()
@@ -347,7 +347,7 @@ def test_history_overflow_does_not_cancel_up_to_date_watchers(
 def test_consecutive_large_writes_end_no_watcher_between_their_keys(monkeypatch):
     monkeypatch.setattr(watches, "LOOKUPS_MAX", 1)
     monkeypatch.setattr(watches, "FIRST_WORK", 0)
-    machine, loop, node = started(KeepHistory(1_000, 1_000, 3_600_000, 0))
+    machine, loop, node = start_watches(KeepHistory(1_000, 1_000, 3_600_000, 0))
     bystander = Reader(node, (prefix(b"m"),), 1)
     loop.settle()
     for _ in range(3):
@@ -361,18 +361,18 @@ def test_consecutive_large_writes_end_no_watcher_between_their_keys(monkeypatch)
 
 def test_a_large_revision_is_encoded_in_steps_and_sent_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "SEGMENT_CHANGES", 100)
-    machine, loop, node = started()
+    machine, loop, node = start_watches()
     reader = Reader(node, (prefix(b""),), 1)
     write(machine, Transaction((), tuple(Put(b"%03d" % number, b"") for number in range(900)), ()))
-    turns = 0
+    iterations = 0
     while loop.turn():
-        turns += 1
-    assert turns >= 3
+        iterations += 1
+    assert iterations >= 3
     assert (reader.messages, len(reader.received.split())) == (1, 900)
 
 
 def test_watchers_of_quiet_keys_skip_the_history_of_others() -> None:
-    machine, loop, node = started(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
+    machine, loop, node = start_watches(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
     for _ in range(20):
         write(machine, Transaction((), tuple(Put(b"hot/%d" % number, b"") for number in range(1024)), ()))
     reader = Reader(node, (prefix(b"quiet"),), 1)
@@ -383,7 +383,7 @@ def test_watchers_of_quiet_keys_skip_the_history_of_others() -> None:
 
 @pytest.mark.parametrize("error", [NoLeader("none is known"), NotReady("no majority responded")])
 def test_a_partitioned_node_reports_no_progress_and_ends_its_watches(error: RaftkvError) -> None:
-    _, loop, node = started()
+    _, loop, node = start_watches()
     reader = Reader(node, (prefix(b""),), 1)
     loop.settle()
     loop.pass_seconds(watches.PROGRESS_S)
@@ -398,7 +398,7 @@ def test_a_partitioned_node_reports_no_progress_and_ends_its_watches(error: Raft
 
 
 def test_a_watch_survives_an_election() -> None:
-    _, loop, node = started()
+    _, loop, node = start_watches()
     reader = Reader(node, (prefix(b""),), 1)
     for _ in range(3):
         loop.barrier_error = NoLeader("none is known")
@@ -409,7 +409,7 @@ def test_a_watch_survives_an_election() -> None:
 
 
 def test_a_watch_waits_for_an_entry_that_takes_long_to_apply() -> None:
-    machine, loop, node = started()
+    machine, loop, node = start_watches()
     reader = Reader(node, (prefix(b""),), 1)
     machine.frozen, loop.barrier_error = True, NotReady("the barrier waits for that entry")
     loop.pass_seconds(2 * watches.STALE_S)
@@ -418,7 +418,7 @@ def test_a_watch_waits_for_an_entry_that_takes_long_to_apply() -> None:
 
 def test_an_idle_watcher_whose_position_is_rolled_back_by_a_restore_is_compacted() -> None:
     """It reconnected before the restored cluster had elected a leader."""
-    machine, loop, node = started()
+    machine, loop, node = start_watches()
     write(machine, Adopt("old", 0), Put(b"kept", b""))
     node.applied()
     ahead, level = Reader(node, (prefix(b""),), 7), Reader(node, (prefix(b""),), 2)
