@@ -8,7 +8,7 @@ import pytest
 
 from cluster.local import find_base_port
 from tests.documentation.examples import examples
-from tests.documentation.walk import NODES, PATH, RAFTKV_RUNS, UP, Walk
+from tests.documentation.walk import NODES, PATH, START_CLUSTER, UP, Walk
 
 DOCS = Path(__file__).parents[2] / "docs"
 # Other tests cover these pages. The Ceph example needs a checkout (test_readme.py). Patroni needs PostgreSQL
@@ -39,4 +39,4 @@ def test_every_example_prints_its_documented_output(page: Path, tmp_path: Path) 
     text = page.read_text()
     starts = any(UP.match(example.text) for example in examples(text))
     with Walk(tmp_path, environment={"PATH": PATH}, base_port=find_base_port(NODES)) as walk:
-        assert walk.through(text if starts else RAFTKV_RUNS + text) > 0
+        assert walk.run_page(text if starts else START_CLUSTER + text) > 0

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.documentation.examples import Failed, examples
-from tests.documentation.walk import LEFT_OUT, Walk, newcomer, start_and_rest
+from tests.documentation.walk import SKIPPED_COMMANDS, Walk, run_readme, split_after_start
 
 ROOT = Path(__file__).parents[2]
 
@@ -18,16 +18,16 @@ ROOT = Path(__file__).parents[2]
 def test_every_readme_command_prints_its_documented_output(tmp_path: Path) -> None:
     output: list[str] = []
     try:
-        walk = newcomer(tmp_path, output.append)
+        walk = run_readme(tmp_path, output.append)
     except Failed as failure:
         pytest.fail("\n".join([*output, str(failure)]))
-    assert {reason for _, reason in walk.left_out} <= set(LEFT_OUT.values())
+    assert {reason for _, reason in walk.skipped} <= set(SKIPPED_COMMANDS.values())
     assert sum(line.startswith("$ ") for line in output) >= 10
 
 
 def test_quick_start_has_at_most_eight_steps() -> None:
     """The count includes `git clone` and the console. `scripts/walk` measures how long the steps take."""
-    start, _ = start_and_rest((ROOT / "README.md").read_text())
+    start, _ = split_after_start((ROOT / "README.md").read_text())
     assert len([*examples(start)]) + 2 <= 8
 
 
@@ -37,21 +37,21 @@ def page(*lines: str) -> str:
 
 def test_incorrect_page_is_detected(tmp_path: Path) -> None:
     with Walk(tmp_path) as walk:
-        assert walk.through(page("echo $((1 + 1))  # 2", "false || echo no", "# no")) == 2
+        assert walk.run_page(page("echo $((1 + 1))  # 2", "false || echo no", "# no")) == 2
         with pytest.raises(Failed, match=r"should print\n3\nand printed\n2"):
-            walk.through(page("echo $((1 + 1))  # 3"))
+            walk.run_page(page("echo $((1 + 1))  # 3"))
         with pytest.raises(Failed, match="exit code 7"):
-            walk.through(page("(exit 7)"))
-        with pytest.raises(Failed, match="did not get ready"):
-            walk.through(page("scripts/up"))
+            walk.run_page(page("(exit 7)"))
+        with pytest.raises(Failed, match="did not become ready"):
+            walk.run_page(page("scripts/up"))
 
 
 def test_skipped_commands_are_reported_with_a_reason(tmp_path: Path) -> None:
     output: list[str] = []
-    with Walk(tmp_path, left_out={r"^rm\b": "it deletes"}, say=output.append) as walk:
-        walk.through(page("rm -rf nothing", "echo b  # b"))
-        assert walk.left_out == [("rm -rf nothing", "it deletes")]
-    assert output == ["left out: rm -rf nothing\n    it deletes", "$ echo b"]
+    with Walk(tmp_path, skip={r"^rm\b": "it deletes"}, echo=output.append) as walk:
+        walk.run_page(page("rm -rf nothing", "echo b  # b"))
+        assert walk.skipped == [("rm -rf nothing", "it deletes")]
+    assert output == ["skipped: rm -rf nothing\n    it deletes", "$ echo b"]
 
 
 def test_busy_ports_are_replaced_with_free_ones(tmp_path: Path) -> None:

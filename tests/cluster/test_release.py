@@ -98,7 +98,7 @@ def test_a_cluster_runs_from_the_wheel_alone(release: Path, tmp_path: Path) -> N
         install(wheel, installed[version], directory / "installed")
         path = {"PATH": f"{directory}/installed/bin:{os.environ['PATH']}"}
         with Walk(directory, environment=path, base_port=find_base_port(NODES)) as walk:
-            assert walk.through(FIRST_STEPS) == 3
+            assert walk.run_page(FIRST_STEPS) == 3
 
 
 def test_client_only_install_has_few_dependencies_and_works_as_documented(
@@ -113,7 +113,7 @@ def test_client_only_install_has_few_dependencies_and_works_as_documented(
     path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with Walk(tmp_path, environment=path, base_port=find_base_port(NODES)) as walk:
         page = (ROOT / "docs" / "client.md").read_text()
-        assert walk.through("```sh\nraftkv up\n```\n" + page) > 5
+        assert walk.run_page("```sh\nraftkv up\n```\n" + page) > 5
 
 
 # --- the image -------------------------------------------------------------------------------------------

@@ -37,11 +37,11 @@ EXAMPLE_SECONDS = 300  # the first `scripts/up` installs from a package index
 STOP_SECONDS = 30
 FIRST_STEPS_SECONDS_MAX = 180
 READY = "ready: 3 of 3"
-RAFTKV_RUNS = "```sh\nraftkv up\n```\n"  # assumed by pages that start no nodes themselves
+START_CLUSTER = "```sh\nraftkv up\n```\n"  # assumed by pages that start no nodes themselves
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # includes `raftkv`
 
 # README commands to skip, as patterns with their reasons.
-LEFT_OUT = {
+SKIPPED_COMMANDS = {
     r"^scripts/test\b": "it takes many minutes, and this walk is one of its tests",
 }
 
@@ -55,14 +55,14 @@ class Walk:
         *,
         environment: Mapping[str, str] | None = None,
         base_port: int | None = None,
-        left_out: Mapping[str, str] | None = None,
-        say: Callable[[str], None] = lambda text: None,
+        skip: Mapping[str, str] | None = None,
+        echo: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.base_port = base_port or free_base_port()
-        self.left_out: list[tuple[str, str]] = []
+        self.skipped: list[tuple[str, str]] = []
         self._directory = directory
-        self._skip_reasons = left_out or {}
-        self._say = say
+        self._skip_reasons = skip or {}
+        self._echo = echo
         endpoints = ",".join(f"127.0.0.1:{self.base_port + 10 * number}" for number in range(3))
         overrides = {} if self.base_port == BASE_PORT else {"RAFTKV_ENDPOINTS": endpoints}
         self._endpoints = endpoints
@@ -83,7 +83,7 @@ class Walk:
             self._shell.__exit__()
             self._log.unlink(missing_ok=True)
 
-    def through(self, page: str) -> int:
+    def run_page(self, page: str) -> int:
         """Runs every example and returns their number. Raises Failed at the first mismatch."""
         count = 0
         for example in examples(self.with_ports(page)):
@@ -96,10 +96,10 @@ class Walk:
             (why for pattern, why in self._skip_reasons.items() if re.search(pattern, example.text)), None
         )
         if reason is not None:
-            self.left_out.append((example.text, reason))
-            self._say(f"left out: {example.text}\n    {reason}")
+            self.skipped.append((example.text, reason))
+            self._echo(f"skipped: {example.text}\n    {reason}")
             return
-        self._say(f"$ {example.text}")
+        self._echo(f"$ {example.text}")
         if example.program:
             self._run_program(example)
         elif (up := UP.match(example.text)) is not None:
@@ -142,7 +142,7 @@ class Walk:
             exited = not Path(f"/proc/{self._up_pid}").exists()
             if exited or time.monotonic() > deadline:
                 self._up_pid = None if exited else self._up_pid
-                raise Failed(f"line {example.line}: {example.text} did not get ready\n{log}")
+                raise Failed(f"line {example.line}: {example.text} did not become ready\n{log}")
             time.sleep(0.1)
 
     def _stop(self) -> None:
@@ -152,7 +152,7 @@ class Walk:
         # The shell is its parent, so only the shell's `wait` can reap it.
         code, _, _ = self._shell.run(f"kill -TERM {pid}; wait {pid}", STOP_SECONDS)
         if code not in (0, 128 + signal.SIGTERM):
-            raise Failed(f"the cluster ended with code {code}\n{self._log.read_text()}")
+            raise Failed(f"the cluster exited with code {code}\n{self._log.read_text()}")
 
 
 def free_base_port() -> int:
@@ -165,7 +165,7 @@ def free_base_port() -> int:
 # --- README in a fresh clone -----------------------------------------------------------------------------
 
 
-def clone_and_walk(directory: Path, say: Callable[[str], None]) -> Walk:
+def clone_and_walk(directory: Path, echo: Callable[[str], None]) -> Walk:
     clone = directory / "raftkv"
     subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", str(ROOT), str(clone)], check=True)
     # Leave this process's venv, which a new user's shell would not have.
@@ -173,30 +173,30 @@ def clone_and_walk(directory: Path, say: Callable[[str], None]) -> Walk:
         entry for entry in os.environ["PATH"].split(os.pathsep) if Path(entry) != Path(sys.executable).parent
     )
     environment = {"PATH": path, "CEPH_DIR": str(directory / "ceph")}
-    walk = Walk(clone, environment=environment, left_out=LEFT_OUT, say=say)
+    walk = Walk(clone, environment=environment, skip=SKIPPED_COMMANDS, echo=echo)
     if walk.base_port != BASE_PORT:
-        say(f"port {BASE_PORT} or one of its neighbours is taken: {walk.base_port} stands for it")
+        echo(f"port {BASE_PORT} or one near it is in use; using {walk.base_port} instead")
     return walk
 
 
-def start_and_rest(readme: str) -> tuple[str, str]:
+def split_after_start(readme: str) -> tuple[str, str]:
     """Splits README after its "Start" section, preserving line numbers."""
     end = readme.index("\n## ", readme.index("\n## Start\n") + 1)
     return readme[:end], "\n" * readme[:end].count("\n") + readme[end:]
 
 
-def first_steps(walk: Walk, start: str, say: Callable[[str], None]) -> int:
+def run_first_steps(walk: Walk, start: str, echo: Callable[[str], None]) -> int:
     """Runs README through its "Start" section and opens the console.
 
     Returns the number of commands, not counting `git clone`. Raises Failed.
     """
-    count = walk.through(start)
+    count = walk.run_page(start)
     page = re.search(r"<(http://\S+)>", walk.with_ports(start))
     assert page is not None
     if CHROMIUM is None:
-        say(f"no chromium here to open {page[1]}")
+        echo(f"chromium is not installed; not opening {page[1]}")
         return count
-    say(f"a browser opens {page[1]}")
+    echo(f"opening {page[1]}")
     with chromium() as browser:
         tab = browser.new_page()
         tab.goto(page[1])
@@ -205,23 +205,23 @@ def first_steps(walk: Walk, start: str, say: Callable[[str], None]) -> int:
     return count
 
 
-def newcomer(directory: Path, say: Callable[[str], None]) -> Walk:
+def run_readme(directory: Path, echo: Callable[[str], None]) -> Walk:
     """Runs all of README in a fresh clone, then docs/ceph.md if ceph-mon and ceph-osd are installed.
 
     Raises Failed if an example fails.
     """
     clone = directory / "raftkv"
-    with clone_and_walk(directory, say) as walk:
-        start, rest = start_and_rest((clone / "README.md").read_text())
+    with clone_and_walk(directory, echo) as walk:
+        start, rest = split_after_start((clone / "README.md").read_text())
         try:
-            count = first_steps(walk, start, say) + walk.through(rest)
+            count = run_first_steps(walk, start, echo) + walk.run_page(rest)
             if shutil.which("ceph-mon"):
-                count += walk.through((clone / "docs" / "ceph.md").read_text())
+                count += walk.run_page((clone / "docs" / "ceph.md").read_text())
         finally:
             environment = {**os.environ, "CEPH_DIR": str(directory / "ceph")}
             stop = ["scripts/ceph-dev.sh", "reset"]
             subprocess.run(stop, cwd=clone, env=environment, capture_output=True, check=False)
-        say(f"{count - len(walk.left_out)} examples did as the pages say, {len(walk.left_out)} were left out")
+        echo(f"{count - len(walk.skipped)} examples passed, {len(walk.skipped)} were skipped")
     return walk
 
 
@@ -230,25 +230,23 @@ def main() -> int:
         prog="python -m tests.documentation.walk",
         description="Clones this repository, and runs every command of README in the clone, top to bottom.",
     )
-    parser.add_argument(
-        "--first-steps", action="store_true", help="Only what README asks of a newcomer first."
-    )
+    parser.add_argument("--first-steps", action="store_true", help="Run only README's first steps.")
     arguments = parser.parse_args()
 
-    def say(text: str) -> None:
+    def echo(text: str) -> None:
         print(text, flush=True)
 
     with tempfile.TemporaryDirectory(prefix="raftkv-newcomer-") as directory:
         try:
             if arguments.first_steps:
-                began = time.monotonic()
-                with clone_and_walk(Path(directory), say) as walk:
-                    start, _ = start_and_rest((Path(directory) / "raftkv" / "README.md").read_text())
-                    count = first_steps(walk, start, say)
-                    seconds = time.monotonic() - began
-                say(f"`git clone`, {count} commands and a page in {seconds:.0f} s")
+                started = time.monotonic()
+                with clone_and_walk(Path(directory), echo) as walk:
+                    start, _ = split_after_start((Path(directory) / "raftkv" / "README.md").read_text())
+                    count = run_first_steps(walk, start, echo)
+                    seconds = time.monotonic() - started
+                echo(f"`git clone`, {count} commands and a page in {seconds:.0f} s")
                 return int(seconds > FIRST_STEPS_SECONDS_MAX)
-            newcomer(Path(directory), say)
+            run_readme(Path(directory), echo)
         except Failed as failure:
             print(f"README is wrong: {failure}", file=sys.stderr)
             return 1

@@ -19,4 +19,4 @@ def test_examples_match_their_documented_output(tmp_path: Path) -> None:
     page = re.sub(r"\b84([0-2]\d)\b", lambda port: str(base_port + int(port[1])), PAGE.read_text())
     environment = {"PATH": PATH, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     with Walk(tmp_path, environment=environment, base_port=base_port) as walk:
-        assert walk.through(page) > 0
+        assert walk.run_page(page) > 0

@@ -16,7 +16,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, Client
 from tests.campaigns.network import Network
-from tests.documentation.walk import RAFTKV_RUNS, Walk
+from tests.documentation.walk import START_CLUSTER, Walk
 from tests.kubernetes import SEARCH_PATH
 from tests.kubernetes.control_plane import ADMIN, MISSING, ControlPlane
 
@@ -77,7 +77,7 @@ def test_the_documented_kubernetes_setup_survives_leader_loss(tmp_path: Path) ->
     """Runs in a network namespace, where the API server's port is free."""
     path = os.pathsep.join([str(Path(sys.executable).parent), SEARCH_PATH])
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": path}) as walk:
-        assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 10
+        assert walk.run_page(START_CLUSTER + PAGE.read_text()) >= 10
 
 
 async def service_accounts(kubernetes: ControlPlane, directory: Path) -> None:

@@ -17,10 +17,10 @@ from tests.campaigns.failover import Commit, check_commits
 from tests.campaigns.network import Network
 from tests.campaigns.postgres import unavailable
 from tests.contract.conftest import start_node
-from tests.documentation.walk import PATH, RAFTKV_RUNS, Walk
+from tests.documentation.walk import PATH, START_CLUSTER, Walk
 
 PAGE = Path(__file__).parents[2] / "docs" / "patroni.md"
-LEFT_OUT = {"^sudo apt-get install": "scripts/test has installed them"}
+SKIPPED_COMMANDS = {"^sudo apt-get install": "scripts/test has installed them"}
 # PostgreSQL refuses to run as root, and the tests run as root.
 PATRONI = """#!/bin/sh
 exec setpriv --reuid postgres --regid postgres --clear-groups /usr/bin/patroni "$@"
@@ -95,8 +95,8 @@ def test_the_documented_setup_reaches_a_failover() -> None:
         (programs / "patroni").chmod(0o755)
         path = os.pathsep.join([str(programs), PATH])
         try:
-            with Walk(directory, environment={"PATH": path}, left_out=LEFT_OUT) as walk:
-                assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 10
+            with Walk(directory, environment={"PATH": path}, skip=SKIPPED_COMMANDS) as walk:
+                assert walk.run_page(START_CLUSTER + PAGE.read_text()) >= 10
         finally:
             for left in directory.glob("db*/postmaster.pid"):  # left by the kill, or by a failure
                 pid = int(left.read_text().split()[0])

@@ -13,7 +13,7 @@ from cluster.local import find_base_port
 from tests.documentation.walk import Walk
 from tests.releases.history import RELEASES, ROOT, Release, checkout
 
-LEFT_OUT = {
+SKIPPED_COMMANDS = {
     r"^scripts/test\b": "this test is part of it",
     r"^(docker|helm) ": "the image and the chart have their own tests",
     r"ceph-dev\.sh": "a directory stands in for Ceph",
@@ -44,5 +44,5 @@ def test_examples_match_their_documented_output(release: Release, tmp_path: Path
     (tmp_path / "store").mkdir()
     shutil.copytree(ROOT / "raftkv" / "kv", tmp_path / "raftkv" / "kv", ignore=shutil.ignore_patterns("__*"))
 
-    with Walk(tmp_path, left_out=LEFT_OUT, base_port=find_base_port()) as walk:
-        assert walk.through(readme) - len(walk.left_out) >= 10
+    with Walk(tmp_path, skip=SKIPPED_COMMANDS, base_port=find_base_port()) as walk:
+        assert walk.run_page(readme) - len(walk.skipped) >= 10
