@@ -22,7 +22,7 @@ from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
 from raftkv.service.kv_service import KVService
 from raftkv.values.store import ValueStore
-from tests.contract.front import Fronted
+from tests.contract.front import InProcessWorker
 from tests.contract.local import LocalConsensus
 from tests.contract.places import backend
 from tests.contract.plain import Http
@@ -40,12 +40,12 @@ class Node:
     service: KVService
     api: ApiServer
     tls: ssl.SSLContext | None = None
-    fronted: Fronted | None = None
+    worker: InProcessWorker | None = None
 
     @property
-    def holder(self) -> ApiServer:
+    def client_server(self) -> ApiServer:
         """Returns the server that owns the client connections."""
-        return self.api if self.fronted is None else self.fronted.front
+        return self.api if self.worker is None else self.worker.server
 
     @property
     def http(self) -> Http:
@@ -53,8 +53,8 @@ class Node:
 
     async def close(self) -> None:
         await self.api.close()
-        if self.fronted is not None:
-            await self.fronted.ended()
+        if self.worker is not None:
+            await self.worker.wait_closed()
 
 
 async def start_node(
@@ -62,7 +62,7 @@ async def start_node(
     name: str = "n1",
     tls: ssl.SSLContext | None = None,
     *,
-    fronted: bool = False,
+    via_worker: bool = False,
     ops: tuple[str, int] | None = None,
     values: ValueStore | None = None,
     **options: Any,
@@ -79,7 +79,7 @@ async def start_node(
         exports_max=limits.exports_max,
         values=values,
     )
-    worker = Fronted(name, limits=limits, **options) if fronted else None
+    worker = InProcessWorker(name, limits=limits, **options) if via_worker else None
     listen = None if worker is None else worker.listen
     api = ApiServer(service, limits=limits, **options)
     await api.open("127.0.0.1", 0, ops=ops, listen=listen)
@@ -94,35 +94,35 @@ def limits() -> Limits:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if (
-        "fronted" in metafunc.fixturenames
+        "via_worker" in metafunc.fixturenames
         and metafunc.module.__name__.rpartition(".")[2] in MODULES_WITH_WORKER
     ):
-        metafunc.parametrize("fronted", [False, True], ids=["", "by a worker"])
+        metafunc.parametrize("via_worker", [False, True], ids=["", "by a worker"])
 
 
 @pytest.fixture
-def fronted() -> bool:
+def via_worker() -> bool:
     """Whether a worker serves the node's clients. `pytest_generate_tests` overrides the default."""
     return False
 
 
 @pytest.fixture
-async def node(limits: Limits, fronted: bool) -> AsyncIterator[Node]:
+async def node(limits: Limits, via_worker: bool) -> AsyncIterator[Node]:
     if EXTERNAL_URL:
         pytest.skip("simulates cluster events, which needs an in-process node")
-    node = await start_node(limits, fronted=fronted)
+    node = await start_node(limits, via_worker=via_worker)
     yield node
     await node.close()
 
 
 @pytest.fixture
-async def http(limits: Limits, fronted: bool) -> AsyncIterator[Http]:
+async def http(limits: Limits, via_worker: bool) -> AsyncIterator[Http]:
     if EXTERNAL_URL:
         url = urlsplit(EXTERNAL_URL)
         assert url.hostname is not None
         yield Http(url.hostname, url.port or 80)
         return
-    node = await start_node(limits, fronted=fronted)
+    node = await start_node(limits, via_worker=via_worker)
     node.consensus.keep_history()
     yield node.http
     await node.close()

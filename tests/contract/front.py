@@ -14,10 +14,10 @@ from raftkv.workers.server import WorkerServer, start_worker
 NODE_ONLY_OPTIONS = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has none of these
 
 
-class Fronted:
+class InProcessWorker:
     """Pass `listen` to `ApiServer.open`. `options` are those of `ApiServer`."""
 
-    front: WorkerServer
+    server: WorkerServer
 
     def __init__(self, name: str, **options: Any) -> None:
         self._name = name
@@ -26,11 +26,11 @@ class Fronted:
     async def listen(self, server: ApiServer, host: str, port: int) -> int:
         address = await open_worker_port(server, Links(), lambda pid: pid == os.getpid())
         ((listening,),) = listening_sockets(host, port, 1)
-        self.front = await start_worker(
+        self.server = await start_worker(
             address, [listening], name=self._name, on_lost=WorkerServer.start_closing, **self._options
         )
         return int(listening.getsockname()[1])
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         """Call this after closing the node's server."""
-        await self.front.closed.wait()
+        await self.server.closed.wait()

@@ -157,13 +157,13 @@ async def test_a_request_queued_between_worker_and_node_during_a_pause_is_droppe
 
 
 async def test_a_paused_worker_forwards_no_stale_request() -> None:
-    node = await start_node(Limits(), fronted=True)
-    assert node.fronted is not None
+    node = await start_node(Limits(), via_worker=True)
+    assert node.worker is not None
     write = request("POST", "/v1/txn", [], b'{"success": [{"put": {"key": "a", "value": "late"}}]}')
     async with node.http.connect() as connection:
         connection.send(write[:-1])
         await until(lambda: node.api.requests_in_flight)
-        node.fronted.front.presence.seen_at -= 30
+        node.worker.server.presence.seen_at -= 30
         connection.send(write[-1:])
         assert await connection.closed()
     assert node.consensus.proposed == []

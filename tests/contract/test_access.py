@@ -34,7 +34,7 @@ from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.responses import EVENTS, Response, envelope
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply, request
-from tests.contract.tokens import Grants, Made, admit, make, revoke
+from tests.contract.tokens import Grants, SampleToken, install_token, make_token, revoke
 from tests.waiting import until
 
 LIMITS = Limits()
@@ -341,7 +341,7 @@ async def test_a_route_without_an_access_rule_is_denied() -> None:
     other = OtherApi(((new, handler),), lambda request, response: response, lambda server: Grpc())
     node = await start_node(LIMITS, security=TOKENS_ON, other=other)
     for grants in CALLERS.values():
-        reply = await node.http("GET", "/v1/new", headers=admit(make(*grants), node).headers)
+        reply = await node.http("GET", "/v1/new", headers=install_token(make_token(*grants), node).headers)
         assert (reply.status, error_code(reply)) == (403, "forbidden")
     assert (await node.http("GET", "/v1/new")).status == 401
     await node.api.close()
@@ -350,9 +350,9 @@ async def test_a_route_without_an_access_rule_is_denied() -> None:
 @pytest.mark.parametrize("name", CALLERS)
 async def test_each_caller_gets_exactly_the_access_that_it_was_granted(guarded: Node, name: str) -> None:
     grants = CALLERS[name]
-    token = admit(make(*grants), guarded)
+    token = install_token(make_token(*grants), guarded)
     if name != "admin":
-        admit(make(("admin", b"")), guarded)
+        install_token(make_token(("admin", b"")), guarded)
     mismatches = []
     machine, proposed = guarded.consensus.machine, guarded.consensus.proposed
     for case in CASES:
@@ -371,16 +371,16 @@ async def test_each_caller_gets_exactly_the_access_that_it_was_granted(guarded: 
     "caller_kind", ["none", "basic", "garbage", "unknown", "wrong", "revoked", "expired", "cut"]
 )
 async def test_requests_without_a_token_are_rejected(guarded: Node, caller_kind: str) -> None:
-    admin = admit(make(("admin", b"")), guarded)
-    revoked = admit(make(("admin", b"")), guarded)
-    expired = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) - 1), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
+    revoked = install_token(make_token(("admin", b"")), guarded)
+    expired = install_token(make_token(("admin", b""), expires_ms=int(time.time() * 1000) - 1), guarded)
     assert (await guarded.http("GET", "/v1/status", headers=revoked.headers)).status == 200
     revoke(revoked, guarded)
     headers = {
         "none": {},
         "basic": {"Authorization": "Basic " + admin.text},
         "garbage": {"Authorization": "Bearer x"},
-        "unknown": make(("admin", b"")).headers,
+        "unknown": make_token(("admin", b"")).headers,
         "wrong": {"Authorization": "Bearer " + admin.text[:-1] + ("0" if admin.text[-1] != "0" else "1")},
         "revoked": revoked.headers,
         "expired": expired.headers,
@@ -430,7 +430,7 @@ LINES: list[tuple[str, dict[str, Any], tuple[str, ...]]] = [
 @pytest.mark.parametrize("name", CALLERS)
 async def test_each_batch_line_is_authorized_separately(guarded: Node, name: str) -> None:
     grants = CALLERS[name]
-    token = admit(make(*grants), guarded)
+    token = install_token(make_token(*grants), guarded)
     lines, expected = [], []
     for number in range(200):
         op, fields, roles = LINES[number % len(LINES)]
@@ -447,8 +447,8 @@ async def test_each_batch_line_is_authorized_separately(guarded: Node, name: str
 
 
 async def test_revoking_a_token_ends_its_batch(guarded: Node) -> None:
-    admit(make(("admin", b"")), guarded)
-    token = admit(make(("write", b"")), guarded)
+    install_token(make_token(("admin", b"")), guarded)
+    token = install_token(make_token(("write", b"")), guarded)
     line = b'{"key": "a", "value": "1"}\n'
     async with guarded.http.connect() as connection:
         head = [("Transfer-Encoding", "chunked"), *token.headers.items()]
@@ -468,7 +468,10 @@ async def test_revoking_a_token_ends_its_streamed_response(
     guarded: Node, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
     guarded.consensus.keep_history()
-    admin, token = admit(make(("admin", b"")), guarded), admit(make(("read", b"")), guarded)
+    admin, token = (
+        install_token(make_token(("admin", b"")), guarded),
+        install_token(make_token(("read", b"")), guarded),
+    )
     for key in "abc":
         await guarded.http("PUT", f"/v1/kv/{key}", b"", admin.headers)
 
@@ -498,8 +501,8 @@ async def test_a_follower_authorizes_before_forwarding(pair: tuple[Node, Node], 
     """A follower checks the operations in the body only if it reads the body, so not when it redirects."""
     follower, leader = pair
     grants = CALLERS[name]
-    admit(make(("admin", b"")), follower, leader)
-    token = admit(make(*grants), follower, leader)
+    install_token(make_token(("admin", b"")), follower, leader)
+    token = install_token(make_token(*grants), follower, leader)
     mismatches = []
     for case in WRITES:
         if case.headers:
@@ -520,7 +523,7 @@ async def test_a_forwarded_request_is_authorized_again() -> None:
     leader = await start_node(LIMITS, "n1", security=TOKENS_ON)
     open_node = await start_node(LIMITS, "n2")
     open_node.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
-    token = admit(make(("admin", b"app/")), leader)
+    token = install_token(make_token(("admin", b"app/")), leader)
     line = b'{"key": "other/k", "value": "1"}\n{"key": "app/k", "value": "1"}\n'
     assert (await open_node.http("PUT", "/v1/kv/app/k", b"v")).status == 401
     refused = await open_node.http("PUT", "/v1/kv/other/k", b"v", token.headers)
@@ -537,7 +540,7 @@ async def test_a_forwarded_request_is_authorized_again() -> None:
 
 
 async def test_authentication_precedes_header_validation(guarded: Node) -> None:
-    admitted = admit(make(("admin", b"")), guarded)
+    admitted = install_token(make_token(("admin", b"")), guarded)
     mismatches = {"Request-Id": ""}
     assert (await guarded.http("GET", "/v1/kv", headers=mismatches)).status == 401
     assert (await guarded.http("GET", "/v1/kv", headers=mismatches | admitted.headers)).status == 400
@@ -555,7 +558,7 @@ async def test_a_token_is_hashed_once_and_then_needs_no_task(monkeypatch: pytest
         lambda secret, token: verified.append(token.id) or original(secret, token),
     )
     node = await start_node(LIMITS, security=TOKENS_ON)
-    token = admit(make(("admin", b"")), node)
+    token = install_token(make_token(("admin", b"")), node)
     async with node.http.connect() as first, node.http.connect() as other:
         for connection in (first, other, first):
             connection.send(request("PUT", "/v1/kv/a", list(token.headers.items()), b"v") * 3)
@@ -578,9 +581,9 @@ async def test_a_token_lookup_at_the_leader_obeys_the_request_timeout(
 ) -> None:
     """This node may not know the token yet, but the request's own timeout still applies."""
     monkeypatch.setattr(app, "TOKEN_REFRESH_S", 3600.0)
-    admit(make(("admin", b"")), guarded)
+    install_token(make_token(("admin", b"")), guarded)
     guarded.consensus.read_error = TimeoutError()
-    reply = await guarded.http(method, "/v1/kv/a?timeout=50ms", headers=make(("admin", b"")).headers)
+    reply = await guarded.http(method, "/v1/kv/a?timeout=50ms", headers=make_token(("admin", b"")).headers)
     assert (reply.status, reply.json["code"]) == (503, "not_ready")
 
 
@@ -592,7 +595,7 @@ async def test_a_wrong_secret_is_hashed_once_too(monkeypatch: pytest.MonkeyPatch
         "is_secret_of",
         lambda secret, token: verified.append(token.id) or original(secret, token),
     )
-    token = admit(make(("admin", b"")), guarded)
+    token = install_token(make_token(("admin", b"")), guarded)
     mismatches = {"Authorization": f"Bearer rkv_{token.record.id}_{'0' * 64}"}
     for _ in range(5):
         assert (await guarded.http("GET", "/v1/kv/a", headers=mismatches)).status == 401
@@ -600,8 +603,8 @@ async def test_a_wrong_secret_is_hashed_once_too(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_a_revoked_token_is_rejected_on_an_existing_connection(guarded: Node) -> None:
-    admit(make(("admin", b"")), guarded)
-    token = admit(make(("read", b"")), guarded)
+    install_token(make_token(("admin", b"")), guarded)
+    token = install_token(make_token(("read", b"")), guarded)
     async with guarded.http.connect() as connection:
         for expected in (404, 404, 401):
             if expected == 401:
@@ -612,11 +615,11 @@ async def test_a_revoked_token_is_rejected_on_an_existing_connection(guarded: No
 
 async def test_a_linearizable_read_rejects_a_previously_revoked_token(guarded: Node) -> None:
     """The node learns of the revocation while the read waits for its read index."""
-    admit(make(("admin", b"")), guarded)
-    token = admit(make(("read", b"")), guarded)
+    install_token(make_token(("admin", b"")), guarded)
+    token = install_token(make_token(("read", b"")), guarded)
     assert (await guarded.http("GET", "/v1/kv/a", headers=token.headers)).status == 404
     for target in ("/v1/kv/a", "/v1/kv?prefix=", "/v1/export"):
-        token = admit(make(("read", b"")), guarded)
+        token = install_token(make_token(("read", b"")), guarded)
         await guarded.http("GET", "/v1/kv/a", headers=token.headers)
         waiting = asyncio.create_task(guarded.http("GET", target, headers=token.headers))
         async with asyncio.timeout(20):
@@ -627,8 +630,8 @@ async def test_a_linearizable_read_rejects_a_previously_revoked_token(guarded: N
 
 
 async def test_a_token_is_rate_limited(guarded: Node) -> None:
-    token = admit(make(("admin", b""), rate=5), guarded)
-    other = admit(make(("admin", b"")), guarded)
+    token = install_token(make_token(("admin", b""), rate=5), guarded)
+    other = install_token(make_token(("admin", b"")), guarded)
     replies = [await guarded.http("GET", "/v1/kv/a", headers=token.headers) for _ in range(20)]
     limited = [reply for reply in replies if reply.status == 429]
     assert [reply.status for reply in replies[:5]] == [404] * 5
@@ -639,7 +642,7 @@ async def test_a_token_is_rate_limited(guarded: Node) -> None:
     lines = b'{"key": "a", "value": "1"}\n' * 50
     batch = await guarded.http("POST", "/v1/batch", lines, other.headers)
     assert {result["status"] for result in batch.lines} == {200, 201}
-    third = admit(make(("admin", b""), rate=5), guarded)
+    third = install_token(make_token(("admin", b""), rate=5), guarded)
     batch = await guarded.http("POST", "/v1/batch", lines, third.headers)
     assert [result["status"] for result in batch.lines][:4] == [200] * 4
     assert sum(result["status"] == 429 for result in batch.lines) >= 30
@@ -648,13 +651,13 @@ async def test_a_token_is_rate_limited(guarded: Node) -> None:
 # --- tokens over HTTP ------------------------------------------------------------------------------------
 
 
-async def create(node: Node, creator: Made, grants: list[dict[str, str]], **fields: Any) -> Reply:
+async def create(node: Node, creator: SampleToken, grants: list[dict[str, str]], **fields: Any) -> Reply:
     body = json.dumps({"name": "made", "grants": grants, **fields}).encode()
     return await node.http("POST", "/v1/tokens", body, creator.headers)
 
 
 async def test_a_token_is_created_used_listed_and_revoked(guarded: Node) -> None:
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     created = (await create(guarded, admin, [{"role": "write", "prefix": "app/"}], rate=1000)).json
     headers = {"Authorization": "Bearer " + created["token"]}
     assert (await guarded.http("PUT", "/v1/kv/app/x", b"v", headers)).status == 201
@@ -674,15 +677,15 @@ async def test_a_token_is_created_used_listed_and_revoked(guarded: Node) -> None
 
 
 async def test_the_last_administrator_cannot_be_revoked(guarded: Node) -> None:
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     reply = await guarded.http("DELETE", f"/v1/tokens/{admin.record.id}", headers=admin.headers)
     assert (reply.status, error_code(reply)) == (409, "last_admin")
 
 
 async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -> None:
-    global_admin = admit(make(("admin", b"")), guarded)
-    part = admit(make(("admin", b"app/"), ("read", b"")), guarded)
-    other = admit(make(("read", b"other/")), guarded)
+    global_admin = install_token(make_token(("admin", b"")), guarded)
+    part = install_token(make_token(("admin", b"app/"), ("read", b"")), guarded)
+    other = install_token(make_token(("read", b"other/")), guarded)
     for grants in (
         [{"role": "read", "prefix": ""}],
         [{"role": "read", "prefix": "app"}],
@@ -700,7 +703,10 @@ async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -
 
 
 async def test_a_prefix_administrator_cannot_exhaust_the_token_limit(guarded: Node) -> None:
-    global_admin, part = admit(make(("admin", b"")), guarded), admit(make(("admin", b"app/")), guarded)
+    global_admin, part = (
+        install_token(make_token(("admin", b"")), guarded),
+        install_token(make_token(("admin", b"app/")), guarded),
+    )
     tokens, reads = guarded.consensus.machine.tokens, [{"role": "read", "prefix": "app/"}]
     for number in range(tokens.count, TOKENS_MAX - TOKENS_KEPT - 1):
         tokens.set(msgspec.structs.replace(part.record, id=f"{number:016x}"))
@@ -712,8 +718,8 @@ async def test_a_prefix_administrator_cannot_exhaust_the_token_limit(guarded: No
 
 async def test_a_token_can_revoke_its_parent(guarded: Node) -> None:
     """The parent may belong to an attacker."""
-    admit(make(("admin", b"")), guarded)
-    parent = admit(make(("admin", b"app/")), guarded)
+    install_token(make_token(("admin", b"")), guarded)
+    parent = install_token(make_token(("admin", b"app/")), guarded)
     created = (await create(guarded, parent, [{"role": "admin", "prefix": "app/"}])).json
     headers = {"Authorization": "Bearer " + created["token"]}
     reply = await guarded.http("DELETE", f"/v1/tokens/{parent.record.id}", headers=headers)
@@ -727,8 +733,10 @@ async def test_a_dependent_token_does_not_count_as_the_last_administrator(
     guarded: Node,
 ) -> None:
     """Callers whose rights come from a role, a certificate or an issuer create such tokens."""
-    admin = admit(make(("admin", b"")), guarded)
-    dependent = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) + 3_600_000), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
+    dependent = install_token(
+        make_token(("admin", b""), expires_ms=int(time.time() * 1000) + 3_600_000), guarded
+    )
     created = (await create(guarded, dependent, [{"role": "admin", "prefix": ""}])).json
     headers = {"Authorization": "Bearer " + created["token"]}
     reply = await guarded.http("DELETE", f"/v1/tokens/{admin.record.id}", headers=headers)
@@ -740,7 +748,7 @@ async def test_a_dependent_token_does_not_count_as_the_last_administrator(
 async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> None:
     guarded.consensus.keep_history()
     guarded.consensus.leadership = replace(guarded.consensus.leadership, level=PROTOCOL)
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     http, creator = guarded.http, admin.headers
 
     async def define(*grants: dict[str, str], name: str = "on-call") -> Reply:
@@ -776,7 +784,7 @@ async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> 
 
 
 async def test_roles_are_rejected_while_a_member_runs_an_older_release(guarded: Node) -> None:
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     guarded.consensus.keep_history()
     guarded.consensus.leadership = replace(guarded.consensus.leadership, level=3)
     body = b'{"grants": [{"role": "operator"}]}'
@@ -806,20 +814,20 @@ async def test_roles_are_rejected_while_a_member_runs_an_older_release(guarded: 
     ],
 )
 async def test_an_invalid_token_definition_is_rejected(guarded: Node, body: dict[str, Any]) -> None:
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     reply = await guarded.http("POST", "/v1/tokens", json.dumps(body).encode(), admin.headers)
     assert (reply.status, error_code(reply)) == (400, "bad_request")
 
 
 async def test_token_creation_takes_no_idempotency_key(guarded: Node) -> None:
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     headers = {**admin.headers, "Idempotency-Key": "x"}
     body = CREATE.replace(b"PREFIX", b"")
     assert (await guarded.http("POST", "/v1/tokens", body, headers)).status == 400
 
 
 async def test_a_new_token_reports_its_expiry(guarded: Node) -> None:
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     created = (await create(guarded, admin, [{"role": "read", "prefix": ""}], expires_in_seconds=3600)).json
     assert created["expires"] > created["created"]
     assert not created["expired"]
@@ -841,8 +849,8 @@ async def test_denials_and_admin_actions_are_audited_by_route_only(
     guarded: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "raftkv.audit")
-    admin = admit(make(("admin", b""), name="boss"), guarded)
-    reader = admit(make(("read", b"app/"), name="reader"), guarded)
+    admin = install_token(make_token(("admin", b""), name="boss"), guarded)
+    reader = install_token(make_token(("read", b"app/"), name="reader"), guarded)
     caller_kind, root = f"{reader.record.id}:reader", f"{admin.record.id}:boss"
     line = b'{"key": "planted-key", "value": "planted-value"}'
     await guarded.http("GET", "/v1/kv/planted-key", headers=reader.headers)
@@ -878,7 +886,7 @@ async def test_an_administrator_cannot_forge_audit_lines(
     guarded: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "raftkv.audit")
-    admin = admit(make(("admin", b"")), guarded)
+    admin = install_token(make_token(("admin", b"")), guarded)
     target = "/v1/roles/x%0Aadmin_action%20who=another"
     assert (await guarded.http("PUT", target, b"{}", admin.headers)).status == 400
     (message,) = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
@@ -893,8 +901,8 @@ async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) 
     guarded.consensus.keep_history()
     http, owner, other = (
         guarded.http,
-        admit(make(("admin", b"app/")), guarded).headers,
-        admit(make(("admin", b"other/")), guarded).headers,
+        install_token(make_token(("admin", b"app/")), guarded).headers,
+        install_token(make_token(("admin", b"other/")), guarded).headers,
     )
     lock = (await http("POST", "/v1/locks/app%2Fjobs", b"{}", owner)).json
     lease, token = lock["lease"], lock["token"]
@@ -919,7 +927,7 @@ async def test_lease_pages_omit_leases_that_the_caller_cannot_read(guarded: Node
     """Anyone who knows the id of a lease without keys can revoke it."""
     guarded.consensus.keep_history()
     global_admin, prefix_admin = (
-        admit(make(("admin", prefix)), guarded).headers for prefix in (b"", b"app/")
+        install_token(make_token(("admin", prefix)), guarded).headers for prefix in (b"", b"app/")
     )
     http = guarded.http
     for key in ("app/a", "other/b", "app/c"):
@@ -947,9 +955,12 @@ async def test_a_waiter_with_a_revoked_token_never_acquires_the_lock(
     guarded: Node, key: dict[str, str]
 ) -> None:
     guarded.consensus.keep_history()
-    admin, token = admit(make(("admin", b"")), guarded), admit(make(("write", b"")), guarded)
+    admin, token = (
+        install_token(make_token(("admin", b"")), guarded),
+        install_token(make_token(("write", b"")), guarded),
+    )
 
-    async def lock(response: Made, wait: str = "60s") -> Reply:
+    async def lock(response: SampleToken, wait: str = "60s") -> Reply:
         return await guarded.http(
             "POST", "/v1/locks/jobs", b'{"wait": "%b"}' % wait.encode(), response.headers | key
         )
@@ -966,7 +977,7 @@ async def test_a_waiter_with_a_revoked_token_never_acquires_the_lock(
 
 async def test_the_lock_holder_is_hidden_without_read_access(guarded: Node) -> None:
     guarded.consensus.keep_history()
-    writer = admit(make(("write", b"app/")), guarded).headers
+    writer = install_token(make_token(("write", b"app/")), guarded).headers
     assert (await guarded.http("POST", "/v1/locks/app%2Fjobs", b'{"value": "secret"}', writer)).status == 200
     refused = await guarded.http("POST", "/v1/locks/app%2Fjobs", b"{}", writer)
     assert (refused.status, refused.json.get("holder")) == (409, "")

@@ -23,7 +23,7 @@ from raftkv.server.log_setup import audit_to_file
 from raftkv.wire.pause_detector import reset
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
-from tests.contract.tokens import Made, admit, make
+from tests.contract.tokens import SampleToken, install_token, make_token
 from tests.etcd.peers import Caller
 from tests.waiting import until
 
@@ -61,8 +61,8 @@ async def node(tmp_path: Path) -> Node:
     return await start(tmp_path / "audit.log")
 
 
-def admin(*nodes: Node) -> Made:
-    return admit(make(("admin", b"")), *nodes)
+def admin(*nodes: Node) -> SampleToken:
+    return install_token(make_token(("admin", b"")), *nodes)
 
 
 async def test_each_kind_of_key_access_is_recorded_once(node: Node) -> None:

@@ -23,7 +23,7 @@ from raftkv.raft.protocol import PROTOCOL
 from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http
-from tests.contract.tokens import Made, admit, make
+from tests.contract.tokens import SampleToken, install_token, make_token
 
 OLD, NEW = b"o" * 32, b"n" * 32
 
@@ -33,7 +33,7 @@ class Deployment:
     leader: Node
     follower: Node
     certificates: Certificates
-    admin: Made
+    admin: SampleToken
     notes: Notes  # the leader's
     pairs: dict[str, tuple[Path, Path]] = field(default_factory=dict)
 
@@ -74,7 +74,11 @@ async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIte
     leader.consensus.leadership = replace(leader.consensus.leadership, level=PROTOCOL)
     follower.consensus.follow("n1", f"https://127.0.0.1:{leader.api.port}")
     yield Deployment(
-        leader, follower, certificates, admit(make(("admin", b"")), leader, follower), leader_notes
+        leader,
+        follower,
+        certificates,
+        install_token(make_token(("admin", b"")), leader, follower),
+        leader_notes,
     )
     await follower.api.close()
     await leader.api.close()

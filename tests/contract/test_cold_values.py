@@ -105,10 +105,10 @@ async def make_values_cold(node, store):
 
 
 @asynccontextmanager
-async def running_node(*, cold=True, fronted=False, cache_bytes_max=1 << 20):
+async def running_node(*, cold=True, via_worker=False, cache_bytes_max=1 << 20):
     store = Store(cache_bytes_max)
-    other = {} if fronted else {"other": etcd_api()}
-    node = await start_node(LIMITS, fronted=fronted, values=store.values, **other)
+    other = {} if via_worker else {"other": etcd_api()}
+    node = await start_node(LIMITS, via_worker=via_worker, values=store.values, **other)
     node.store, node.etcd = store, Caller(node.api.port)
     try:
         node.consensus.keep_history(8 << 20, level=5)
@@ -207,11 +207,11 @@ async def rest_transcript(node):
 
 
 @pytest.mark.parametrize("cache_bytes_max", [0, 1 << 20], ids=["uncached", "cached"])
-@pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
-async def test_rest_reads_are_identical_for_cold_values(fronted, cache_bytes_max):
+@pytest.mark.parametrize("via_worker", [False, True], ids=["by the node", "by a worker"])
+async def test_rest_reads_are_identical_for_cold_values(via_worker, cache_bytes_max):
     async with (
-        running_node(cold=False, fronted=fronted) as warm,
-        running_node(fronted=fronted, cache_bytes_max=cache_bytes_max) as cold,
+        running_node(cold=False, via_worker=via_worker) as warm,
+        running_node(via_worker=via_worker, cache_bytes_max=cache_bytes_max) as cold,
     ):
         for expected, actual in zip(await rest_transcript(warm), await rest_transcript(cold), strict=True):
             assert actual == expected
@@ -317,9 +317,9 @@ async def test_etcd_reads_are_identical_for_cold_values(monkeypatch, small_steps
 # --- Store failures ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
-async def test_while_the_store_is_down_only_requests_for_uncached_values_fail(fronted):
-    async with running_node(fronted=fronted) as node:
+@pytest.mark.parametrize("via_worker", [False, True], ids=["by the node", "by a worker"])
+async def test_while_the_store_is_down_only_requests_for_uncached_values_fail(via_worker):
+    async with running_node(via_worker=via_worker) as node:
         http = node.http
         assert (await http("GET", "/v1/kv/k/00")).body == VALUES[b"k/00"]
         node.store.down = True
@@ -336,9 +336,9 @@ async def test_while_the_store_is_down_only_requests_for_uncached_values_fail(fr
             assert (await stream.lines(1))[0]["code"] == "store_unavailable"
 
 
-@pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
-async def test_head_and_not_modified_do_not_read_the_store(fronted):
-    async with running_node(fronted=fronted) as node:
+@pytest.mark.parametrize("via_worker", [False, True], ids=["by the node", "by a worker"])
+async def test_head_and_not_modified_do_not_read_the_store(via_worker):
+    async with running_node(via_worker=via_worker) as node:
         for key in (b"k/00", b"long"):
             for query in ("", f"?revision={FLOOR}", "?consistency=stale"):
                 target = f"/v1/kv/{key.decode()}{query}"

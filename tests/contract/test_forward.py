@@ -30,7 +30,7 @@ from tests.waiting import until
 
 LOST = Drop()
 REPLAYED = written(7, **{"Raftkv-Replayed": "true"})
-WITH_AND_WITHOUT_WORKER = pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+WITH_AND_WITHOUT_WORKER = pytest.mark.parametrize("via_worker", [False, True], ids=["", "by a worker"])
 # Small single-key writes take the fast path, and all others the slow path.
 WRITES = {
     "plain": ("PUT", "/v1/kv/a", b"v"),
@@ -52,8 +52,8 @@ REJECTIONS = {
 
 
 @pytest.fixture
-async def follower(fronted: bool) -> AsyncIterator[Node]:
-    node = await start_node(Limits(), "n2", fronted=fronted)
+async def follower(via_worker: bool) -> AsyncIterator[Node]:
+    node = await start_node(Limits(), "n2", via_worker=via_worker)
     yield node
     await node.close()
 

@@ -35,7 +35,7 @@ from raftkv.workers.server import WorkerConnection
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
 from tests.contract.test_http_watch import LINES, progress, watch_streams, watching
-from tests.contract.tokens import admit, make, revoke
+from tests.contract.tokens import install_token, make_token, revoke
 from tests.waiting import until
 
 PIPELINED = 64
@@ -70,14 +70,14 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    node = await start_node(Limits(), fronted=True, security=Security(auth="tokens"))
+    node = await start_node(Limits(), via_worker=True, security=Security(auth="tokens"))
     node.consensus.keep_history()
     yield node
     await node.close()
 
 
 async def test_a_connection_may_mix_all_kinds_of_requests(node: Node) -> None:
-    headers = [*admit(make(("admin", b"")), node).headers.items()]
+    headers = [*install_token(make_token(("admin", b"")), node).headers.items()]
     transaction = b'{"success": [{"get": {"key": "a"}}]}'
     async with node.http.connect() as connection:
         for number in range(3):  # the node serves the requests that need it, and hands the connection back
@@ -95,12 +95,12 @@ async def test_a_connection_may_mix_all_kinds_of_requests(node: Node) -> None:
 
 async def test_worker_responses_include_node_state() -> None:
     """Examples are a lease's remaining time and the reason why there is no leader."""
-    node = await start_node(Limits(), fronted=True)
+    node = await start_node(Limits(), via_worker=True)
     node.consensus.keep_history()
     assert (await node.http("PUT", "/v1/kv/a?ttl=60", b"v")).status == 201
     assert 0 < (await node.http("GET", "/v1/kv/a?format=json")).json["expires_in_ms"] <= 60_000
     node.consensus.follow(None, None)
-    await until(lambda: node.holder.service.leadership.leader is None)
+    await until(lambda: node.client_server.service.leadership.leader is None)
     refused = await node.http("PUT", "/v1/kv/a", b"v")
     with pytest.raises(NoLeader) as caught:
         node.service.check_leads()
@@ -109,7 +109,7 @@ async def test_worker_responses_include_node_state() -> None:
 
 
 async def test_a_half_closed_client_gets_all_responses(node: Node) -> None:
-    headers = [*admit(make(("admin", b"")), node).headers.items()]
+    headers = [*install_token(make_token(("admin", b"")), node).headers.items()]
     batch = request("POST", "/v1/batch", headers, b'{"key": "a", "value": "1"}\n')
     async with node.http.connect() as connection:
         connection.send(batch + batch + request("GET", "/v1/kv/a", headers))
@@ -119,14 +119,14 @@ async def test_a_half_closed_client_gets_all_responses(node: Node) -> None:
 
 
 async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> None:
-    headers = [*admit(make(("admin", b"")), node).headers.items()]
-    assert node.fronted is not None
+    headers = [*install_token(make_token(("admin", b"")), node).headers.items()]
+    assert node.worker is not None
     async with node.http.connect() as reader:
         reader.send(request("PUT", "/v1/kv/a", headers, b"v"))
         assert (await reader.reply()).status == 201
         (slow,) = [
             connection
-            for connection in node.fronted.front.connections
+            for connection in node.worker.server.connections
             if isinstance(connection, WorkerConnection)
         ]
         reader.send(request("GET", "/v1/kv/a", headers) * PIPELINED)
@@ -143,7 +143,7 @@ async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> Non
 
 async def test_values_of_any_size_can_be_read_in_a_row(node: Node) -> None:
     """Large values are not buffered in the worker."""
-    headers = [*admit(make(("admin", b"")), node).headers.items()]
+    headers = [*install_token(make_token(("admin", b"")), node).headers.items()]
     async with node.http.connect() as connection:
         for size in (0, 3_000, 40_000):
             connection.send(request("PUT", "/v1/kv/a", headers, bytes(size)))
@@ -202,7 +202,7 @@ async def test_large_values_for_one_client_do_not_block_others() -> None:
 
 
 async def test_a_revoked_token_is_rejected_before_the_worker_learns_of_it(node: Node) -> None:
-    token = admit(make(("write", b"")), node)
+    token = install_token(make_token(("write", b"")), node)
     headers = [*token.headers.items()]
     async with node.http.connect() as connection:
         for _ in range(2):  # by the second request, the worker knows the token
@@ -220,8 +220,8 @@ async def test_a_revoked_token_is_rejected_before_the_worker_learns_of_it(node: 
 async def test_the_node_distinguishes_the_clients_of_its_workers() -> None:
     """This holds without tokens too. Otherwise a lone client would be throttled after each long request, as
     if its short ones came from another client."""
-    for fronted in (False, True):
-        node = await start_node(Limits(), fronted=fronted)
+    for via_worker in (False, True):
+        node = await start_node(Limits(), via_worker=via_worker)
         for method in ("PUT", "GET"):
             assert (await node.http(method, "/v1/kv/a")).status in (200, 201)
             assert node.api._take_last_client() == "127.0.0.1"
@@ -229,7 +229,7 @@ async def test_the_node_distinguishes_the_clients_of_its_workers() -> None:
 
 
 async def test_a_rate_limit_applies_across_workers(node: Node) -> None:
-    token = admit(make(("admin", b""), rate=3), node)
+    token = install_token(make_token(("admin", b""), rate=3), node)
     statuses = [(await node.http("GET", "/v1/kv/a", None, token.headers)).status for _ in range(5)]
     assert 429 in statuses
 
@@ -245,12 +245,12 @@ def apply_put(node: Node, value: bytes = b"") -> int:
 async def test_a_change_costs_one_message_for_any_number_of_watchers(
     written: list[bytes], node: Node
 ) -> None:
-    headers = admit(make(("admin", b"")), node).headers
+    headers = install_token(make_token(("admin", b"")), node).headers
     async with AsyncExitStack() as stack:
         streams = [
             await stack.enter_async_context(watching(node.http, "", LINES | headers)) for _ in range(WATCHERS)
         ]
-        await until(lambda: len(node.holder.followers) == WATCHERS)
+        await until(lambda: len(node.client_server.followers) == WATCHERS)
         metrics = (await node.http("GET", "/metrics", headers=headers)).body.decode()
         assert f"raftkv_watches {WATCHERS:.1f}\n" in metrics
         assert f"raftkv_http_connections {WATCHERS + 1:.1f}\n" in metrics
@@ -265,7 +265,7 @@ async def test_a_change_costs_one_message_for_any_number_of_watchers(
 
 async def test_large_changes_are_sent_to_a_worker_one_at_a_time(written: list[bytes], node: Node) -> None:
     """Short responses to other clients are interleaved."""
-    headers = LINES | admit(make(("read", b"")), node).headers
+    headers = LINES | install_token(make_token(("read", b"")), node).headers
     async with (
         watching(node.http, "key=a", headers) as first,
         watching(node.http, "prefix=a", headers) as other,
@@ -279,7 +279,7 @@ async def test_large_changes_are_sent_to_a_worker_one_at_a_time(written: list[by
 
 @pytest.mark.parametrize("changes", [False, True])
 async def test_a_revoked_token_ends_its_watches(written: list[bytes], node: Node, changes: bool) -> None:
-    token = admit(make(("read", b"")), node)
+    token = install_token(make_token(("read", b"")), node)
     async with watching(node.http, "", LINES | token.headers) as stream:
         revision = apply_put(node)
         assert await stream.revisions(1) == [revision]
@@ -303,7 +303,7 @@ async def test_a_watch_waits_for_a_client_that_was_behind_when_it_began(
         client.pause_writing()
         hold(client, watch)
 
-    headers = LINES | admit(make(("read", b"")), node).headers
+    headers = LINES | install_token(make_token(("read", b"")), node).headers
     async with AsyncExitStack() as stack:
         with monkeypatch.context() as patch:
             patch.setattr(LentClient, "hold", hold_behind)
@@ -324,7 +324,9 @@ async def test_a_watch_ends_if_its_role_is_narrowed_before_the_first_change(node
         machine.apply(machine.applied_index + 1, 0, SetRole(Role("reader", (Grant("read", prefix),))))
 
     set_role_prefix(b"")
-    async with watching(node.http, "", LINES | admit(make(("reader", b"")), node).headers) as stream:
+    async with watching(
+        node.http, "", LINES | install_token(make_token(("reader", b"")), node).headers
+    ) as stream:
         set_role_prefix(b"other")
         apply_put(node)
         assert [line["code"] for line in await stream.lines(1)] == ["unauthenticated"]
@@ -333,8 +335,8 @@ async def test_a_watch_ends_if_its_role_is_narrowed_before_the_first_change(node
 @pytest.mark.parametrize("lost", ["the link", "the worker"])
 async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node: Node, lost: str) -> None:
     """The client then knows that the write may have been applied."""
-    headers = [*admit(make(("admin", b"")), node).headers.items()]
-    assert node.fronted is not None
+    headers = [*install_token(make_token(("admin", b"")), node).headers.items()]
+    assert node.worker is not None
     async with node.http.connect() as connection:
         for _ in range(2):
             connection.send(request("PUT", "/v1/kv/a", headers, b"1"))
@@ -342,7 +344,7 @@ async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node
         node.consensus.hold()
         connection.send(request("PUT", "/v1/kv/a", headers, b"2"))
         await until(lambda: len(node.consensus.proposed) == 3)
-        connections = node.api.connections if lost == "the link" else node.fronted.front.connections
+        connections = node.api.connections if lost == "the link" else node.worker.server.connections
         for link in [end for end in connections if isinstance(end, Link) or lost == "the worker"]:
             link.drop()
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
@@ -351,7 +353,7 @@ async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node
 
 
 async def test_shutdown_waits_for_worker_requests(node: Node) -> None:
-    headers = [*admit(make(("admin", b"")), node).headers.items()]
+    headers = [*install_token(make_token(("admin", b"")), node).headers.items()]
     async with node.http.connect() as connection:
         for _ in range(2):
             connection.send(request("PUT", "/v1/kv/a", headers, b"1"))
@@ -360,7 +362,7 @@ async def test_shutdown_waits_for_worker_requests(node: Node) -> None:
         connection.send(request("PUT", "/v1/kv/a", headers, b"2"))
         await until(lambda: len(node.consensus.proposed) == 3)
         draining = asyncio.create_task(node.api.drain(DEADLINE_S))
-        await until(lambda: node.holder.closing)
+        await until(lambda: node.client_server.closing)
         assert not draining.done()
         node.consensus.release()
         await draining
@@ -399,11 +401,13 @@ async def test_the_worker_socket_is_private_to_the_node(node: Node) -> None:
 
 
 async def test_metrics_shared_by_node_and_worker_are_counted_once(node: Node) -> None:
-    message = request("GET", "/v1/kv?prefix=a", [*admit(make(("read", b"")), node).headers.items()])
+    message = request(
+        "GET", "/v1/kv?prefix=a", [*install_token(make_token(("read", b"")), node).headers.items()]
+    )
     async with node.http.connect() as connection:
         connection.send(message)
         assert (await connection.reply()).status == 200
-    assert (node.api.bytes_received, node.holder.bytes_received) == (0, len(message))
+    assert (node.api.bytes_received, node.client_server.bytes_received) == (0, len(message))
 
 
 async def test_a_dead_worker_does_not_block_metrics(node: Node) -> None:

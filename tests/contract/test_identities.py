@@ -38,7 +38,7 @@ from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Reply
-from tests.contract.tokens import Made, admit, make
+from tests.contract.tokens import SampleToken, install_token, make_token
 from tests.issuer import AUDIENCE, SUBJECT, Issuer, running
 
 TOKENS_ON = Security(auth="tokens")
@@ -55,10 +55,12 @@ def issuer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Issuer]:
 class Deployment:
     node: Node
     issuer: Issuer
-    admin: Made
+    admin: SampleToken
     now: float = 1000.0
 
-    async def create(self, subject: str = SUBJECT, creator: Made | None = None, **fields: Any) -> Reply:
+    async def create(
+        self, subject: str = SUBJECT, creator: SampleToken | None = None, **fields: Any
+    ) -> Reply:
         identity = {"issuer": self.issuer.url, "subject": subject}
         body = {
             "name": "api",
@@ -81,7 +83,7 @@ async def deployment(issuer: Issuer) -> AsyncIterator[Deployment]:
     node = await start_node(Limits(), security=TOKENS_ON, issuers=issuers)
     node.consensus.keep_history()
     node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
-    deployment = Deployment(node, issuer, admit(make(("admin", b"")), node))
+    deployment = Deployment(node, issuer, install_token(make_token(("admin", b"")), node))
     yield deployment
     await node.api.close()
 
@@ -89,12 +91,12 @@ async def deployment(issuer: Issuer) -> AsyncIterator[Deployment]:
 async def test_a_worker_resolves_an_identity_to_its_token(issuer: Issuer) -> None:
     """Otherwise each request would cost the node more than it does without workers."""
     issuers = Issuers({issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca)
-    node = await start_node(Limits(), fronted=True, security=TOKENS_ON, issuers=issuers)
+    node = await start_node(Limits(), via_worker=True, security=TOKENS_ON, issuers=issuers)
     node.consensus.keep_history()
     node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
-    deployment = Deployment(node, issuer, admit(make(("admin", b"")), node))
+    deployment = Deployment(node, issuer, install_token(make_token(("admin", b"")), node))
     assert (await deployment.create()).status == 201
-    bearer, statuses = issuer.sign(), node.holder.metrics.times(KEY_TEMPLATE, "GET").statuses
+    bearer, statuses = issuer.sign(), node.client_server.metrics.times(KEY_TEMPLATE, "GET").statuses
     async with asyncio.timeout(DEADLINE_S):
         while not statuses:
             assert (await deployment.get(bearer, "/v1/kv/shop/a")).status == 404
@@ -333,7 +335,7 @@ async def test_only_the_first_issuer_sees_the_nodes_token(
 
 async def test_only_a_global_administrator_binds_identities_to_tokens(deployment: Deployment) -> None:
     """Whoever binds an identity first excludes everyone else."""
-    part = admit(make(("admin", b"shop/")), deployment.node)
+    part = install_token(make_token(("admin", b"shop/")), deployment.node)
     assert (await deployment.create(creator=part)).status == 403
     assert (await deployment.create(identity={"issuer": "", "subject": "x"})).status == 400
     assert (await deployment.create(identity={"issuer": "x"})).status == 400

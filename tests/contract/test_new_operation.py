@@ -18,7 +18,7 @@ from raftkv.config.limits import Limits
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
 from tests.contract.plain import Reply
-from tests.contract.tokens import admit, make
+from tests.contract.tokens import install_token, make_token
 
 HERE = Path(__file__)
 ROOT = HERE.parents[2]
@@ -66,7 +66,10 @@ def test_a_new_operation_is_available_on_every_path(tmp_path: Path) -> None:
 async def multiply() -> dict[str, Any]:
     """Sends the operation on every path, and returns the responses."""
     node = await start_node(Limits(), security=Security(auth="tokens"))
-    admin, writer = admit(make(("admin", b"")), node), admit(make(("write", b"")), node)
+    admin, writer = (
+        install_token(make_token(("admin", b"")), node),
+        install_token(make_token(("write", b"")), node),
+    )
 
     async def post(target: str, body: object = None, headers: dict[str, str] = admin.headers) -> Reply:
         return await node.http("POST", target, b"" if body is None else json.dumps(body).encode(), headers)

@@ -19,7 +19,7 @@ from raftkv.raft.protocol import WITH_FORWARDING
 from raftkv.service.writes import TOGETHER_BYTES_MAX
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
-from tests.contract.tokens import admit, make, revoke
+from tests.contract.tokens import install_token, make_token, revoke
 from tests.etcd.peers import Caller
 from tests.unit.fake_node import FakeNode, written
 from tests.waiting import until
@@ -43,9 +43,9 @@ async def leader() -> AsyncIterator[FakeNode]:
 
 
 @pytest.fixture
-async def follower(leader: FakeNode, fronted: bool) -> AsyncIterator[Node]:
+async def follower(leader: FakeNode, via_worker: bool) -> AsyncIterator[Node]:
     """Provides a level 5 follower whose forwarded operations are applied immediately."""
-    node = await start_node(Limits(), "n2", fronted=fronted, other=etcd_api())
+    node = await start_node(Limits(), "n2", via_worker=via_worker, other=etcd_api())
     consensus = node.consensus
     consensus.keep_history()
     consensus.follow("n1", leader.url)
@@ -57,13 +57,15 @@ async def follower(leader: FakeNode, fronted: bool) -> AsyncIterator[Node]:
         consensus._start(consensus._commit([command], timeout_s), callback)
 
     consensus.forward_soon = forward_soon
-    if node.fronted is not None:
-        await until(lambda: node.holder.service.accepts_writes and not node.holder.service.leads)
+    if node.worker is not None:
+        await until(
+            lambda: node.client_server.service.accepts_writes and not node.client_server.service.leads
+        )
     yield node
     await node.close()
 
 
-@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+@pytest.mark.parametrize("via_worker", [False, True], ids=["", "by a worker"])
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 async def test_a_follower_forwards_a_write_as_an_operation(
     follower: Node, leader: FakeNode, write: Any
@@ -94,7 +96,7 @@ async def test_without_tokens_a_follower_forwards_a_revoke_as_an_operation(
     assert (follower.consensus.proposed[1:], leader.requests) == ([EndLease(7)], [])
 
 
-@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+@pytest.mark.parametrize("via_worker", [False, True], ids=["", "by a worker"])
 @pytest.mark.parametrize(
     ("header", "status", "relayed"),
     [
@@ -142,8 +144,8 @@ async def test_transactions_that_arrive_together_fit_into_log_entries() -> None:
 async def test_the_leader_checks_a_forwarded_write_against_its_own_tokens_and_leases() -> None:
     node = await start_node(Limits(), security=Security(auth="tokens"))
     node.consensus.keep_history()
-    admit(make(("admin", b"")), node)
-    token = admit(make(("write", b"mine/")), node)
+    install_token(make_token(("admin", b"")), node)
+    token = install_token(make_token(("write", b"mine/")), node)
     machine, authorize = node.consensus.machine, node.service.writes.forwarded_check()
     for command in (GrantLease(60_000, 7), LeasedPut(b"theirs", b"", lease=7)):
         machine.apply(machine.applied_index + 1, 0, command)

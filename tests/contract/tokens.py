@@ -15,7 +15,7 @@ Grants = tuple[tuple[str, bytes], ...]
 
 
 @dataclass(frozen=True)
-class Made:
+class SampleToken:
     """A token and its stored record."""
 
     text: str
@@ -26,7 +26,9 @@ class Made:
         return {"Authorization": f"Bearer {self.text}"}
 
 
-def make(*grants: tuple[str, bytes], rate: int = 0, expires_ms: int = 0, name: str = "t") -> Made:
+def make_token(
+    *grants: tuple[str, bytes], rate: int = 0, expires_ms: int = 0, name: str = "t"
+) -> SampleToken:
     token_id, text = new_token()
     parts = split(text)
     assert parts is not None
@@ -42,10 +44,10 @@ def make(*grants: tuple[str, bytes], rate: int = 0, expires_ms: int = 0, name: s
         expires_ms,
         rate,
     )
-    return Made(text, record)
+    return SampleToken(text, record)
 
 
-def admit(token: Made, *nodes: Node) -> Made:
+def install_token(token: SampleToken, *nodes: Node) -> SampleToken:
     for node in nodes:
         machine = node.consensus.machine
         result = machine.apply(machine.applied_index + 1, 0, CreateToken(token.record)).result
@@ -53,7 +55,7 @@ def admit(token: Made, *nodes: Node) -> Made:
     return token
 
 
-def revoke(token: Made, *nodes: Node) -> None:
+def revoke(token: SampleToken, *nodes: Node) -> None:
     for node in nodes:
         machine = node.consensus.machine
         result = machine.apply(machine.applied_index + 1, 0, RevokeToken(token.record.id)).result

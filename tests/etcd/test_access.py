@@ -36,7 +36,7 @@ from tests.contract.test_access import (
     reads,
     writes,
 )
-from tests.contract.tokens import admit, make, revoke
+from tests.contract.tokens import install_token, make_token, revoke
 from tests.etcd.peers import Caller
 
 PUT = etcd.RequestOp(request_put=etcd.PutRequest(key=b"app/k"))
@@ -149,8 +149,8 @@ async def test_every_method_by_every_caller(name: str) -> None:
     grants = CALLERS[name]
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     node.consensus.keep_history(level=5)
-    admit(make(("admin", b"")), node)
-    token = admit(make(*grants), node)
+    install_token(make_token(("admin", b"")), node)
+    token = install_token(make_token(*grants), node)
     caller = Caller(node.api.port, token=token.text)
     stranger = Caller(node.api.port)
     wrong = []
@@ -197,7 +197,7 @@ async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.Mon
     for result in (gateway, grpc):
         monkeypatch.setattr(result, "methods", lambda: (*methods(), new))
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
-    caller = Caller(node.api.port, token=admit(make(("admin", b"")), node).text)
+    caller = Caller(node.api.port, token=install_token(make_token(("admin", b"")), node).text)
     response = await caller.call(new.path, etcd.RangeRequest(), etcd.RangeResponse)
     assert response == (Code.PERMISSION_DENIED, "etcdserver: permission denied")
     assert (await caller.call_json("/v3/kv/new", etcd.RangeRequest()))["code"] == Code.PERMISSION_DENIED
@@ -207,7 +207,7 @@ async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.Mon
 
 async def test_a_user_is_a_token() -> None:
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
-    token = admit(make(("admin", b"")), node)
+    token = install_token(make_token(("admin", b"")), node)
     caller = Caller(node.api.port)
     secret = token.text.rpartition("_")[2]
     path = "/etcdserverpb.Auth/Authenticate"
@@ -225,7 +225,10 @@ async def test_a_watch_sends_nothing_to_a_revoked_token() -> None:
     """This includes events that were already queued."""
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     node.consensus.keep_history()
-    admin, token = admit(make(("admin", b"")), node), admit(make(("read", b"")), node)
+    admin, token = (
+        install_token(make_token(("admin", b"")), node),
+        install_token(make_token(("read", b"")), node),
+    )
     caller = Caller(node.api.port, token=token.text)
     stream = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
     async with asyncio.timeout(20):
@@ -243,8 +246,8 @@ async def test_a_watch_sends_nothing_to_a_revoked_token() -> None:
 async def test_opening_a_watch_with_a_revoked_token_is_unauthenticated() -> None:
     """etcd's Go client signs in again only after this status."""
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
-    admit(make(("admin", b"")), node)
-    token = admit(make(("read", b"")), node)
+    install_token(make_token(("admin", b"")), node)
+    token = install_token(make_token(("read", b"")), node)
     revoke(token, node)
     caller = Caller(node.api.port, token=token.text)
     async with asyncio.timeout(20):

@@ -28,7 +28,7 @@ from raftkv.kv.tokens import Permission, User
 from raftkv.net.tls.credentials import Security
 from raftkv.node.restore import level_of
 from tests.contract.conftest import start_node
-from tests.contract.tokens import admit, make
+from tests.contract.tokens import install_token, make_token
 from tests.etcd.peers import Caller
 from tests.seeds import seeds
 from tests.waiting import HANG_S
@@ -126,9 +126,9 @@ async def two_clients(**options):
         await node.close()
 
 
-@pytest.mark.parametrize("fronted", [False, True])
-async def test_auth_enable_protects_both_apis(fronted):
-    async with two_clients(fronted=fronted) as (_, root, client):
+@pytest.mark.parametrize("via_worker", [False, True])
+async def test_auth_enable_protects_both_apis(via_worker):
+    async with two_clients(via_worker=via_worker) as (_, root, client):
         await root.add_users()
         assert await client.status("PUT", "/v1/kv/a") == 201
         async with client.http.get("/v1/watch?key=a", headers={"Accept": "application/x-ndjson"}) as watch:
@@ -162,7 +162,7 @@ async def test_auth_enable_protects_both_apis(fronted):
 
 async def test_auth_disable_does_not_open_a_node_that_requires_tokens():
     async with two_clients(security=Security(auth="tokens")) as (node, root, client):
-        root.use(admit(make(("admin", b"")), node).text)
+        root.use(install_token(make_token(("admin", b"")), node).text)
         await root.add_users()
         await root.do("AuthEnable")
         await root.sign_in("root")
@@ -173,9 +173,9 @@ async def test_auth_disable_does_not_open_a_node_that_requires_tokens():
         assert (await client.do("AuthStatus")).enabled
 
 
-@pytest.mark.parametrize("fronted", [False, True])
-async def test_a_password_can_be_set_by_its_bcrypt_hash(fronted):
-    async with two_clients(fronted=fronted) as (_, root, client):
+@pytest.mark.parametrize("via_worker", [False, True])
+async def test_a_password_can_be_set_by_its_bcrypt_hash(via_worker):
+    async with two_clients(via_worker=via_worker) as (_, root, client):
         await root.add_users()
         await root.do("AuthEnable")
         await root.sign_in("root")
@@ -266,7 +266,7 @@ async def test_both_apis_show_one_model():
             assert await root.status("DELETE", f"/v1/{path}") == 409
 
         # The role that etcd calls "admin" is not the built-in one.
-        client.use(admit(make(("admin", b"x")), node).text)
+        client.use(install_token(make_token(("admin", b"x")), node).text)
         assert (await client.put(b"x"), await client.put(b"b")) == (None, DENIED)
         assert [token["name"] for token in (await client.json("/v1/tokens"))["tokens"]] == ["t"]
         assert await client.status("DELETE", f"/v1/tokens/{tokens['alice']['id']}") == 403

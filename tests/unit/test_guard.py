@@ -26,7 +26,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, CreateToken, DeleteRole, Get, RevokeToken, SetRole, Transaction
 from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, Role, Token
 from raftkv.server.log_setup import values_of
-from tests.contract.tokens import Made, make
+from tests.contract.tokens import SampleToken, make_token
 from tests.unit.test_machine_model import Commands
 
 # --- Token format and hashes -----------------------------------------------------------------------------
@@ -77,7 +77,7 @@ def test_invalid_scrypt_cost_matches_no_secret(cost: tuple[int, int, int]) -> No
 
 
 def caller(*grants: tuple[str, bytes], rate: int = 0) -> Caller:
-    return Caller(make(*grants, rate=rate).record)
+    return Caller(make_token(*grants, rate=rate).record)
 
 
 Prefixes = st.sampled_from([b"", b"k", b"k0", b"k1", b"\xff"])
@@ -173,8 +173,8 @@ class Harness:
     def run(self, command: Command) -> None:
         self.machine.apply(self.machine.applied_index + 1, 0, command)
 
-    def add_token(self, *grants: tuple[str, bytes], **options: int) -> Made:
-        token = make(*grants, **options)
+    def add_token(self, *grants: tuple[str, bytes], **options: int) -> SampleToken:
+        token = make_token(*grants, **options)
         self.run(CreateToken(token.record))
         return token
 
@@ -192,7 +192,7 @@ async def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
     return harness
 
 
-def bearer(token: Made) -> str:
+def bearer(token: SampleToken) -> str:
     return token.headers["Authorization"]
 
 
@@ -243,7 +243,7 @@ async def test_role_change_applies_immediately_without_reverification(harness: H
 
 
 def test_operator_cannot_access_keys_or_grant_access() -> None:
-    caller = Caller(make(("operator", b"")).record)
+    caller = Caller(make_token(("operator", b"")).record)
     caller.check_operator()
     for check in (
         lambda: caller.check_key("read", b""),
@@ -251,7 +251,7 @@ def test_operator_cannot_access_keys_or_grant_access() -> None:
         caller.check_writes,
         caller.check_admin,
         caller.check_cluster,
-        lambda: caller.check_token(make(("operator", b"")).record),
+        lambda: caller.check_token(make_token(("operator", b"")).record),
     ):
         with pytest.raises(Forbidden):
             check()
@@ -260,9 +260,9 @@ def test_operator_cannot_access_keys_or_grant_access() -> None:
 def test_only_an_administrator_of_all_keys_assigns_roles() -> None:
     """A role can be widened later, beyond the prefix of the administrator who assigned it."""
     for role in ("operator", "deployer"):
-        record = make((role, b"")).record
-        assert Caller(make(("admin", b"")).record).administers(record)
-        assert not Caller(make(("admin", b"a/")).record).administers(record)
+        record = make_token((role, b"")).record
+        assert Caller(make_token(("admin", b"")).record).administers(record)
+        assert not Caller(make_token(("admin", b"a/")).record).administers(record)
 
 
 async def test_cached_state_is_dropped_with_the_token(harness: Harness) -> None:
@@ -277,10 +277,10 @@ async def test_cached_state_is_dropped_with_the_token(harness: Harness) -> None:
         await harness.guard.identify(bearer(token), timeout_s=60)
 
 
-def create_as(creator: Made, *grants: tuple[str, bytes], **options: int) -> Made:
+def create_as(creator: SampleToken, *grants: tuple[str, bytes], **options: int) -> SampleToken:
     """Creates a token as a limited administrator does."""
-    token = make(*grants, **options)
-    return Made(token.text, replace(token.record, created_by=creator.record.id + ENDS_WITH_MAKER))
+    token = make_token(*grants, **options)
+    return SampleToken(token.text, replace(token.record, created_by=creator.record.id + ENDS_WITH_MAKER))
 
 
 async def test_token_ends_with_its_creator_and_shares_its_rate(harness: Harness) -> None:
@@ -365,7 +365,7 @@ async def test_replacing_the_state_machine_invalidates_cached_tokens(harness: Ha
 
 
 async def test_unknown_token_is_looked_up_once_and_never_hashed(harness: Harness) -> None:
-    token = make(("read", b""))
+    token = make_token(("read", b""))
     for _ in range(5):
         with pytest.raises(Unauthenticated):
             await harness.guard.identify(bearer(token), timeout_s=60)
@@ -373,7 +373,7 @@ async def test_unknown_token_is_looked_up_once_and_never_hashed(harness: Harness
 
 
 async def test_lagging_node_catches_up_to_find_a_new_token(harness: Harness) -> None:
-    token = make(("read", b""))
+    token = make_token(("read", b""))
     harness.on_refresh = lambda: harness.run(CreateToken(token.record))
     assert (await harness.guard.identify(bearer(token), timeout_s=60)).id == token.record.id
 
@@ -385,7 +385,7 @@ async def test_node_that_cannot_catch_up_rejects_no_token_permanently(harness: H
         raise NoLeader("none")
 
     harness.on_refresh = fail
-    known, new = harness.add_token(("read", b"")), make(("read", b""))
+    known, new = harness.add_token(("read", b"")), make_token(("read", b""))
     assert await harness.guard.identify(bearer(known), timeout_s=60)
     with pytest.raises(NoLeader):
         await harness.guard.identify(bearer(new), timeout_s=60)
@@ -394,7 +394,7 @@ async def test_node_that_cannot_catch_up_rejects_no_token_permanently(harness: H
 
 
 async def test_rejected_token_is_accepted_once_it_is_created(harness: Harness) -> None:
-    token = make(("read", b""))
+    token = make_token(("read", b""))
     with pytest.raises(Unauthenticated):
         await harness.guard.identify(bearer(token), timeout_s=60)
     harness.run(CreateToken(token.record))
@@ -629,7 +629,7 @@ def test_other_lines_are_unchanged() -> None:
 
 
 async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_early(monkeypatch) -> None:
-    loop, hasher, record = asyncio.get_running_loop(), Hasher(), make().record
+    loop, hasher, record = asyncio.get_running_loop(), Hasher(), make_token().record
     monkeypatch.setattr("raftkv.access.hasher.PENALTY_FACTOR", 1e12)
     timers = []
 

@@ -20,7 +20,7 @@ from raftkv.errors import BadRequest, SnapshotMissing
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import CreateToken, RevokeToken, users
 from raftkv.kv.tokens import User
-from tests.contract.tokens import make
+from tests.contract.tokens import make_token
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
 
 
@@ -97,7 +97,7 @@ def test_every_revision_can_be_restored_even_within_an_entry(source: Source, sna
 @pytest.mark.parametrize("snapshot_at", [None, 14, 25])
 def test_a_historical_state_has_the_newest_tokens(source: Source, snapshot_at: int | None) -> None:
     """Revoked tokens stay revoked, and the newest administrator has access."""
-    old, new, kept = (make(("admin", b"")).record for _ in range(3))
+    old, new, kept = (make_token(("admin", b"")).record for _ in range(3))
     for index, command in {
         6: CreateToken(old),
         7: CreateToken(kept),
@@ -307,7 +307,7 @@ def test_lost_catalogue_is_rebuilt_with_the_newest_range(source, monkeypatch, se
 def test_revoked_token_never_returns_without_a_warning(source, monkeypatch, seal_bytes, log_begins):
     """This holds whichever one or two objects are lost, and wherever the log begins."""
     monkeypatch.setattr(stored_log, "SEAL_BYTES", seal_bytes)
-    token = make(("read", b"")).record
+    token = make_token(("read", b"")).record
     for index, command in {6: CreateToken(token), 20: RevokeToken(token.id)}.items():
         source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), [encode(command)]))
     snapshot = source.publish(8).id
