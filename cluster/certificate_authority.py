@@ -7,7 +7,6 @@ client authentication. Keys are ECDSA on P-256.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -19,6 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from cluster.private_files import replace_private, write_private
 from raftkv.net.tls.contexts import read_pem
 from raftkv.net.tls.credentials import PEER_SUFFIX
 
@@ -44,7 +44,7 @@ class Pair:
 
 
 class Authority:
-    """Signs certificates. `made` creates an authority, `read` loads one from its files."""
+    """Signs certificates. `generate` creates an authority, and `read` loads one from its files."""
 
     def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
         self._certificate = certificate
@@ -55,7 +55,7 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _named(name)
         builder = (
-            _dated(_builder(subject, subject, key.public_key()), datetime.now(UTC), days)
+            _builder(subject, subject, key.public_key(), days)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_usage(key_cert_sign=True, crl_sign=True), critical=True)
         )
@@ -88,9 +88,7 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         alternatives = [_alternative(host) for host in hosts]
         builder = (
-            _dated(
-                _builder(_named(name), self._certificate.subject, key.public_key()), datetime.now(UTC), days
-            )
+            _builder(_named(name), self._certificate.subject, key.public_key(), days)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(digital_signature=True), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -101,20 +99,6 @@ class Authority:
         if alternatives:
             builder = builder.add_extension(x509.SubjectAlternativeName(alternatives), critical=False)
         return Pair(_pem(builder.sign(self._key, hashes.SHA256())), _key_pem(key))
-
-
-def write_private(path: Path, content: bytes) -> None:
-    """Creates a file that is readable only by its owner from the start. Raises FileExistsError."""
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(content)
-
-
-def replace_private(path: Path, content: bytes) -> None:
-    """Like `write_private`, but atomically replaces an existing file."""
-    temporary = path.with_name(f"{path.name}.new")
-    temporary.unlink(missing_ok=True)
-    write_private(temporary, content)
-    os.replace(temporary, path)
 
 
 def make_all(
@@ -152,8 +136,8 @@ def renew(directory: Path) -> list[str]:
     authority = Authority.read(directory / "ca.pem", directory / "ca.key")
     renewed = []
     for path in sorted(directory.glob("*.pem")):
-        ends = x509.load_pem_x509_certificate(read_pem(path)).not_valid_after_utc
-        if path.stem == "ca" or ends > datetime.now(UTC) + RENEW_BEFORE:
+        expires = x509.load_pem_x509_certificate(read_pem(path)).not_valid_after_utc
+        if path.stem == "ca" or expires > datetime.now(UTC) + RENEW_BEFORE:
             continue
         pair = authority.client() if path.stem == "client" else authority.node(path.stem)
         # Write the certificate last, so that an interrupted renewal is repeated next time.
@@ -164,21 +148,20 @@ def renew(directory: Path) -> list[str]:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float
 ) -> x509.CertificateBuilder:
+    now = datetime.now(UTC)
+    expires = now + timedelta(days=days)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
+        .not_valid_before(min(now, expires) - SKEW)
+        .not_valid_after(expires)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
-
-
-def _dated(builder: x509.CertificateBuilder, now: datetime, days: float) -> x509.CertificateBuilder:
-    ends = now + timedelta(days=days)
-    return builder.not_valid_before(min(now, ends) - SKEW).not_valid_after(ends)
 
 
 def _usage(

@@ -22,10 +22,10 @@ _COMMANDS = {
     "serve": "cluster.commands.serve:serve",
     "status": "cluster.commands.status:status",
     "kv": "cluster.commands.kv:kv",
-    "watch": "cluster.commands.coordination:watch",
-    "lock": "cluster.commands.coordination:lock",
-    "elect": "cluster.commands.coordination:elect",
-    "lease": "cluster.commands.coordination:lease",
+    "watch": "cluster.commands.watch:watch",
+    "lock": "cluster.commands.lock:lock",
+    "elect": "cluster.commands.lock:elect",
+    "lease": "cluster.commands.lease:lease",
     "queue": "cluster.commands.queue:queue",
     "restore": "cluster.commands.restore:restore",
     "top": "cluster.commands.top:top",
@@ -61,13 +61,13 @@ class _Commands(Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
-            keys = _imported("kv")
+            keys = _import_command("kv")
             assert isinstance(keys, Group)
             return keys.get_command(ctx, cmd_name)
-        return _imported(cmd_name)
+        return _import_command(cmd_name)
 
 
-def _imported(name: str) -> click.Command:
+def _import_command(name: str) -> click.Command:
     module, _, attribute = _COMMANDS[name].partition(":")
     command = getattr(importlib.import_module(module), attribute)
     assert isinstance(command, click.Command)
@@ -88,7 +88,7 @@ Examples:
 def cli() -> None:
     """A Raft-replicated key-value store: durable, linearizable, spoken to with curl.
 
-    `raftkv get hello` is short for `raftkv kv get hello`. Options can stand before the command or after it.
+    `raftkv get hello` is short for `raftkv kv get hello`. Options may come before or after the command.
     """
     # A node logs these warnings itself, and a probe must start fast.
     command = click.get_current_context().invoked_subcommand

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from cluster.certificate_authority import LOCAL_HOSTS, Authority, Pair, write_private
+from cluster.certificate_authority import LOCAL_HOSTS, Authority, Pair
+from cluster.private_files import write_private
 from raftkv.net.tls.credentials import PEER_SUFFIX, ApiFiles, Credentials, PeerFiles
 
 

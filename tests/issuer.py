@@ -16,7 +16,8 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 
-from cluster.certificate_authority import Authority, write_private
+from cluster.certificate_authority import Authority
+from cluster.private_files import write_private
 
 AUDIENCE = "raftkv"
 SUBJECT = "system:serviceaccount:shop:api"

@@ -41,7 +41,7 @@ CLIENT_SECONDS_MAX = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    what: str
+    name: str
     expected: object
     found: object
 
@@ -62,7 +62,7 @@ def drill(
     """With `keys`, the scratch directories are encrypted too. Raises RaftkvError or NodeFailed."""
     started_at = time.monotonic()
     disk_keys = DiskKeys(tuple(keys), encrypts=bool(keys))
-    # Clear the settings of any node that this command runs beside: TLS, tokens and the backup store.
+    # Clear the settings of any node on this machine: TLS, tokens and the backup store.
     environment = dict.fromkeys(("RAFTKV_CONFIG", *(setting.environment for setting in SETTINGS)), "")
     environment["RAFTKV_BACKUP_KEY"] = " ".join(key.hex() for key in keys)
     base_port, values = find_base_port(nodes), Destination(own_store(directory).as_uri())
@@ -81,13 +81,13 @@ def drill(
         cluster.start_all()
         cluster.wait_ready(timeout_s=READY_SECONDS_MAX)
         ready_at = time.monotonic()
-        seen = {name: _observe(cluster, name, recovered.machine) for name in cluster.names}
+        observations = {name: _observe(cluster, name, recovered.machine) for name in cluster.names}
         compared_at = time.monotonic()
         cluster.stop_all()
-    checks = [*_checks_of_files(recovered, restored)]
-    expected = _led_on(recovered.machine, directories.values(), disk_keys)
-    for name, observation in seen.items():
-        checks += _checks_of_node(name, observation, expected)
+    checks = [*_check_files(recovered, restored)]
+    expected = _replay_new_entries(recovered.machine, directories.values(), disk_keys)
+    for name, observation in observations.items():
+        checks += _check_node(name, observation, expected)
     report(
         f"restored in {restored_at - started_at:.1f} s, ready after {ready_at - restored_at:.1f} s more, "
         f"compared in {compared_at - ready_at:.1f} s"
@@ -95,7 +95,7 @@ def drill(
     return checks
 
 
-def _checks_of_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
+def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
     """Compares the new files with the source's manifest. After a replay there is none to compare with."""
     manifest, written = recovered.snapshot, restored.manifest
     if manifest is None or recovered.entries:
@@ -129,7 +129,9 @@ def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation
     return _Observation(status["applied_index"], status["keys"], status["agreement"]["hash"], differs)
 
 
-def _led_on(machine: Machine, directories: Iterable[Path], keys: DiskKeys) -> Mapping[int, tuple[int, str]]:
+def _replay_new_entries(
+    machine: Machine, directories: Iterable[Path], keys: DiskKeys
+) -> Mapping[int, tuple[int, str]]:
     """Applies the entries that the nodes appended. Returns the key count and state hash after each one."""
     states = {machine.applied_index: (machine.keys, machine.state_hash.hex())}
     for directory in directories:
@@ -142,13 +144,13 @@ def _led_on(machine: Machine, directories: Iterable[Path], keys: DiskKeys) -> Ma
     return states
 
 
-def _checks_of_node(
-    name: str, seen: _Observation, expected: Mapping[int, tuple[int, str]]
+def _check_node(
+    name: str, observed: _Observation, expected: Mapping[int, tuple[int, str]]
 ) -> Iterator[Check]:
-    keys, state_hash = expected[seen.index]
-    yield Check(f"{name}: keys", keys, seen.keys)
-    yield Check(f"{name}: state hash", state_hash, seen.state_hash)
-    yield Check(f"{name}: every key, value and revision", "equal", seen.differs or "equal")
+    keys, state_hash = expected[observed.index]
+    yield Check(f"{name}: keys", keys, observed.keys)
+    yield Check(f"{name}: state hash", state_hash, observed.state_hash)
+    yield Check(f"{name}: every key, value and revision", "equal", observed.differs or "equal")
 
 
 def _first_difference(machine: Machine, client: SyncClient) -> str:

@@ -49,13 +49,13 @@ Examples:
   raftkv backup revert --prefix app/ --to-revision 57 --from rados://raftkv/prod
   raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod
 
-Exit codes: 0 done, 2 refused or wrong usage, 3 nothing there, 4 some keys were skipped, 5 the store or the
+Exit codes: 0 done, 2 refused or wrong usage, 3 not found, 4 some keys were skipped, 5 the store or the
 nodes can't be reached, 6 outcome unknown, 1 damaged, or anything else.""",
 )
 def backup() -> None:
-    """Show what a backup store has, choose what it keeps, and bring keys back.
+    """Inspect a backup store, manage what it keeps, and restore single keys.
 
-    `list` is another name for `status`. `raftkv restore` makes a new cluster from a backup.
+    `list` is another name for `status`. `raftkv restore` creates a new cluster from a backup.
     """
 
 
@@ -69,15 +69,15 @@ Examples:
 @connection_options
 @output_option
 def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
-    """Show for each cluster in the store: the moments that can be restored, damage, and size.
+    """Show the restorable time ranges, damage and size of each cluster in the store.
 
-    Without --from, the running cluster is asked for its store.
+    Without --from, it uses the running cluster's store.
     """
     with opened(url or _store_of_cluster(endpoints, timeout_s)) as store:
         clusters = store.clusters()
         if not clusters:
             raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
-        documents = [described(store, cluster) for cluster in clusters]
+        documents = [_describe(store, cluster) for cluster in clusters]
     for document in documents:
         if output == "json":
             print_json(document)
@@ -97,7 +97,7 @@ def _store_of_cluster(endpoints: tuple[str, ...], timeout_s: float) -> str:
     return url
 
 
-def described(store: BackupStore, cluster: str) -> dict[str, Any]:
+def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
     history = History(store, cluster)
     blocks = list(history.blocks())
     snapshots = history.catalogue.snapshots
@@ -148,7 +148,7 @@ def _print_summary(document: dict[str, Any]) -> None:
 @store_option
 @cluster_option
 def pin(name: str, reason: str, url: str, cluster: str) -> None:
-    """Keep a snapshot, whatever its age."""
+    """Keep a snapshot regardless of its age."""
     if not reason:
         raise click.UsageError("--reason is empty; `raftkv backup unpin` stops keeping a snapshot")
     with published(url, cluster) as snapshots:
@@ -160,7 +160,7 @@ def pin(name: str, reason: str, url: str, cluster: str) -> None:
 @store_option
 @cluster_option
 def unpin(name: str, url: str, cluster: str) -> None:
-    """Stop keeping a snapshot: it is deleted with the others of its age."""
+    """Unpin a snapshot, so that it expires like any other."""
     with published(url, cluster) as snapshots:
         snapshots.pin(name, "")
 
@@ -174,7 +174,7 @@ def unpin(name: str, url: str, cluster: str) -> None:
     help="The old store's identity, as the cluster's alarm shows it.",
 )
 def create(url: str, store_id: str) -> None:
-    """Create an empty store in place of one that is lost for good. The cluster then sends its state there.
+    """Create an empty store to replace one that is permanently lost. The cluster then uploads its state.
 
     A new cluster doesn't need this: its leader creates the store.
     """
@@ -194,7 +194,7 @@ Example: raftkv backup new-key > backup-keys
 Run `umask 077` first, so that others can't read the file.""",
 )
 def new_key() -> None:
-    """Print a new key for --backup-key-file. Asks no node."""
+    """Print a new key for --backup-key-file. It contacts no node."""
     if sys.stdout.isatty():
         click.echo("raftkv: without this key, the backups are lost: keep it in two safe places", err=True)
     click.echo(secrets.token_hex(32))
@@ -205,7 +205,7 @@ def new_key() -> None:
 )
 @store_option
 def rekey(url: str) -> None:
-    """Encrypt everything in the store with the first backup key, so that the older ones can go.
+    """Encrypt everything in the store with the first backup key, so that older keys can be retired.
 
     Restart all nodes with the new first key before that. A mirror is a store of its own, so run this for it
     too.
@@ -250,7 +250,7 @@ def rekey(url: str) -> None:
 def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
     """Delete all backups of a cluster that no longer exists.
 
-    ID is the cluster's, or its beginning, as `raftkv backup status` shows it.
+    ID is the cluster's id, or a prefix of it, as `raftkv backup status` shows it.
     """
     if len(name) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
         raise click.UsageError(f"ID {name!r} is too short; give at least {ID_DIGITS_MIN} digits")

@@ -14,7 +14,7 @@ from raftkv.net.addresses import parse_name
 
 @click.group(epilog="Example: raftkv certs dev --out certs --member n1 --member n2 --member n3")
 def certs() -> None:
-    """Make certificates for development. For production, use `raftkv init` or your own CA."""
+    """Generate certificates for development. For production, use `raftkv init` or your own CA."""
 
 
 def _members(
@@ -49,7 +49,7 @@ Examples:
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
     required=True,
-    help="Directory for the files. A CA that is already there is used.",
+    help="Directory for the files. An existing CA there is reused.",
 )
 @click.option(
     "--member",
@@ -69,10 +69,10 @@ Examples:
     help="Days until the certificates expire, or a duration such as 12h.",
 )
 def dev(directory: Path, members: tuple[tuple[str, tuple[str, ...]], ...], days: float) -> None:
-    """Make a CA, a certificate for each node, and one for a client.
+    """Generate a CA, a certificate for each node, and one for a client.
 
-    Everybody needs ca.pem. Keep ca.key to yourself: it signs. NAME.pem and NAME.key are for both ports of a
-    node. No file is overwritten.
+    All nodes and clients need ca.pem. Keep ca.key private. NAME.pem and NAME.key serve both ports of a node.
+    No file is overwritten.
     """
     try:
         written = make_all(directory, members, days=days)

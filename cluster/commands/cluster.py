@@ -19,7 +19,7 @@ Examples:
   raftkv cluster recover --help""",
 )
 def cluster() -> None:
-    """Check the cluster as a whole, or rebuild it when a majority is lost for good."""
+    """Check the cluster's health, or rebuild it after a majority is permanently lost."""
 
 
 cluster.add_command(health)

@@ -138,10 +138,10 @@ def security_options(command: _Command) -> _Command:
     """Adds `--context`, `--ca-file`, `--cert-file`, `--key-file` and `--token-file`. They are read with
     `client_settings`, not passed to the command."""
     files = (
-        ("--ca-file", _keep, "Trust certificates of this CA. [default: the system's CAs]"),
-        ("--cert-file", _keep, "Your client certificate, if the nodes require one."),
-        ("--key-file", _keep, "Its private key. [default: in --cert-file]"),
-        ("--token-file", _keep_token, "File with your token. RAFTKV_TOKEN can hold the token itself."),
+        ("--ca-file", _store_tls_file, "Trust certificates of this CA. [default: the system's CAs]"),
+        ("--cert-file", _store_tls_file, "Your client certificate, if the nodes require one."),
+        ("--key-file", _store_tls_file, "Its private key. [default: in --cert-file]"),
+        ("--token-file", _store_token_file, "File with your token. RAFTKV_TOKEN can hold the token itself."),
     )
     for flag, callback, help in reversed(files):
         command = click.option(
@@ -161,7 +161,7 @@ def security_options(command: _Command) -> _Command:
         cls=_Context,
         envvar="RAFTKV_CONTEXT",
         show_envvar=True,
-        callback=_choose,
+        callback=_apply_context,
         expose_value=False,
         is_eager=True,
         metavar="NAME",
@@ -169,20 +169,17 @@ def security_options(command: _Command) -> _Command:
     )(command)
 
 
-def output_option(command: _Command) -> _Command:
-    return click.option(
-        "-o",
-        "--output",
-        type=click.Choice(["table", "json"]),
-        default="table",
-        show_default=True,
-        help="Output format. Piped tables have tabs between columns.",
-    )(command)
+output_option = click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["table", "json"]),
+    default="table",
+    show_default=True,
+    help="Output format. Piped tables have tabs between columns.",
+)
 
 
-def yes_option(command: _Command) -> _Command:
-    """Adds `--yes` to a command that calls `confirm`."""
-    return click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")(command)
+yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
 
 
 def confirm(question: str, *, yes: bool) -> None:
@@ -191,7 +188,7 @@ def confirm(question: str, *, yes: bool) -> None:
         click.confirm(question, abort=True, err=True)
 
 
-def _choose(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
+def _apply_context(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
     """Treats `--endpoints` like RAFTKV_ENDPOINTS, so that the current context's token isn't sent there."""
     overrides = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": ctx.meta[_ENDPOINTS]}
     try:
@@ -211,12 +208,12 @@ def _endpoints(ctx: click.Context, option: click.Parameter, value: str | None) -
         raise click.BadParameter(str(error)) from None
 
 
-def _keep(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
+def _store_tls_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
     if value is not None:
         ctx.meta.setdefault(_FILES, {})[option.name] = value
 
 
-def _keep_token(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
+def _store_token_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
     ctx.meta[_TOKEN] = value
 
 
@@ -314,7 +311,7 @@ def fail(error: ClientError) -> NoReturn:
 
 def advise(reason: str) -> None:
     """Prints advice on stderr if the failure has a known cause."""
-    advice = next((advice for sign, advice in _ADVICE if sign in reason), None)
+    advice = next((advice for symptom, advice in _ADVICE if symptom in reason), None)
     if advice is not None:
         click.echo(f"raftkv: {advice}", err=True)
 

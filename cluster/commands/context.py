@@ -30,7 +30,7 @@ def context() -> None:
 
     The cluster in use applies to every command, and to `Client()` in Python. `--endpoints` or
     RAFTKV_ENDPOINTS names another one, which gets none of its files. `--context` or RAFTKV_CONTEXT chooses a
-    stored one, and wins over all other variables.
+    stored one, and overrides all other variables.
     """
 
 
@@ -55,7 +55,7 @@ Examples:
 @_file("--key-file", "Its private key. [default: in --cert-file]")
 @_file("--token-file", "File with your token.")
 def add(name: str, endpoints: str, **files: str | None) -> None:
-    """Store a cluster as NAME, in place of one that has the name already. The first one is in use at once."""
+    """Store a cluster as NAME, replacing any of that name. The first one stored becomes the current one."""
     overrides = {f"RAFTKV_{option.upper()}": path for option, path in files.items() if path is not None}
     secure = overrides.keys() - {"RAFTKV_TOKEN_FILE"}
     try:
@@ -93,7 +93,7 @@ def list_(output: str) -> None:
 @context.command(epilog="Example: raftkv context remove test")
 @click.argument("name")
 def remove(name: str) -> None:
-    """Forget a cluster. The cluster itself and your files stay as they are."""
+    """Remove a context. The cluster and your files are not affected."""
     known = _stored_with(name)
     others = {context_name: stored for context_name, stored in known.by_name.items() if context_name != name}
     _store(Contexts("" if known.current == name else known.current, others))

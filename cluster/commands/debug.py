@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
 import tomllib
@@ -14,6 +13,7 @@ import click
 from cluster.commands.connection import EXIT_UNAVAILABLE, client_settings, connection_options
 from cluster.commands.group import Group
 from cluster.diagnosis import bundle as contents
+from cluster.private_files import write_private
 from raftkv.client import Client
 from raftkv.system.text_files import NotText
 
@@ -25,7 +25,7 @@ Example:
   raftkv debug bundle --log /var/log/raftkv.log""",
 )
 def debug() -> None:
-    """Collect diagnostics for somebody else to look at."""
+    """Collect diagnostics for a bug report."""
 
 
 @debug.command(
@@ -41,7 +41,7 @@ before you send it. Exit code 5 if no node responded; the bundle is still create
 @click.option(
     "-f",
     "--file",
-    "place",
+    "destination",
     metavar="FILE",
     help="Write here, or - for stdout. [default: raftkv-bundle-TIME.tar.gz]",
 )
@@ -63,7 +63,7 @@ before you send it. Exit code 5 if no node responded; the bundle is still create
 )
 @connection_options
 def bundle(
-    place: str | None,
+    destination: str | None,
     logs: tuple[Path, ...],
     configs: tuple[Path, ...],
     endpoints: tuple[str, ...],
@@ -77,11 +77,14 @@ def bundle(
     except (OSError, NotText, tomllib.TOMLDecodeError) as error:
         raise click.ClickException(str(error)) from None
     data = contents.packed(files, root, now)
-    if place == "-":
+    if destination == "-":
         sys.stdout.buffer.write(data)
     else:
-        path = Path(place or f"{root}.tar.gz")
-        _write(path, data)
+        path = Path(destination or f"{root}.tar.gz")
+        try:
+            write_private(path, data)
+        except OSError as error:
+            raise click.ClickException(f"{path}: {error.strerror}") from None
         click.echo(f"{path}: {len(files)} files, {len(data)} bytes")
     if not any(name.endswith("/status.json") for name in files):
         click.echo("raftkv: no node responded; the bundle says why", err=True)
@@ -93,13 +96,3 @@ async def _gather(
 ) -> dict[str, bytes]:
     async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
         return await contents.gather(client, logs, configs)
-
-
-def _write(path: Path, data: bytes) -> None:
-    """Creates a file that only its owner can read. Never overwrites one."""
-    try:
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    except OSError as error:
-        raise click.ClickException(f"{path}: {error.strerror}") from None
-    with os.fdopen(handle, "wb") as file:
-        file.write(data)

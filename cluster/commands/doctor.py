@@ -22,7 +22,7 @@ from raftkv.backup.bucket_url import open_bucket
 from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
 
 NODE_SECONDS = 5.0  # the timeout for each node
-WATCHED_SECONDS = 2.0  # the sampling interval for current latencies
+SAMPLE_SECONDS = 2.0  # the sampling interval for current latencies
 
 
 @click.command(
@@ -41,7 +41,7 @@ Exit code 1 if a check failed."""
     envvar="RAFTKV_SNAPSHOTS",
     show_envvar=True,
     metavar="URL",
-    help="Try this backup store: file:///PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. "
+    help="Test this backup store: file:///PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. "
     "RAFTKV_CEPH_CONF, _KEYRING and _USER apply.",
 )
 @backup_key_option
@@ -58,9 +58,9 @@ Exit code 1 if a check failed."""
 def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None, output: str) -> None:
     """Check a backup store, this machine, or the nodes of a cluster. Leaves nothing behind.
 
-    Without options it checks the nodes of `raftkv up`.
+    Without options, it checks the nodes of `raftkv up`.
 
-    Of nodes it checks the quorum, links, clocks, round trips, versions, alarms, fsync, CPU, disk, memory,
+    The node checks cover the quorum, links, clocks, round trips, versions, alarms, fsync, CPU, disk, memory,
     open files and certificates.
     """
     if store is None and data_dir is None and endpoints is None:
@@ -77,7 +77,7 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
 
 def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None) -> Iterator[Check]:
     if store is not None:
-        yield from store_checks(store)
+        yield from check_store(lambda: open_bucket(store, os.environ, backup_keys()))
     if data_dir is not None:
         yield from machine_checks(data_dir)
     if endpoints is not None:
@@ -85,14 +85,10 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
         yield from node_checks(nodes, limits)
 
 
-def store_checks(url: str) -> Iterator[Check]:
-    yield from check_store(lambda: open_bucket(url, os.environ, backup_keys()))
-
-
 async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
     async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
-        await asyncio.sleep(WATCHED_SECONDS)
+        await asyncio.sleep(SAMPLE_SECONDS)
         nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         readings = {node.url: node.readings for node in earlier}
         for node in nodes:

@@ -17,9 +17,9 @@ class Duration(click.FloatRange):
     name = "duration"
 
     def __init__(
-        self, least: float, most: float | None = None, *, min_open: bool = False, unit: Unit = "s"
+        self, minimum: float, maximum: float | None = None, *, min_open: bool = False, unit: Unit = "s"
     ) -> None:
-        super().__init__(least, most, min_open=min_open)
+        super().__init__(minimum, maximum, min_open=min_open)
         self._unit = unit
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:

@@ -27,10 +27,10 @@ Examples:
 @click.argument("key")
 @with_client
 def edit(key: str, client: SyncClient) -> None:
-    """Open the value of KEY in your editor, and save it only if nobody changed the key meanwhile.
+    """Open the value of KEY in your editor, and save it only if the key has not changed meanwhile.
 
-    VISUAL or EDITOR names the editor. What was JSON must be JSON again. If your text can't be saved, it stays
-    in a file.
+    VISUAL or EDITOR names the editor. A value that was JSON must remain valid JSON. If your text can't be
+    saved, it is kept in a file.
     """
     (response,) = client.txn([], [{"get": {"key": key}}]).responses  # `get` would not return the lease
     stored = response or {"value": b"", "mod_revision": 0, "content_type": None}

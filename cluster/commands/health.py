@@ -66,9 +66,9 @@ reached. Wrong usage is 2 as well, with an error on stderr."""
 @output_option
 @connection_options
 def health(as_json: bool, quiet: bool, output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
-    """Say whether the cluster is well. One node's address is enough.
+    """Report whether the cluster is healthy. One node's address is enough.
 
-    Every node is asked for a linearizable read, which needs a majority.
+    It tries a linearizable read on every node, which needs a majority.
     """
     nodes = survey_cluster(endpoints, timeout_s, ready=True)
     result = assess_health(nodes)

@@ -64,12 +64,12 @@ async def _copy(
             async for item in client.list(prefix, limit=1, keys_only=True):
                 _confirm_replace(item.key, yes=yes)
             start = os.fsencode(prefix)
-            moving = Copy(etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True))
+            mirror = Copy(etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True))
             if not once:
                 loop = asyncio.get_running_loop()
                 for number in (signal.SIGINT, signal.SIGTERM):
-                    loop.add_signal_handler(number, moving.stop)
-            return await moving.run(once=once)
+                    loop.add_signal_handler(number, mirror.stop)
+            return await mirror.run(once=once)
     finally:
         await etcd.close()
 

@@ -37,9 +37,9 @@ def journal() -> None:
 @backup_key_option
 @output_option
 def inspect_command(directory: Path, output: str) -> None:
-    """Print segments, frames and records, and what a start would do with them.
+    """Print segments, frames and records, and what a node would do with them at startup.
 
-    Prints what can be read of a damaged journal too, and exits 0. `verify` judges.
+    It also prints what is readable in a damaged journal, and exits with 0. Use `verify` to check one.
     """
     inspection = _inspect(directory)
     if output == "json":
@@ -49,14 +49,14 @@ def inspect_command(directory: Path, output: str) -> None:
         click.echo(line)
 
 
-@journal.command("verify", epilog="Example: raftkv journal verify raftkv-data/n1/journal && echo sound")
+@journal.command("verify", epilog="Example: raftkv journal verify raftkv-data/n1/journal && echo ok")
 @_DIRECTORY
 @backup_key_option
 @output_option
 def verify_command(directory: Path, output: str) -> None:
     """Check a journal. Exit code 0 if a node can start from it, 1 if it is damaged or missing.
 
-    A last frame that a crash interrupted is not damage: a start drops it.
+    A last frame that a crash interrupted is not damage: the node discards it at startup.
     """
     inspection = _inspect(directory)
     if output == "json":

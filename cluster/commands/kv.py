@@ -131,7 +131,7 @@ def get(
     output: str,
     client: SyncClient,
 ) -> None:
-    """Print the value of KEY, byte for byte. A terminal gets control characters in words, such as \\u001b."""
+    """Print the value of KEY, byte for byte. On a terminal, control characters are escaped, as in \\u001b."""
     if (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or a --prefix")
     if path is not None and (key is None or output == "json"):
@@ -193,7 +193,7 @@ def put(
     output: str,
     client: SyncClient,
 ) -> None:
-    """Set KEY to VALUE: a text, @FILE for the bytes of a file, or stdin. @@ begins a text with an @.
+    """Set KEY to VALUE: text, @FILE for the bytes of a file, or stdin. Write a leading @ as @@.
 
     A file or pipe above 1 MiB is streamed, and needs nodes with --values-in-store.
     """
@@ -236,7 +236,7 @@ def touch(
     output: str,
     client: SyncClient,
 ) -> None:
-    """Give KEY another time to live and keep its value. Without a time, KEY stays for good."""
+    """Set a new TTL on KEY, and keep its value. Without --ttl or --lease, KEY no longer expires."""
     print_done(output, revision=client.touch(key, ttl_s=ttl_s, lease=lease, lock=lock).revision)
 
 
@@ -311,7 +311,7 @@ def list_(
     output: str,
     client: SyncClient,
 ) -> None:
-    """List keys in order. With -o json, one item a line."""
+    """List keys in order. With -o json, one item per line."""
     items = client.list(
         prefix_option if prefix_option is not None else prefix,
         start=start,
@@ -416,7 +416,7 @@ Example:
 @click.argument("document", type=click.File("rb"))
 @_LOCK
 @with_client
-def txn(document: Any, lock: HeldLock | None, client: SyncClient) -> None:
+def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
     """Run the transaction in the JSON file DOCUMENT (- for stdin), and print its result as JSON.
 
     Exit code 4 if a comparison failed and there is no `failure` branch.

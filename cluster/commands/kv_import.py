@@ -37,8 +37,8 @@ from cluster.formats.records import Damaged, FormatError, Record, is_claim
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
 from raftkv.config.limits import LIMIT_BY_NAME
 
-INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].most  # A longer file that is rejected ends the import.
-MESSAGES_MAX = 20  # This many warnings are shown, and this many rejected records.
+INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].most  # a longer file that is rejected ends the import
+MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 
 
 @click.command(
@@ -78,7 +78,7 @@ def import_(
     written as it arrives. Each key is written exactly once, even while nodes fail. Leases are not imported.
 
     --from-etcd copies keys and leases, then writes each change as it comes. Ctrl+C compares both stores a
-    last time. ETCDCTL_USER, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY mean what they mean to etcdctl.
+    last time. ETCDCTL_USER, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY work as for etcdctl.
     """
     as_json = output == "json"
     if file is None and from_etcd is not None:
@@ -215,14 +215,11 @@ class _Import:
     def _print_message(self, kind: str, message: str) -> None:
         self.counts[kind] += 1
         if self.counts[kind] <= MESSAGES_MAX:
-            self._progress.tell(escaped(message))
+            self._progress.report(escaped(message))
 
     def report(self, *, as_json: bool, failed: bool) -> None:
-        written, refused, seconds = (
-            self.counts["written"],
-            self.counts["refused"],
-            time.monotonic() - self._started_at,
-        )
+        written, refused = self.counts["written"], self.counts["refused"]
+        seconds = time.monotonic() - self._started_at
         if self._plan is not None:
             if not failed:
                 self._plan.show(as_json=as_json)

@@ -60,7 +60,7 @@ Exit code 5 if there is no quorum, or no node can be reached.""",
 @output_option
 @connection_options
 def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
-    """Show every member as the leader sees it: role, addresses, how far behind, reachable or not."""
+    """Show each member's role, addresses, lag and reachability, as the leader sees them."""
     nodes = survey_cluster(endpoints, min(timeout_s, NODE_SECONDS))
     health, best = assess_health(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
@@ -120,7 +120,7 @@ def add(
     output: str,
     client: SyncClient,
 ) -> None:
-    """Add a member. It begins as a learner, which gets the log and has no vote."""
+    """Add a member. It begins as a learner, which receives the log but does not vote."""
     _print_change(
         client.add_member(name, peer=peer, client_url=client_url, auto_promote=auto_promote, dry_run=dry_run),
         output,
@@ -158,7 +158,7 @@ Its node stops by itself. To rejoin, add it and start it again. It can use its o
 @output_option
 @with_client
 def remove(name: str, dry_run: bool, yes: bool, output: str, client: SyncClient) -> None:
-    """Remove a member for good. Asks first on a terminal. A leader hands over first."""
+    """Remove a member permanently. Asks first on a terminal. A leader transfers its leadership first."""
     if not dry_run:
         _confirm_removal(name, yes)
     _print_change(client.remove_member(name, dry_run=dry_run), output)
@@ -168,7 +168,7 @@ def _confirm_removal(name: str, yes: bool) -> None:
     confirm(f"Remove {name} from the cluster? Its node stops.", yes=yes)
 
 
-def _part(flag: str, parse: Callable[[str], str], **settings: Any) -> Callable[[Any], Any]:
+def _field_option(flag: str, parse: Callable[[str], str], **settings: Any) -> Callable[[Any], Any]:
     """Returns an option for a field of the new member, validated before the old one is removed."""
 
     def parsed(ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
@@ -192,9 +192,9 @@ voter as soon as it has caught up. Start it on an empty data directory: raftkv s
 --member and --secret-file."""
 )
 @_NAME
-@_part("--by", parse_name, metavar="NAME", help="Name of the new member. [default: the old one's]")
-@_part("--peer", parse_peer, metavar="HOST:PORT", help="Its raft port. [default: the old one's]")
-@_part("--client-url", parse_client_url, metavar="URL", help="Its API. [default: the old one's]")
+@_field_option("--by", parse_name, metavar="NAME", help="Name of the new member. [default: the old one's]")
+@_field_option("--peer", parse_peer, metavar="HOST:PORT", help="Its raft port. [default: the old one's]")
+@_field_option("--client-url", parse_client_url, metavar="URL", help="Its API. [default: the old one's]")
 @_DRY_RUN
 @yes_option
 @output_option
@@ -227,17 +227,9 @@ def replace(
         try:
             added = client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=True)
         except BaseException:
-            command = [
-                "raftkv",
-                "member",
-                "add",
-                new.name,
-                "--peer",
-                new.peer,
-                "--client-url",
-                new.client_url,
-            ]
-            advice = f"if `raftkv member list` lacks {new.name}, add it: {shlex.join(command)} --auto-promote"
+            arguments = shlex.join([new.name, "--peer", new.peer, "--client-url", new.client_url])
+            command = f"raftkv member add {arguments} --auto-promote"
+            advice = f"if `raftkv member list` lacks {new.name}, add it: {command}"
             click.echo(f"raftkv: {advice}", err=True)
             raise
         change["after"] = added["after"]
@@ -283,14 +275,14 @@ Examples:
   raftkv member transfer-leader --to n2
   raftkv member transfer-leader --from n1
 
-Exit code 3 if there is no such member, 2 if it did not take over: then the old leader remains.""",
+Exit code 3 if there is no such member, 2 if the transfer failed and the old leader remains.""",
 )
 @click.option("--to", metavar="NAME", help="The new leader. [default: the most up-to-date member]")
 @click.option("--from", "source", metavar="NAME", help="Do nothing unless this member is the leader.")
 @output_option
 @with_client
 def transfer_leader(to: str | None, source: str | None, output: str, client: SyncClient) -> None:
-    """Hand leadership to another member. Writes pause for a few hundredths of a second."""
+    """Transfer leadership to another member. Writes pause for a few hundredths of a second."""
     if source is not None and (leader := client.cluster()["leader"]) != source:
         click.echo(f"{source} does not lead ({leader or 'nobody is known to'}): nothing was done", err=True)
         return

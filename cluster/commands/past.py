@@ -69,13 +69,13 @@ REPORTED_KEYS_MAX: Final = 10  # the number of skipped keys that are listed
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The range `start <= key < end`. `words` are the command-line arguments that select it."""
+    """The range `start <= key < end`. `arguments` are the command-line arguments that select it."""
 
     start: Key
     end: Key | None
-    words: tuple[str, ...]
+    arguments: tuple[str, ...]
 
-    def of(self, recovered: Recovered) -> TableView:
+    def view(self, recovered: Recovered) -> TableView:
         return recovered.machine.view(self.start, self.end)
 
 
@@ -141,15 +141,15 @@ Examples:
 @store_option
 @target_options
 def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
-    """Write keys as they were, as NDJSON. `raftkv kv import` reads it.
+    """Export keys as of a past moment, as NDJSON that `raftkv kv import` reads.
 
     It needs no running cluster. Without KEY and --prefix, it writes all keys.
     """
     with _state(url, target) as (recovered, objects):
-        if len(keys.words) == 1 and recovered.machine.get(keys.start) is None:
+        if len(keys.arguments) == 1 and recovered.machine.get(keys.start) is None:
             click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
             sys.exit(EXIT_NOT_FOUND)
-        items = (with_value(item, objects) for item in items_of(keys.of(recovered)))
+        items = (with_value(item, objects) for item in items_of(keys.view(recovered)))
         save((encode_json(envelope(item)) + b"\n" for item in items), path)
 
 
@@ -162,7 +162,7 @@ Examples:
 --from and --to take an ISO 8601 time, Unix seconds, revision:N or index:N."""
 )
 @_keys_options
-@click.option("--from", "begin", required=True, callback=moment, metavar="TIME", help="The moment before.")
+@click.option("--from", "begin", required=True, callback=moment, metavar="TIME", help="The earlier moment.")
 @click.option("--to", "end", callback=moment, metavar="TIME", help="The later moment. [default: the newest]")
 @partial(store_option, flags=("--store",))
 @cluster_option
@@ -170,14 +170,14 @@ Examples:
 def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output: str) -> None:
     """Show which keys were created, changed and deleted between two moments.
 
-    Keys with the same value at both moments are left out. With -o json, one key a line.
+    Keys with the same value at both moments are omitted. With -o json, one key per line.
     """
 
     def read(history: History) -> tuple[TableView, TableView, str]:
         _report_backup_age(history, end, bar.report)
         before = history.state(begin)
-        old = keys.of(before)
-        return old, keys.of(history.state(end, before)), history.cluster
+        old = keys.view(before)
+        return old, keys.view(history.state(end, before)), history.cluster
 
     with opened(url) as store:
         try:
@@ -232,9 +232,9 @@ Examples:
 @target_options
 @output_option
 def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, output: str) -> None:
-    """Find when keys were last changed or deleted, and the command that brings them back.
+    """Find when keys were last changed or deleted, and print the command that reverts that.
 
-    --to-time and the like search before that moment.
+    With --to-time, --to-revision or --to-index, search before that moment.
     """
 
     def read(history: History) -> tuple[list[Changed], str]:
@@ -290,7 +290,7 @@ def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str) -> None:
     only_deleted = not (last.created or last.changed)
     if last.revision <= 1 or (only_deleted and not last.deleted):  # leased keys are not restored
         return
-    command = ["raftkv", "backup", "revert", *(keys.words or ("--all",))]
+    command = ["raftkv", "backup", "revert", *(keys.arguments or ("--all",))]
     command += ["--only-missing"] if only_deleted else []  # keep what was written since
     command += ["--to-revision", str(last.revision - 1), "--from", url]
     command += ["--cluster", cluster] if cluster else []
@@ -332,12 +332,12 @@ def revert(
     endpoints: tuple[str, ...],
     timeout_s: float,
 ) -> None:
-    """Make keys of the running cluster as they were. It shows the changes and asks first.
+    """Revert keys of the running cluster to a past moment. It shows the changes and asks first.
 
-    Keys that were created since are deleted. A key is written only if nobody else has written it since the
-    changes were shown. Keys with a lease, then or now, are left alone.
+    Keys that were created since are deleted. A key is written only if it is unchanged since the changes were
+    shown. Keys with a lease, then or now, are skipped.
     """
-    if everything == bool(keys.words):
+    if everything == bool(keys.arguments):
         raise click.UsageError("give one of KEY, --prefix and --all")
     if target == Target(cluster=target.cluster):
         raise click.UsageError("specify the moment: --to-time, --to-revision, --to-index or --id")
@@ -345,15 +345,15 @@ def revert(
     with _state(url, target) as (recovered, objects), exit_on_error():
         plan, cluster = asyncio.run(_compare(connect, keys, recovered.machine, Plan(only_missing)))
         _print_plan(plan)
-        done = _Writing(plan)
+        outcome = _Revert(plan)
         if plan.writes:
             if cluster != recovered.cluster:
                 _confirm_other_cluster(recovered.cluster, cluster, yes=yes)
             confirm(f"Write this to the cluster at {', '.join(endpoints)}?", yes=yes)
-            asyncio.run(_write(connect, recovered.machine, objects, done))
-    print_done(output, written=done.written, left_alone=done.left_alone, refused=done.refused)
-    if done.left_alone or done.refused:
-        sys.exit(EXIT_PRECONDITION if done.left_alone else EXIT_USAGE)
+            asyncio.run(_write(connect, recovered.machine, objects, outcome))
+    print_done(output, written=outcome.written, left_alone=outcome.left_alone, refused=outcome.refused)
+    if outcome.left_alone or outcome.refused:
+        sys.exit(EXIT_PRECONDITION if outcome.left_alone else EXIT_USAGE)
 
 
 def _confirm_other_cluster(backup_cluster: str, live_cluster: str, *, yes: bool) -> None:
@@ -368,27 +368,29 @@ async def _compare(
     connect: Callable[[], Client], keys: Keys, restored: Machine, plan: Plan
 ) -> tuple[Plan, str]:
     """Compares the backup with the cluster, page by page. Returns the plan and the cluster's id."""
-    start, now = keys.start, list[Item]()
+    start, page = keys.start, list[Item]()
     with Progress("compare", "keys") as progress:
         async with connect() as client:
             cluster = str((await client.status())["cluster_id"])
             end = None if keys.end is None else key_text(keys.end)
             count = 0
             async for item in client.list(start=key_text(keys.start), end=end):
-                now.append(stored(item))
-                if len(now) == PAGE_ITEMS:
-                    passed = now[-1].key + b"\0"
-                    plan.add(now, items_of(restored.view(start, passed)))
-                    start, now, count = passed, [], count + PAGE_ITEMS
+                page.append(stored(item))
+                if len(page) == PAGE_ITEMS:
+                    page_end = page[-1].key + b"\0"
+                    plan.add(page, items_of(restored.view(start, page_end)))
+                    start, page, count = page_end, [], count + PAGE_ITEMS
                     progress.show(count)
-    plan.add(now, items_of(restored.view(start, keys.end)))
+    plan.add(page, items_of(restored.view(start, keys.end)))
     return plan, cluster
 
 
-async def _write(connect: Callable[[], Client], restored: Machine, objects: Objects, done: _Writing) -> None:
+async def _write(
+    connect: Callable[[], Client], restored: Machine, objects: Objects, outcome: _Revert
+) -> None:
     small: list[tuple[Key, int]] = []
     large: list[tuple[Item, int]] = []
-    for key, revision in done.plan.writes:
+    for key, revision in outcome.plan.writes:
         item = restored.get(key)
         if item is not None and item.reference is not None and item.reference.large:
             large.append((item, revision))
@@ -400,16 +402,16 @@ async def _write(connect: Callable[[], Client], restored: Machine, objects: Obje
         return None if item is None else with_value(item, objects)
 
     def on_result(result: LineResult) -> None:
-        done.count(small[result.number - 1][0], result.error)
+        outcome.count(small[result.number - 1][0], result.error)
 
-    with done.progress:
+    with outcome.progress:
         async with connect() as client:
             try:
                 await client.batch(operations(small, fetched), on_result)
                 for item, revision in large:
-                    done.count(item.key, await _upload(client, item, revision, objects))
+                    outcome.count(item.key, await _upload(client, item, revision, objects))
             except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
-                click.echo(f"{done.written} keys were written. Run this again for the others", err=True)
+                click.echo(f"{outcome.written} keys were written. Run this again for the others", err=True)
                 raise
 
 
@@ -437,7 +439,7 @@ def _print_plan(plan: Plan) -> None:
 
 
 @dataclass
-class _Writing:
+class _Revert:
     """`left_alone` counts the keys that were skipped because they changed after the plan was made."""
 
     plan: Plan
@@ -462,4 +464,4 @@ class _Writing:
 
     def _report_skipped(self, key: Key, count: int, text: str) -> None:
         if count <= REPORTED_KEYS_MAX:
-            self.progress.tell(f"{escaped(key_text(key))}: {text}")
+            self.progress.report(f"{escaped(key_text(key))}: {text}")

@@ -27,7 +27,7 @@ Examples:
 
 Exit code 0 if the status is 200, otherwise 1."""
 )
-@click.argument("what", type=click.Choice(["livez", "readyz", "startupz"]))
+@click.argument("check", type=click.Choice(["livez", "readyz", "startupz"]))
 @click.option(
     "--address",
     metavar="HOST:PORT",
@@ -43,8 +43,8 @@ Exit code 0 if the status is 200, otherwise 1."""
     metavar="DURATION",
     help="Wait at most this long.",
 )
-def probe(what: str, address: str | None, timeout_s: float) -> None:
-    """Ask the node on this machine whether it is alive, ready or started. The exit code has the answer."""
+def probe(check: str, address: str | None, timeout_s: float) -> None:
+    """Check whether the node on this machine is alive, ready or started. The exit code is the result."""
     try:
         host, port = parse_address(address) if address is not None else local_address(os.environ)
     except ValueError as error:
@@ -53,7 +53,7 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
     try:
         if address is None and (tls := local_tls_context(os.environ)) is not None:
             connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
-        connection.request("GET", f"/{what}")
+        connection.request("GET", f"/{check}")
         response = connection.getresponse()
         text = response.read(BODY_BYTES_MAX).decode(errors="replace").strip()
     except (OSError, ConfigError, http.client.HTTPException) as error:

@@ -14,8 +14,8 @@ PLAIN_PROGRESS_SECONDS = 5.0
 class Progress:
     """Updates one line on a terminal, and prints a line every few seconds anywhere else."""
 
-    def __init__(self, what: str, unit: str = "lines") -> None:
-        self._what = what
+    def __init__(self, label: str, unit: str = "lines") -> None:
+        self._label = label
         self._unit = unit
         self._started_at = self._drawn_at = time.monotonic()
         self._live = sys.stderr.isatty()
@@ -32,10 +32,10 @@ class Progress:
             return
         self._drawn_at = now
         self._clear()
-        text = f"{self._what}: {count} {self._unit}, {count / (now - self._started_at):.0f}/s"
+        text = f"{self._label}: {count} {self._unit}, {count / (now - self._started_at):.0f}/s"
         click.echo(text, err=True, nl=not self._live)
 
-    def tell(self, text: str) -> None:
+    def report(self, text: str) -> None:
         self._clear()
         click.echo(text, err=True)
 

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import subprocess
 import sys
 from contextlib import suppress
-from itertools import count as counting
 from shutil import which
 from typing import Any, get_args
 
 import click
 
 from cluster.commands.connection import confirm, output_option, with_client, yes_option
-from cluster.commands.coordination import Running, exit_on_signal, handled, ttl_option
 from cluster.commands.duration import Duration
 from cluster.commands.group import Group
+from cluster.commands.lock import Running, exit_on_signal, handled, ttl_option
 from cluster.commands.output import escaped, preview, print_json, print_table
 from raftkv.client import Job, LockLost, SyncClient
 from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState
@@ -95,7 +95,7 @@ def work(
         backoff_s_max=max(backoff_s, BACKOFF_S_MAX),
     )
     with handled(exit_on_signal, signal.SIGTERM, signal.SIGHUP), suppress(KeyboardInterrupt):
-        for _ in counting() if count is None else range(count):
+        for _ in itertools.count() if count is None else range(count):
             try:
                 with jobs.take() as job:
                     _run(command, job)

@@ -30,10 +30,9 @@ from cluster.commands.connection import (
     yes_option,
 )
 from cluster.commands.duration import Duration
+from cluster.commands.member_list import member_option, parse_members
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
 from raftkv.client.responses import Problem
-from raftkv.config.settings import SETTING_BY_NAME
-from raftkv.errors import ConfigError
 from raftkv.model import Member
 
 POLL_INTERVAL_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
@@ -111,14 +110,6 @@ def is_safe_to_skip(
     return keeps_all_running and (not reported or {member["name"] for member in reported} == names)
 
 
-def _members(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[Member, ...]:
-    try:
-        members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts) if texts else ()
-    except ConfigError as error:
-        raise click.UsageError(str(error)) from None
-    return members
-
-
 @click.command(
     epilog="""\b
 Examples:
@@ -128,14 +119,8 @@ Examples:
 Run it before you start the nodes of new members, and before you stop those of old ones. Start new nodes with
 the same --member list and an empty data directory. It can be run again at any time."""
 )
-@click.option(
-    "--member",
-    "wanted",
-    multiple=True,
-    required=True,
-    callback=_members,
-    metavar="NAME=RAFT,URL",
-    help="A member that the cluster should have, as for `raftkv serve`. Repeat for each.",
+@member_option(
+    "A member that the cluster should have, as for `raftkv serve`. Repeat for each.", required=True
 )
 @click.option(
     "--within",
@@ -150,21 +135,21 @@ the same --member list and an empty data directory. It can be run again at any t
     "--best-effort",
     is_flag=True,
     help="For a job that runs before nodes are replaced. Succeed if no node runs (--running), or if the "
-    "cluster doesn't respond and every running node is wanted: then no vote is lost.",
+    "cluster doesn't respond and every running node is listed: then no vote is lost.",
 )
 @click.option(
     "--running",
     multiple=True,
     envvar="RAFTKV_RUNNING",
     show_envvar=True,
-    callback=_members,
+    callback=parse_members,
     metavar="NAME=RAFT,URL",
     help="For --best-effort: a node that runs now. Repeat for each.",
 )
 @yes_option
 @connection_options
 def reconcile(
-    wanted: tuple[Member, ...],
+    members: tuple[Member, ...],
     within_s: float,
     best_effort: bool,
     running: tuple[Member, ...],
@@ -172,24 +157,25 @@ def reconcile(
     endpoints: tuple[str, ...],
     timeout_s: float,
 ) -> None:
-    """Make the cluster's members those of a list: add the missing ones, remove the others. Asks first on a
-    terminal if it would remove any."""
+    """Make the membership match a list: add missing members, and remove the others. Asks first on a terminal
+    if it would remove any.
+    """
     if best_effort and not running:
         click.echo("no node runs: nothing to change")
         return
     try:
         settings = client_settings()
     except click.UsageError as error:  # for example, if a later deployment step creates the token
-        if not (best_effort and is_safe_to_skip((), wanted, running)):
+        if not (best_effort and is_safe_to_skip((), members, running)):
             raise
         click.echo(f"raftkv: {error.message}: left unchanged", err=True)
         return
     with SyncClient(endpoints, timeout_s=timeout_s, **settings) as client:
         if sys.stdin.isatty():
             with exit_on_error():
-                _confirm_removals(client, wanted, yes=yes)
+                _confirm_removals(client, members, yes=yes)
         reconciliation = Reconciliation(
-            client, wanted, running if best_effort else None, within_s=within_s, timeout_s=timeout_s
+            client, members, running if best_effort else None, within_s=within_s, timeout_s=timeout_s
         )
         try:
             reconciliation.run()

@@ -9,7 +9,7 @@ import click
 from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import prepare_store
 from cluster.backups.values import Destination, has_values, snapshots_argument
-from cluster.commands.restore import members_of
+from cluster.commands.member_list import member_option
 from cluster.commands.store import (
     backup_key_option,
     disk_keys,
@@ -18,6 +18,7 @@ from cluster.commands.store import (
     skip_lost_option,
 )
 from raftkv.errors import BadRequest
+from raftkv.model import Member
 from raftkv.node.restore import refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 
@@ -40,7 +41,7 @@ Then add two new machines, and start their nodes with --join:
 @click.option(
     "--unsafe",
     is_flag=True,
-    help="Confirm that a majority is lost for good, and that the newest writes may be.",
+    help="Confirm that a majority is permanently lost, and that the newest writes may be lost too.",
 )
 @click.option(
     "--from",
@@ -57,13 +58,8 @@ Then add two new machines, and start their nodes with --join:
     required=True,
     help="New data directory. For several members, it gets a directory for each, by name.",
 )
-@click.option(
-    "--member",
-    "member",
-    multiple=True,
-    required=True,
-    metavar="NAME=RAFT,URL",
-    help="A member of the new cluster, as for `raftkv serve`. One is enough: add others later.",
+@member_option(
+    "A member of the new cluster, as for `raftkv serve`. One is enough: add others later.", required=True
 )
 @click.option(
     "--snapshots",
@@ -71,7 +67,7 @@ Then add two new machines, and start their nodes with --join:
     envvar="RAFTKV_SNAPSHOTS",
     show_envvar=True,
     metavar="URL",
-    help="The cluster's store, if it keeps values there. The new cluster gets its own copy of them there.",
+    help="The cluster's store, if it keeps values there. The new cluster gets its own copy of them.",
 )
 @skip_lost_option
 @backup_key_option
@@ -80,16 +76,14 @@ def recover(
     unsafe: bool,
     sources: tuple[Path, ...],
     data_dir: Path,
-    member: tuple[str, ...],
+    members: tuple[Member, ...],
     snapshots: str,
     skip_lost: bool,
 ) -> None:
-    """Build a new cluster from the disks that are left after a majority is lost. The old directories are
-    kept.
+    """Build a new cluster from the surviving disks after a majority is lost. The old directories are kept.
 
-    The new cluster has a new id, so it refuses lost members that come back.
+    The new cluster has a new id, so it rejects lost members that come back.
     """
-    members = members_of(member)
     directories = {member.name: data_dir / member.name for member in members}
     if len(members) == 1:
         directories = {members[0].name: data_dir}
@@ -119,8 +113,7 @@ def recover(
 
 
 def _best(disks: list[Salvaged]) -> Salvaged:
-    """Returns the disk with the most up-to-date log. Raises BadRequest if they are from different
-    clusters."""
+    """Returns the disk with the most up-to-date log. Raises BadRequest for a mix of clusters."""
     clusters = {disk.recovered.cluster for disk in disks if disk.recovered.cluster}
     if len(clusters) > 1:
         raise BadRequest(f"these belong to different clusters: {', '.join(sorted(clusters))}")

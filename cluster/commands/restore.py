@@ -1,4 +1,4 @@
-"""`raftkv restore`: a new cluster from a backup store."""
+"""`raftkv restore`: creates a new cluster from a backup store."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import click
 
 from cluster.backups.restore import CLUSTER_ID, local_members, restore_from
 from cluster.backups.values import Destination, snapshots_argument
+from cluster.commands.member_list import member_option
 from cluster.commands.store import (
     disk_keys,
     encrypt_option,
@@ -22,11 +23,9 @@ from cluster.local import LocalCluster
 from cluster.local.data_directory import NODES_MAX, claimed, own_store, shape_of
 from raftkv.backup.recovery import Target
 from raftkv.config.load import load
-from raftkv.config.settings import SETTING_BY_NAME
-from raftkv.errors import ConfigError
 from raftkv.model import Member
 
-# Restores the members' directories, and returns the arguments that their nodes need in addition.
+# Restores the members' directories, and returns the extra arguments that their nodes need.
 _Write = Callable[[dict[str, Path], tuple[Member, ...]], str]
 
 
@@ -45,7 +44,7 @@ def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) 
         "backup_key_file": config.backup_key_file,
         "encrypt_data_dir": config.encrypt_data_dir,
         "data_dir": config.data_dir,
-        "member": [f"{member.name}={member.peer},{member.client_url}" for member in config.members],
+        "members": [f"{member.name}={member.peer},{member.client_url}" for member in config.members],
         "only": config.name,
     }
     ctx.default_map = {name: value for name, value in defaults.items() if value is not None}
@@ -82,13 +81,7 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     required=True,
     help="Where to write: a directory for each member, by name. With --only, the member's own.",
 )
-@click.option(
-    "--member",
-    "member",
-    multiple=True,
-    metavar="NAME=RAFT,URL",
-    help="A member of the new cluster, as for `raftkv serve`. [default: the members of `raftkv up`]",
-)
+@member_option("A member of the new cluster, as for `raftkv serve`. [default: the members of `raftkv up`]")
 @click.option(
     "--nodes", type=click.IntRange(1, NODES_MAX), help="For `raftkv up`: the number of nodes. [default: 3]"
 )
@@ -116,7 +109,7 @@ def restore(
     url: str,
     target: Target,
     data_dir: Path,
-    member: tuple[str, ...],
+    members: tuple[Member, ...],
     nodes: int | None,
     base_port: int | None,
     only: str | None,
@@ -135,43 +128,35 @@ def restore(
         raise click.UsageError(
             "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
         )
-    if only is not None and not member:
+    if only is not None and not members:
         raise click.UsageError("--only needs --member for all members")
-    if only is not None and len(member) > 1 and not new_cluster_id:
+    if only is not None and len(members) > 1 and not new_cluster_id:
         raise click.UsageError(
             "restoring one member of several needs --new-cluster-id: generate an id with `openssl rand "
             "-hex 16`, and give the same one on every machine"
         )
-    if member and (nodes or base_port):
+    if members and (nodes or base_port):
         raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
-    values = Destination(snapshots or (url if member else own_store(data_dir).as_uri()), skip_lost)
+    values = Destination(snapshots or (url if members else own_store(data_dir).as_uri()), skip_lost)
 
-    def write(directories: dict[str, Path], members: tuple[Member, ...]) -> str:
+    def write(directories: dict[str, Path], new_members: tuple[Member, ...]) -> str:
         recovered, _ = restore_from(
             url,
             target,
             directories,
-            members,
+            new_members,
             keys=disk_keys(),
             new_cluster=new_cluster_id,
             values=values,
             report=click.echo,
         )
-        return snapshots_argument(recovered.machine, values) if member or snapshots else ""
+        return snapshots_argument(recovered.machine, values) if members or snapshots else ""
 
     with exit_on_refusal():
-        if member:
-            _restore_members(write, data_dir, members_of(member), only)
+        if members:
+            _restore_members(write, data_dir, members, only)
         else:
             _restore_local(write, data_dir, nodes, base_port)
-
-
-def members_of(texts: tuple[str, ...]) -> tuple[Member, ...]:
-    try:
-        members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts)
-    except ConfigError as error:
-        raise click.UsageError(str(error)) from None
-    return members
 
 
 def _restore_members(write: _Write, data_dir: Path, members: tuple[Member, ...], only: str | None) -> None:

@@ -27,13 +27,16 @@ Examples:
 {EXIT_CODES_HELP}""",
 )
 def role() -> None:
-    """Define what several tokens may do. A change counts at once for every token with the role."""
+    """Manage roles, which are grants that several tokens share. A change applies to them immediately."""
 
 
 def grant_options(command: _Command) -> _Command:
     """Adds `--read`, `--write` and `--admin`, passed to the command as `reads`, `writes` and `admins`."""
     for flag, help in (
-        ("--admin", "Allow both, and tokens for them. '' allows all: members, leadership and snapshots too."),
+        (
+            "--admin",
+            "Allow both, and managing tokens for them. '' also allows members, leadership and snapshots.",
+        ),
         ("--write", "Allow writing and deleting them."),
         ("--read", "Allow reading keys with this prefix."),
     ):
@@ -48,11 +51,11 @@ def grants_of(reads: tuple[str, ...], writes: tuple[str, ...], admins: tuple[str
     return [(role, prefix) for role, prefixes in pairs for prefix in prefixes]
 
 
-def described(grants: list[dict[str, str]]) -> str:
-    return ", ".join(map(_described, grants))
+def format_grants(grants: list[dict[str, str]]) -> str:
+    return ", ".join(map(_format_grant, grants))
 
 
-def _described(grant: dict[str, str]) -> str:
+def _format_grant(grant: dict[str, str]) -> str:
     """Formats a grant, for example as "read config/", "write key=a" or "read start=a end=c"."""
     if "prefix" in grant:
         return f"{grant['role']} {grant['prefix'] or EVERY_KEY}"
@@ -103,13 +106,13 @@ def set_(
 @output_option
 @with_client
 def list_(output: str, client: SyncClient) -> None:
-    """List the roles that were defined. With -o json, one a line. The role operator is always there."""
+    """List the defined roles. With -o json, one per line. The role operator is built in."""
     roles = client.roles()
     if output == "json":
         for entry in roles:
             print_json(entry)
         return
-    print_table(("name", "grants"), ((role["name"], described(role["grants"])) for role in roles))
+    print_table(("name", "grants"), ((role["name"], format_grants(role["grants"])) for role in roles))
 
 
 @role.command(epilog="Example: raftkv role delete on-call")
@@ -118,7 +121,7 @@ def list_(output: str, client: SyncClient) -> None:
 @output_option
 @with_client
 def delete(name: str, yes: bool, output: str, client: SyncClient) -> None:
-    """Delete the role NAME. Tokens that have it lose what it permits. Exit code 3 if there is none."""
+    """Delete the role NAME. Tokens that have it lose its grants. Exit code 3 if there is no such role."""
     confirm(f"Delete role {name}? Tokens that have it lose what it permits.", yes=yes)
     revision = client.delete_role(name)
     if output == "json":

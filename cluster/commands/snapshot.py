@@ -83,7 +83,7 @@ class _Snapshots(Protocol):
         """Returns the deleted ids, and the number of unfinished snapshots that were removed."""
 
 
-class _OfNodes:
+class _NodeSnapshots:
     """Without a store, each node has its own snapshots, so later requests go to the node that listed them."""
 
     def __init__(self, client: SyncClient) -> None:
@@ -93,12 +93,10 @@ class _OfNodes:
         return list(self._client.snapshots())
 
     def inspect(self, name: str) -> Mapping[str, Any]:
-        document: Mapping[str, Any] = self._client.snapshot(self._resolved(name))
-        return document
+        return self._client.snapshot(self._resolved(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        document: Mapping[str, Any] = self._client.verify_snapshot(self._resolved(name))
-        return document
+        return self._client.verify_snapshot(self._resolved(name))
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         reader = NodeReader(self._client)
@@ -138,7 +136,7 @@ class _OfNodes:
         return []
 
 
-class _OfStore:
+class _StoreSnapshots:
     """`cluster` is a prefix of an id. `list` covers all matching clusters; other methods need exactly one."""
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
@@ -150,12 +148,8 @@ class _OfStore:
         return PublishedSnapshots(self._store, choose_cluster(self._store, self._cluster))
 
     def list(self) -> Sequence[Mapping[str, Any]]:
-        matching = (
-            cluster_id for cluster_id in self._store.clusters() if cluster_id.startswith(self._cluster)
-        )
-        clusters = [PublishedSnapshots(self._store, cluster_id) for cluster_id in matching] or [
-            self._snapshots
-        ]
+        ids = [cluster for cluster in self._store.clusters() if cluster.startswith(self._cluster)]
+        clusters = [PublishedSnapshots(self._store, cluster) for cluster in ids] or [self._snapshots]
         listed = [snapshot for cluster in clusters for snapshot in cluster.list()]
         listed.sort(key=lambda entry: entry.manifest.id, reverse=True)
         return [describe_snapshot(snapshot.manifest, snapshot.damage) for snapshot in listed]
@@ -215,10 +209,10 @@ def _with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
 @contextmanager
 def _opened(source: str | None, cluster: str, client: SyncClient) -> Iterator[_Snapshots]:
     if source is None:
-        yield _OfNodes(client)
+        yield _NodeSnapshots(client)
     else:
         with opened(source) as store:
-            yield _OfStore(store, cluster)
+            yield _StoreSnapshots(store, cluster)
 
 
 # --- the commands ------------------------------------------------------------------------------------------
@@ -234,7 +228,7 @@ Examples:
 @output_option
 @_with_snapshots
 def list_(output: str, snapshots: _Snapshots) -> None:
-    """List the snapshots and their damage, newest first. With -o json, one a line."""
+    """List the snapshots and their damage, newest first. With -o json, one per line."""
     _print_snapshots(snapshots.list(), output)
 
 
@@ -277,7 +271,7 @@ def inspect(name: str, output: str, snapshots: _Snapshots) -> None:
     epilog="""\b
 Examples:
   raftkv snapshot verify latest
-  raftkv snapshot verify latest --from rados://raftkv/prod && echo sound"""
+  raftkv snapshot verify latest --from rados://raftkv/prod && echo ok"""
 )
 @_ID
 @_with_snapshots
@@ -310,8 +304,8 @@ def download(name: str, directory: Path, snapshots: _Snapshots) -> None:
     The latest snapshot may be old: `raftkv snapshot create` takes a new one. Values in the store are copied
     too, which needs --from.
 
-    Nodes without a store have snapshots of their own: name the node with --endpoints. --timeout applies to
-    each chunk.
+    Nodes without a store each have their own snapshots: select the node with --endpoints. --timeout applies
+    to each chunk.
     """
     target = directory.absolute().as_uri()
     with opened(target) as store:
@@ -344,27 +338,19 @@ Examples:
 @yes_option
 @_with_snapshots
 def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: _Snapshots) -> None:
-    """Delete old snapshots of one cluster. Asks first on a terminal. The oldest one that stays is read back.
+    """Delete old snapshots of one cluster. Asks first on a terminal. The oldest one kept is verified first.
 
-    With --from, also the log before it and unfinished uploads. The leader does all of this by itself, as
-    --backup-window says. Nodes without a store have snapshots of their own: name the node with --endpoints.
+    With --from, also delete the log before it and unfinished uploads. The leader does all this itself,
+    according to --backup-window. Nodes without a store each have their own snapshots: select the node with
+    --endpoints.
     """
     if age_seconds is not None:
         click.echo(
             "raftkv: warning: --age-seconds is deprecated. Use --backup-window on the nodes.", err=True
         )
-        now = datetime.now(UTC)
-        creation_times = (
-            datetime.fromisoformat(snapshot["time"])
-            for snapshot in snapshots.list()
-            if not snapshot.get("damage")
-        )
-        keep = max(
-            1,
-            min(
-                keep, sum((now - created_at).total_seconds() <= age_seconds for created_at in creation_times)
-            ),
-        )
+        intact = (snapshot for snapshot in snapshots.list() if not snapshot.get("damage"))
+        ages = (datetime.now(UTC) - datetime.fromisoformat(snapshot["time"]) for snapshot in intact)
+        keep = max(1, min(keep, sum(age.total_seconds() <= age_seconds for age in ages)))
     confirm(f"Delete all snapshots but the newest {keep}?", yes=yes)
     deleted, unfinished = snapshots.prune(keep)
     for snapshot_id in deleted:
@@ -382,12 +368,12 @@ Examples:
 @store_option
 @target_options
 @click.option(
-    "--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="How many nodes."
+    "--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="Number of nodes."
 )
 def drill_command(url: str, target: Target, nodes: int) -> None:
-    """Practise a restore: into temporary nodes on this machine, whose state is compared with the backup.
+    """Test a backup: restore it into temporary nodes on this machine, and compare their state with it.
 
-    Exit code 0 if all is equal, 1 if anything differs. Nothing is left behind.
+    Exit code 0 if everything matches, and 1 otherwise. Nothing is left behind.
     """
     with exit_on_refusal(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
         try:
@@ -395,9 +381,9 @@ def drill_command(url: str, target: Target, nodes: int) -> None:
         except NodeFailed as error:
             click.echo(f"FAILED: {error}", err=True)
             sys.exit(EXIT_OTHER)
-    rows = [(check.what, check.expected, check.found, "ok" if check.ok else "DIFFERS") for check in checks]
+    rows = [(check.name, check.expected, check.found, "ok" if check.ok else "DIFFERS") for check in checks]
     print_table(("check", "expected", "found", ""), rows)
-    failed = ", ".join(check.what for check in checks if not check.ok)
+    failed = ", ".join(check.name for check in checks if not check.ok)
     click.echo(f"FAILED: {failed}" if failed else "the backup is good: everything is as it was")
     sys.exit(EXIT_OTHER if failed else 0)
 

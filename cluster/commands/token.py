@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-import os
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import click
 
@@ -20,7 +19,8 @@ from cluster.commands.connection import (
 )
 from cluster.commands.group import Group
 from cluster.commands.output import STDOUT, print_json, print_table
-from cluster.commands.role import described, grant_options, grants_of
+from cluster.commands.role import format_grants, grant_options, grants_of
+from cluster.private_files import create_private
 from raftkv.access.secret import new_token
 from raftkv.client import SyncClient
 from raftkv.config.durations import parse_duration
@@ -131,7 +131,7 @@ def create(
     identity, out = _identity(issuer, subject, certificate), None if out == STDOUT else out
     if identity is not None and out is not None:
         raise click.UsageError("--out: this token has no secret")
-    file = _private(out) if out is not None else None
+    file = _create_token_file(out) if out is not None else None
     try:
         created = client.create_token(name, grants, rate=rate, expires_in_s=expires_in_s, identity=identity)
     except BaseException:
@@ -140,12 +140,12 @@ def create(
         raise
     text = created.pop("token", None)
     if file is not None:
-        with os.fdopen(file, "w") as private:
-            private.write(text + "\n")
+        file.write(f"{text}\n".encode())
+        file.flush()
     if output == "json":
         print_json(created if file is not None or text is None else {**created, "token": text})
         return
-    click.echo(f"{created['id']}  {created['name']}: {described(created['grants'])}", err=True)
+    click.echo(f"{created['id']}  {created['name']}: {format_grants(created['grants'])}", err=True)
     if file is None and text is not None:
         click.echo(text)
 
@@ -158,9 +158,10 @@ def _identity(issuer: str | None, subject: str | None, certificate: str | None) 
     return None if issuer is None or subject is None else (issuer, subject)
 
 
-def _private(path: Path) -> int:
+def _create_token_file(path: Path) -> BinaryIO:
+    """Creates the file before the token, so that a bad path does not leave an unusable token behind."""
     try:
-        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        return click.get_current_context().with_resource(create_private(path))
     except OSError as error:
         raise click.UsageError(f"--out {path}: {error.strerror}") from None
 
@@ -172,7 +173,7 @@ Example: raftkv token generate > bootstrap-token
 Run `umask 077` first, so that others can't read the file."""
 )
 def generate() -> None:
-    """Print a new token for --bootstrap-token-file of a new cluster. Asks no node."""
+    """Print a new token for --bootstrap-token-file of a new cluster. It contacts no node."""
     if sys.stdout.isatty():
         click.echo("raftkv: this is a secret: keep it in a file that only you can read", err=True)
     click.echo(new_token()[1])
@@ -182,7 +183,7 @@ def generate() -> None:
 @output_option
 @with_client
 def list_(output: str, client: SyncClient) -> None:
-    """List the tokens that yours administers, without their secrets. With -o json, one a line."""
+    """List the tokens that yours administers, without their secrets. With -o json, one per line."""
     tokens = client.tokens()
     if output == "json":
         for entry in tokens:
@@ -199,7 +200,9 @@ def _row(token: dict[str, Any]) -> list[object]:
     return [
         token["id"],
         token["name"],
-        described(token["grants"]) if user is None else ", ".join(f"role {name}" for name in user["roles"]),
+        format_grants(token["grants"])
+        if user is None
+        else ", ".join(f"role {name}" for name in user["roles"]),
         token["rate"] or "any",
         token["created"],
         f"{expires} (expired)" if token["expired"] else expires,

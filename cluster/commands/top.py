@@ -24,12 +24,13 @@ from cluster.commands.connection import client_settings, connection_options, out
 from cluster.commands.duration import Duration
 from cluster.commands.output import print_json, size
 from cluster.diagnosis.health import State, assess_health, best_informed
-from cluster.diagnosis.survey import NODE_SECONDS, Between, Node, Readings, survey
+from cluster.diagnosis.survey import NODE_SECONDS, Delta, Node, Readings, survey
 from raftkv.client import Client
 
-HISTORY = 40  # the number of samples in the sparklines
-KEY = "/v1/kv/{key}"
-TIMES = "http_request_seconds"
+HISTORY_SAMPLES = 40  # the number of samples in the sparklines
+KEY_ROUTE = "/v1/kv/{key}"
+# Requests from this command and from probes are not counted as client traffic.
+OWN_ROUTES = ("/v1/status", "/metrics", "/livez", "/readyz", "/startupz")
 COLUMNS_WIDE = 90  # a narrower terminal has no room for wide gaps
 _BARS = " ▁▂▃▄▅▆▇█"
 
@@ -56,9 +57,9 @@ Ctrl-C ends it. Latencies come from the nodes' histograms, and are as coarse as 
 @output_option
 @connection_options
 def top(once: bool, interval_s: float, output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
-    """Watch the nodes: roles, lag, rates, latencies, fsync, load. One node's address is enough.
+    """Monitor the nodes: roles, lag, rates, latencies, fsync and load. One node's address is enough.
 
-    With -o json, one line a look. Without a terminal, one look.
+    With -o json, print one line per sample. Without a terminal, print a single sample.
     """
     once = once or (output != "json" and not sys.stdout.isatty())
     node_timeout_s = min(timeout_s, NODE_SECONDS)
@@ -93,7 +94,7 @@ async def _top(
 
 
 @dataclass(frozen=True, slots=True)
-class NodeNow:
+class NodeSample:
     """A node's activity between two scrapes. Rates are per second. Times are in seconds, or None without
     samples. If the node did not respond, `error` says why, and only `name` and `url` are set."""
 
@@ -134,7 +135,7 @@ class NodeNow:
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterNow:
+class ClusterSample:
     """`state` and `summary` match `raftkv cluster health`. A forwarded request is counted once."""
 
     state: State
@@ -147,19 +148,19 @@ class ClusterNow:
     gets: float
     others: float
     failures: float
-    nodes: tuple[NodeNow, ...]
+    nodes: tuple[NodeSample, ...]
 
 
 @dataclass(slots=True)
 class History:
     """Recent samples, oldest first."""
 
-    puts: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
-    gets: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
-    put_p99_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
-    sync_p99_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
+    puts: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
+    gets: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
+    put_p99_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
+    sync_p99_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
 
-    def add(self, now: ClusterNow) -> None:
+    def add(self, now: ClusterSample) -> None:
         self.puts.append(now.puts)
         self.gets.append(now.gets)
         self.put_p99_s.append(max((node.put_p99_s or 0.0 for node in now.nodes), default=0.0))
@@ -175,7 +176,7 @@ class Watch:
         self._before: dict[str, Readings] = {}
         self.history = History()
 
-    async def sample(self) -> ClusterNow:
+    async def sample(self) -> ClusterSample:
         nodes = await survey(self._client, timeout_s=self._timeout_s, metrics=True)
         first = not self._before
         now = cluster_now(nodes, self._before)
@@ -185,11 +186,11 @@ class Watch:
         return now
 
 
-def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> ClusterNow:
+def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> ClusterSample:
     health, best = assess_health(nodes), best_informed(nodes)
     lags = {peer["name"]: peer["lag"] for peer in ([] if best is None else best.status["peers"])}
-    rows = tuple(node_now(node, before.get(node.url), lags.get(node.name)) for node in nodes)
-    return ClusterNow(
+    rows = tuple(node_sample(node, before.get(node.url), lags.get(node.name)) for node in nodes)
+    return ClusterSample(
         state=health.state,
         summary=health.summary,
         cluster_id="" if best is None else best.status["cluster_id"],
@@ -204,29 +205,29 @@ def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> Cluste
     )
 
 
-def node_now(node: Node, before: Readings | None, lag: int | None) -> NodeNow:
+def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSample:
     if not node.responded or node.readings is None:
-        return NodeNow(node.name, node.url, node.error or "no metrics")
+        return NodeSample(node.name, node.url, node.error or "no metrics")
     status, now = node.status, node.readings
-    delta = Between(before or now, now)
+    delta = Delta(before or now, now)
 
     def requests(**labels: str) -> float:
         return delta.rate("raftkv_http_requests_total", **labels)
 
-    def times(share: float, method: str) -> float | None:
-        return delta.quantile(share, "raftkv_" + TIMES, route=KEY, method=method)
+    def latency(share: float, method: str) -> float | None:
+        return delta.quantile(share, "raftkv_http_request_seconds", route=KEY_ROUTE, method=method)
 
-    def now_is(name: str) -> float:
+    def gauge(name: str) -> float:
         return now.sum(name) or 0.0
 
-    puts, gets = requests(route=KEY, method="PUT"), requests(route=KEY, method="GET")
+    puts, gets = requests(route=KEY_ROUTE, method="PUT"), requests(route=KEY_ROUTE, method="GET")
 
     def client_rate(**labels: str) -> float:
         return requests(**labels) - sum(requests(route=route, **labels) for route in OWN_ROUTES)
 
     forwarded = delta.rate("raftkv_http_forwarded_total")
     puts_forwarded = delta.rate("raftkv_http_forwarded_total", method="PUT")
-    return NodeNow(
+    return NodeSample(
         name=node.name,
         url=node.url,
         role=status["role"],
@@ -248,27 +249,23 @@ def node_now(node: Node, before: Readings | None, lag: int | None) -> NodeNow:
             for code in now.by("raftkv_http_requests_total", "status")
             if code == "429" or code.startswith("5")
         ),
-        put_p50_s=times(0.5, "PUT"),
-        put_p99_s=times(0.99, "PUT"),
-        get_p50_s=times(0.5, "GET"),
-        get_p99_s=times(0.99, "GET"),
+        put_p50_s=latency(0.5, "PUT"),
+        put_p99_s=latency(0.99, "PUT"),
+        get_p50_s=latency(0.5, "GET"),
+        get_p99_s=latency(0.99, "GET"),
         sync_p50_s=delta.quantile(0.5, "raftkv_journal_sync_seconds"),
         sync_p99_s=delta.quantile(0.99, "raftkv_journal_sync_seconds"),
         syncs=delta.rate("raftkv_journal_sync_seconds_count"),
         batch_commands=delta.mean("raftkv_batch_commands"),
-        journal_bytes=now_is("raftkv_journal_bytes"),
+        journal_bytes=gauge("raftkv_journal_bytes"),
         disk_free_bytes=now.sum("raftkv_disk_free_bytes"),
         cpu_cores=delta.rate("raftkv_process_cpu_seconds_total"),
-        memory_bytes=now_is("raftkv_process_resident_memory_bytes"),
-        connections=now_is("raftkv_http_connections"),
-        in_flight=now_is("raftkv_http_requests_in_flight"),
+        memory_bytes=gauge("raftkv_process_resident_memory_bytes"),
+        connections=gauge("raftkv_http_connections"),
+        in_flight=gauge("raftkv_http_requests_in_flight"),
         late_p99_s=delta.quantile(0.99, "raftkv_loop_late_seconds"),
         alarms=tuple(alarm["name"] for alarm in status.get("alarms", ())),
     )
-
-
-# Requests from this command and from probes are not counted as client traffic.
-OWN_ROUTES = ("/v1/status", "/metrics", "/livez", "/readyz", "/startupz")
 
 
 # --- drawing ---------------------------------------------------------------------------------------------
@@ -276,7 +273,7 @@ OWN_ROUTES = ("/v1/status", "/metrics", "/livez", "/readyz", "/startupz")
 _ROLE_STYLES = {"leader": "bold green", "follower": "cyan", "candidate": "bold yellow", "learner": "magenta"}
 
 
-def render(now: ClusterNow, history: History) -> RenderableType:
+def render(now: ClusterSample, history: History) -> RenderableType:
     return Panel(
         Group(*_parts(now, history)),
         title="[bold]raftkv top[/]",
@@ -286,7 +283,7 @@ def render(now: ClusterNow, history: History) -> RenderableType:
     )
 
 
-def _parts(now: ClusterNow, history: History) -> Iterator[RenderableType]:
+def _parts(now: ClusterSample, history: History) -> Iterator[RenderableType]:
     yield _heading(now)
     for table in (_consensus(now), _requests(now), _machines(now)):
         yield Text()
@@ -294,7 +291,7 @@ def _parts(now: ClusterNow, history: History) -> Iterator[RenderableType]:
     yield from _graphs(history)
 
 
-def _heading(now: ClusterNow) -> Text:
+def _heading(now: ClusterSample) -> Text:
     text = Text()
     text.append(now.summary, "bold green" if now.state == "healthy" else "bold red")
     text.append(f"\n{count(now.puts)} PUT/s   {count(now.gets)} GET/s   {count(now.others)} other/s")
@@ -307,7 +304,7 @@ def _heading(now: ClusterNow) -> Text:
     return text
 
 
-def _consensus(now: ClusterNow) -> Table:
+def _consensus(now: ClusterSample) -> Table:
     names = ("ROLE", "TERM", "APPLIED", "BEHIND", "REVISION", "KEYS", "SIZE", "JOURNAL", "FREE")
     table = _table(names)
     for node in now.nodes:
@@ -330,7 +327,7 @@ def _consensus(now: ClusterNow) -> Table:
     return table
 
 
-def _requests(now: ClusterNow) -> Table:
+def _requests(now: ClusterSample) -> Table:
     names = ("PUT/s", "p50", "p99", "GET/s", "p50", "p99", "OTHER", "FAIL", "ACTIVE", "CONNS")
     table = _table(names)
     for node in _reachable(now):
@@ -350,7 +347,7 @@ def _requests(now: ClusterNow) -> Table:
     return table
 
 
-def _machines(now: ClusterNow) -> Table:
+def _machines(now: ClusterSample) -> Table:
     names = ("SYNC/s", "p50", "p99", "BATCH", "CPU", "MEMORY", "LATE p99")
     table = _table(names)
     for node in _reachable(now):
@@ -384,7 +381,7 @@ def _graphs(history: History) -> Iterator[RenderableType]:
     yield grid
 
 
-def _reachable(now: ClusterNow) -> Iterator[NodeNow]:
+def _reachable(now: ClusterSample) -> Iterator[NodeSample]:
     return (node for node in now.nodes if not node.error)
 
 

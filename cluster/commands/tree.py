@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable, Iterator
 from itertools import groupby, takewhile
 
@@ -22,7 +23,7 @@ Examples:
 @click.option("--depth", type=click.IntRange(1), help="Count the keys below this level. [default: show all]")
 @with_client
 def tree(prefix: str, depth: int | None, client: SyncClient) -> None:
-    """Show the keys as a tree, in which a / begins a level."""
+    """Show the keys as a tree, with one level per /."""
     for line in drawn((item.key for item in client.list(prefix, keys_only=True)), depth):
         print_text(line)
 
@@ -38,9 +39,7 @@ def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
     above: list[str] = []
     for (names, folded), group in groupby(keys, split):
         *folders, last = names
-        common_depth = sum(
-            1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(above, folders, strict=False))
-        )
+        common_depth = sum(takewhile(bool, map(operator.eq, above, folders)))
         for level in range(common_depth, len(folders)):
             yield f"{'  ' * level}{folders[level]}/"
         above = folders

@@ -21,8 +21,9 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.certificate_authority import LOCAL_HOSTS, Authority, replace_private, write_private
+from cluster.certificate_authority import LOCAL_HOSTS, Authority
 from cluster.deployment import templates
+from cluster.private_files import replace_private, write_private
 from raftkv.access.secret import new_token
 from raftkv.model import Member
 from raftkv.net.addresses import parse_name

@@ -187,8 +187,8 @@ _PATTERNS = (
 
 def redact(text: str) -> str:
     """Redacts anything that looks like a secret or a key, erring on the side of removing too much."""
-    for pattern, instead in _PATTERNS:
-        text = pattern.sub(instead, text)
+    for pattern, replacement in _PATTERNS:
+        text = pattern.sub(replacement, text)
     return text
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from cluster.diagnosis.health import access_problems, assess_health, backup_problem, store_of
-from cluster.diagnosis.survey import Between, Node, Readings, quantile
+from cluster.diagnosis.survey import Delta, Node, Readings, quantile
 from raftkv.journal.disk import sync_data
 from raftkv.service.resources import memory_limit
 
@@ -214,35 +214,27 @@ def secret_check(nodes: Sequence[Node]) -> Check:
     rotating = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
     old = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
     unreachable = sorted({peer["name"] for peer in peers if not peer["reachable"]})
-    if old:
-        return Check(
-            "secret",
-            "warn",
-            f"{', '.join(old)} still use an old secret: put the new one in the first "
-            "line of their secret file",
-        )
-    if rotating and unreachable:
-        return Check(
-            "secret",
-            "warn",
-            f"{', '.join(unreachable)} can't be reached, and may need the old secret: keep it",
-        )
-    if rotating:
-        return Check(
-            "secret",
-            "warn",
-            "every member uses the new secret: remove the old one from the secret file "
-            f"of {', '.join(rotating)}",
-        )
     running = [node.name for node in nodes if node.name in unreachable]
-    if running:
-        return Check(
-            "secret",
-            "warn",
-            f"{', '.join(running)} respond here, but can't reach each other: something blocks a raft port, "
-            "such as a firewall, or the secret files differ. `peer_unreachable` in their logs says which",
+    if old:
+        detail = (
+            f"{', '.join(old)} still use an old secret: put the new one in the first line of their "
+            "secret file"
         )
-    return Check("secret", "ok", "each node accepts one secret")
+    elif rotating and unreachable:
+        detail = f"{', '.join(unreachable)} can't be reached, and may need the old secret: keep it"
+    elif rotating:
+        detail = (
+            "every member uses the new secret: remove the old one from the secret file "
+            f"of {', '.join(rotating)}"
+        )
+    elif running:
+        detail = (
+            f"{', '.join(running)} respond here, but can't reach each other: something blocks a raft port, "
+            "such as a firewall, or the secret files differ. `peer_unreachable` in their logs says which"
+        )
+    else:
+        return Check("secret", "ok", "each node accepts one secret")
+    return Check("secret", "warn", detail)
 
 
 def disk_key_check(nodes: Sequence[Node]) -> Check:
@@ -261,11 +253,8 @@ def disk_key_check(nodes: Sequence[Node]) -> Check:
         return Check("disk encryption", "ok", "off")
     silent = sorted({peer["name"] for node in nodes for peer in node.status["peers"]} - keys.keys())
     if silent:
-        return Check(
-            "disk encryption",
-            "warn",
-            f"{', '.join(silent)} did not respond, and may need an older key than {key}: keep all keys",
-        )
+        detail = f"{', '.join(silent)} did not respond, and may need an older key than {key}: keep all keys"
+        return Check("disk encryption", "warn", detail)
     return Check("disk encryption", "ok", f"every data directory is encrypted with the key {key} alone")
 
 
@@ -283,11 +272,8 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     skew, uncertainty = last.offset_s - first.offset_s, (first.latency_s + last.latency_s) / 2
     detail = f"at most {skew * 1000:.0f} ms apart, ± {uncertainty * 1000:.0f}"
     if skew - uncertainty > CLOCK_S_MAX:
-        return Check(
-            "clocks",
-            "warn",
-            f"{first.name} and {last.name}: {detail}. Run NTP: logs, backups and certificates need it",
-        )
+        advice = "Run NTP: logs, backups and certificates need it"
+        return Check("clocks", "warn", f"{first.name} and {last.name}: {detail}. {advice}")
     return Check("clocks", "ok", detail)
 
 
@@ -355,11 +341,8 @@ def available_memory_check(now: Readings) -> Check | None:
         return None
     detail = f"{gib(remaining)} of {gib(limit)} left"
     if remaining < (1 - SHARE_MAX) * limit:
-        return Check(
-            "memory",
-            "warn",
-            f"{detail}: when it is full, the kernel kills the node. All nodes hold the same data",
-        )
+        warning = "when it is full, the kernel kills the node. All nodes hold the same data"
+        return Check("memory", "warn", f"{detail}: {warning}")
     return Check("memory", "ok", detail)
 
 
@@ -398,15 +381,15 @@ def certificate_expiry_check(now: Readings) -> Check | None:
 
 
 def durations(now: Readings, earlier: Readings | None, name: str) -> tuple[str, float]:
-    """Returns a histogram's description ("" if it is empty) and the value to judge: its p99 since startup, or
-    the recent median if that is higher. After months, a disk that became slow would not move the p99 for
-    hours."""
+    """Returns a histogram's description ("" if it is empty) and the value to check: its p99 since startup, or
+    the recent median if that is higher. After months of uptime, a newly slow disk barely moves the p99.
+    """
     buckets = now.buckets(name)
     p99 = quantile(0.99, list(buckets), list(buckets.values()))
     if p99 is None:
         return "", 0.0
     detail = f"p99 {p99 * 1000:.1f} ms since its start"
-    median = None if earlier is None else Between(earlier, now).quantile(0.5, name)
+    median = None if earlier is None else Delta(earlier, now).quantile(0.5, name)
     if median is None:
         return detail, p99
     return f"median {median * 1000:.1f} ms now, {detail}", max(median, p99)

@@ -59,7 +59,7 @@ class Readings:
 
 
 @dataclass(frozen=True, slots=True)
-class Between:
+class Delta:
     """The change between two readings of one node."""
 
     before: Readings
@@ -71,18 +71,18 @@ class Between:
 
     def rate(self, name: str, **labels: str) -> float:
         """Returns the increase per second. A node that restarted in between counts from 0."""
-        grown = self.grown(name, **labels)
-        return grown / self.seconds if self.seconds > 0 else 0.0
+        increase = self.increase(name, **labels)
+        return increase / self.seconds if self.seconds > 0 else 0.0
 
-    def grown(self, name: str, **labels: str) -> float:
+    def increase(self, name: str, **labels: str) -> float:
         after = self.after.sum(name, **labels) or 0.0
         before = self.before.sum(name, **labels) or 0.0
         return after - before if after >= before else after
 
     def mean(self, name: str, **labels: str) -> float | None:
         """Returns the mean of a histogram's new values, or None if there were none."""
-        count = self.grown(name + "_count", **labels)
-        return self.grown(name + "_sum", **labels) / count if count else None
+        count = self.increase(name + "_count", **labels)
+        return self.increase(name + "_sum", **labels) / count if count else None
 
     def quantile(self, share: float, name: str, **labels: str) -> float | None:
         """Returns a quantile of a histogram's new values, or None if there were none. Like Prometheus, it

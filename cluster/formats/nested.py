@@ -52,11 +52,8 @@ def compact_json(tree: Tree) -> str:
     """Numbers keep their spelling. Those that JSON can't spell that way, such as 007, become strings."""
     match tree:
         case dict():
-            return (
-                "{"
-                + ",".join(f"{_quote(name)}:{compact_json(member)}" for name, member in tree.items())
-                + "}"
-            )
+            members = (f"{_quote(name)}:{compact_json(member)}" for name, member in tree.items())
+            return "{" + ",".join(members) + "}"
         case list():
             return "[" + ",".join(map(compact_json, tree)) + "]"
         case bytes():

@@ -75,9 +75,9 @@ def _read_file(file: BinaryIO, name: str, requested: str | None, warn: Warn) -> 
     if not first_line:
         warn("the file is empty")
         return iter(()), False
-    named = (
-        "json" if first_line.startswith(b"[") and format_of_name(name) == "ndjson" else format_of_name(name)
-    )
+    named = format_of_name(name)
+    if named == "ndjson" and first_line.startswith(b"["):
+        named = "json"
     if requested == "ndjson":
         return ndjson.read(chunks, "raftkv", warn), True
     if requested in (None, "consul", "etcd") and _is_record(first_line):
@@ -157,10 +157,8 @@ def _parse_unnamed(text: str, first_line: str, warn: Warn) -> list[Record]:
         causes = "".join(f"; {error}" for error in errors)
         raise FormatError(f"its format is not recognized{causes}; name the format with --format")
     (records, warnings), *others = results.values()
-    if any(
-        [record.operation for record in other] != [record.operation for record in records]
-        for other, _ in others
-    ):
+    operations = [record.operation for record in records]
+    if any([record.operation for record in other] != operations for other, _ in others):
         options = " or ".join(f"--format {format}" for format in results)
         raise FormatError(f"it is valid in several formats, with different results; pass {options}")
     for warning in warnings:

@@ -36,12 +36,9 @@ def read(text: str, warn: Warn) -> Iterator[Record]:
         raise FormatError(f"it is not YAML: {str(error).splitlines()[0]}") from None
     for number, document in enumerate(documents, 1):
         if isinstance(document, dict):
+            suffix = f" in document {number}" if len(documents) > 1 else ""
             for record in flatten(document):
-                yield (
-                    record._replace(location=f"{record.location} in document {number}")
-                    if documents[1:]
-                    else record
-                )
+                yield record._replace(location=record.location + suffix)
         elif isinstance(document, list):
             yield from read_records(document, None, warn)
         elif document is not None:

@@ -33,6 +33,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from cluster.local.ports import PORTS_PER_NODE
+from cluster.private_files import write_private
 from raftkv.access.secret import new_token
 from raftkv.config.load import cores, workers_for
 from raftkv.net.tls.contexts import client_context
@@ -313,9 +314,9 @@ class LocalCluster:
         for name in self.founders if names is None else tuple(names):
             while not self.ready(name):
                 if not self.alive(name):
-                    raise NodeFailed(f"{name} ended with code {self.exit_code(name)}\n{self._log_end(name)}")
+                    raise NodeFailed(f"{name} ended with code {self.exit_code(name)}\n{self._log_tail(name)}")
                 if time.monotonic() > deadline:
-                    raise NodeFailed(f"{name} is not ready after {timeout_s} s\n{self._log_end(name)}")
+                    raise NodeFailed(f"{name} is not ready after {timeout_s} s\n{self._log_tail(name)}")
                 time.sleep(POLL_SECONDS)
 
     def wait_leader(self, timeout_s: float = READY_TIMEOUT_SECONDS) -> str:
@@ -330,9 +331,11 @@ class LocalCluster:
 
     def _make_directories(self, name: str) -> None:
         self.node_dir(name).mkdir(parents=True, exist_ok=True)
-        _make_private(self.secret_path, secrets.token_hex(32))
+        with contextlib.suppress(FileExistsError):
+            write_private(self.secret_path, f"{secrets.token_hex(32)}\n".encode())
         if self.auth:
-            _make_private(self.token_path, new_token()[1])
+            with contextlib.suppress(FileExistsError):
+                write_private(self.token_path, f"{new_token()[1]}\n".encode())
         if self.tls:
             self._make_certificates()
 
@@ -360,16 +363,8 @@ class LocalCluster:
         if self.alive(name):
             self._processes[name].send_signal(number)
 
-    def _log_end(self, name: str) -> str:
+    def _log_tail(self, name: str) -> str:
         return "\n".join(self.last_log_lines(name, 20)) or f"({self.log_path(name)} is empty)"
-
-
-def _make_private(path: Path, line: str) -> None:
-    """Does nothing if the file exists."""
-    with contextlib.suppress(FileExistsError):
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(handle, "w") as file:
-            file.write(line + "\n")
 
 
 def _die_with_parent(parent: int) -> Callable[[], None] | None:

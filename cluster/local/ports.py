@@ -57,10 +57,8 @@ def port_owner(port: int) -> tuple[int, str] | None:
             for link in directory.iterdir():
                 with contextlib.suppress(OSError):
                     if link.readlink().name in inodes:
-                        arguments = (directory.parent / "cmdline").read_bytes().split(b"\0")
-                        return int(directory.parent.name), b" ".join(arguments).decode(
-                            errors="replace"
-                        ).strip()
+                        command = (directory.parent / "cmdline").read_bytes().replace(b"\0", b" ")
+                        return int(directory.parent.name), command.decode(errors="replace").strip()
     return None
 
 

@@ -14,8 +14,9 @@ import aiohttp
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from cluster.certificate_authority import Authority, write_private
+from cluster.certificate_authority import Authority
 from cluster.local import find_base_port
+from cluster.private_files import write_private
 from raftkv.client import tls_context
 from tests.kubernetes import missing, program
 

@@ -11,7 +11,7 @@ from rich.console import Console
 
 from cluster.commands.top import History, cluster_now, duration, render, size
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document
-from cluster.diagnosis.survey import Between, Node, Readings, in_order, quantile, unqueried
+from cluster.diagnosis.survey import Delta, Node, Readings, in_order, quantile, unqueried
 from raftkv.metrics import Distribution, Histogram, Metrics, Sample
 
 
@@ -163,7 +163,7 @@ def readings(time_s: float, *, requests: float, syncs: list[float]) -> Readings:
 def test_rates_and_quantiles_cover_the_interval_between_samples() -> None:
     before = readings(10.0, requests=100, syncs=[0.05] * 1000)
     after = readings(12.0, requests=140, syncs=[0.05] * 1000 + [0.0005] * 98 + [0.005] * 2)
-    interval = Between(before, after)
+    interval = Delta(before, after)
     assert interval.rate("raftkv_requests_total", method="PUT") == 20
     assert interval.rate("raftkv_requests_total") == 20
     assert interval.quantile(0.5, "raftkv_sync_seconds") == pytest.approx(0.00051, rel=0.01)
@@ -172,17 +172,15 @@ def test_rates_and_quantiles_cover_the_interval_between_samples() -> None:
 
 
 def test_a_node_that_restarted_counts_from_zero() -> None:
-    interval = Between(
-        readings(1.0, requests=100, syncs=[0.05] * 50), readings(2.0, requests=3, syncs=[0.005])
-    )
-    assert interval.grown("raftkv_requests_total", method="PUT") == 3
+    interval = Delta(readings(1.0, requests=100, syncs=[0.05] * 50), readings(2.0, requests=3, syncs=[0.005]))
+    assert interval.increase("raftkv_requests_total", method="PUT") == 3
     assert interval.quantile(0.5, "raftkv_sync_seconds") == pytest.approx(0.0055)
 
 
 def test_idle_interval_has_no_quantile() -> None:
     same = readings(1.0, requests=1, syncs=[0.005])
-    assert Between(same, same).quantile(0.99, "raftkv_sync_seconds") is None
-    assert Between(same, same).mean("raftkv_sync_seconds") is None
+    assert Delta(same, same).quantile(0.99, "raftkv_sync_seconds") is None
+    assert Delta(same, same).mean("raftkv_sync_seconds") is None
     assert quantile(0.5, [], []) is None
     assert quantile(0.99, [0.1, float("inf")], [0, 5]) == 0.1  # above all bounds: the last bound
 

@@ -20,13 +20,13 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 import click
-from cluster.commands import coordination
+from cluster.commands import lock
 
 class Held(SimpleNamespace):
     held = property(lambda self: not Path("pid").exists())
 
 with click.Context(click.Command("lock")):
-    sys.exit(coordination._run(Held(name="backup", token=57), ("sh", "-c", {SCRIPT!r})))
+    sys.exit(lock._run(Held(name="backup", token=57), ("sh", "-c", {SCRIPT!r})))
 """
 # Acts as a shell on the terminal in argv[1]: its command gets a process group and the keyboard.
 SHELL = """

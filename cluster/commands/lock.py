@@ -1,4 +1,4 @@
-"""`raftkv watch`, `raftkv lock`, `raftkv elect` and `raftkv lease`."""
+"""`raftkv lock` and `raftkv elect`: run a command while holding a lock."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
 import click
 
@@ -21,24 +19,13 @@ from cluster.commands.connection import (
     EXIT_CODES_HELP,
     EXIT_NOT_FOUND,
     EXIT_UNKNOWN,
-    confirm,
-    output_option,
     with_client,
-    yes_option,
 )
 from cluster.commands.duration import Duration
-from cluster.commands.group import Group
 from cluster.commands.output import (
-    large_value,
-    preview,
-    print_json,
-    print_row,
-    print_table,
     print_text,
-    value_fields,
 )
 from raftkv.client import Lock, LockLost, SyncClient
-from raftkv.client.responses import fields_of_key
 
 POLL_INTERVAL_S = 0.1
 KILL_AFTER_S = 5.0
@@ -60,55 +47,6 @@ _wait = click.option(
     metavar="DURATION",
     help="Give up after this long. [default: never]",
 )
-
-
-@click.command(
-    epilog="""\b
-Examples:
-  raftkv watch --prefix app/
-  raftkv watch config --initial -o json
-  raftkv watch --prefix jobs/ --after 57"""
-)
-@click.argument("key", required=False)
-@click.option("--prefix", help="Watch every key with this prefix. '' is every key.")
-@click.option("--after", type=click.IntRange(0), help="Start after this revision.")
-@click.option("--initial", is_flag=True, help="First print what exists now, with the store's revision.")
-@click.option("--count", type=click.IntRange(1), help="Stop after this many changes.")
-@output_option
-@with_client
-def watch(
-    key: str | None,
-    prefix: str | None,
-    after: int | None,
-    initial: bool,
-    count: int | None,
-    output: str,
-    client: SyncClient,
-) -> None:
-    """Print each change as it happens: revision, put or delete, key and value. If a node fails, another one
-    continues without a gap."""
-    if (key is None) == (prefix is None):
-        raise click.UsageError("give either a KEY or a --prefix")
-    timeout_s = click.get_current_context().params["timeout_s"]
-    with suppress(KeyboardInterrupt):
-        changes = client.watch(key, prefix=prefix, after=after, initial=initial, timeout_s=timeout_s)
-        for change in islice(changes, count):
-            item = change.item
-            if output == "json":
-                event: dict[str, Any] = {"revision": change.revision, "type": change.type}
-                event |= fields_of_key(change.key)
-                event |= {"cause": change.cause} if item is None else value_fields(item)
-                print_json(event)
-            else:
-                text = (
-                    change.cause
-                    if item is None
-                    else large_value(item)
-                    if item.is_large
-                    else preview(item.value)
-                )
-                print_row((change.revision, change.type, change.key, text))
-            sys.stdout.flush()
 
 
 class Running(click.Command):
@@ -145,10 +83,10 @@ def lock(
     client: SyncClient,
 ) -> None:
     """Run COMMAND while holding the lock NAME, and exit with its code. RAFTKV_LOCK_TOKEN has the fencing
-    token. If the lock is lost, COMMAND and all that it has started are stopped. Without a COMMAND, hold the
-    lock until Ctrl-C."""
-    code = _hold(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command)
-    sys.exit(code)
+    token. If the lock is lost, COMMAND and its descendants are stopped. Without a COMMAND, hold the lock
+    until Ctrl-C.
+    """
+    sys.exit(_hold(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command))
 
 
 @click.command(
@@ -184,8 +122,7 @@ def elect(
             sys.exit(EXIT_NOT_FOUND)
         print_text(leader)
         return
-    code = _hold(client.election(name, value, ttl_s=ttl_s, wait_s=wait_s), command)
-    sys.exit(code)
+    sys.exit(_hold(client.election(name, value, ttl_s=ttl_s, wait_s=wait_s), command))
 
 
 def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
@@ -221,11 +158,11 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
         raise click.UsageError(f"{command[0]}: {error.strerror}") from None
     send_signal = partial(_signal_group, child.pid) if own_group else child.send_signal
 
-    def pass_on(number: int, _: FrameType | None) -> None:
+    def forward(number: int, _: FrameType | None) -> None:
         if number != signal.SIGINT or own_group or not _has_terminal():
             send_signal(number)
 
-    with handled(pass_on, *TERMINATION_SIGNALS):  # keep waiting until the child exits
+    with handled(forward, *TERMINATION_SIGNALS):  # keep waiting until the child exits
         while held.held:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(POLL_INTERVAL_S)
@@ -294,66 +231,3 @@ def _has_terminal() -> bool:
             return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
     except OSError:
         return False
-
-
-# --- leases ----------------------------------------------------------------------------------------------
-
-
-@click.group(
-    cls=Group,
-    epilog="""\b
-Examples:
-  raftkv lease grant 30
-  raftkv lease list""",
-)
-def lease() -> None:
-    """Grant, renew and end leases. When a lease ends, its keys are deleted."""
-
-
-@lease.command(epilog="Example: raftkv lease grant 30")
-@click.argument("ttl_s", metavar="DURATION", type=Duration(0.1))
-@with_client
-def grant(ttl_s: float, client: SyncClient) -> None:
-    """Grant a lease that ends after DURATION unless it is renewed, and print its id."""
-    click.echo(client.grant_lease(ttl_s))
-
-
-@lease.command(epilog="Example: raftkv lease keep 6d2f10000")
-@click.argument("id")
-@with_client
-def keep(id: str, client: SyncClient) -> None:
-    """Renew a lease: its time starts again."""
-    client.keep_lease(id)
-
-
-@lease.command(epilog="Example: raftkv lease end 6d2f10000")
-@click.argument("id")
-@yes_option
-@with_client
-def end(id: str, yes: bool, client: SyncClient) -> None:
-    """End a lease and delete its keys. Asks first on a terminal."""
-    confirm(f"End lease {id} and delete its keys?", yes=yes)
-    click.echo(f"deleted {client.end_lease(id)}")
-
-
-@lease.command(name="list", epilog="Example: raftkv lease list 6d2f10000")
-@click.argument("id", required=False)
-@output_option
-@with_client
-def list_(id: str | None, output: str, client: SyncClient) -> None:
-    """List the leases and the time they have left. For one lease, also its keys."""
-    leases = client.leases() if id is None else [client.lease(id)]
-    if output == "json":
-        for lease_id in leases:
-            print_json(lease_id)
-        return
-    rows = [
-        (
-            lease["id"],
-            f"{lease['ttl_ms'] / 1000:g}",
-            f"{lease['expires_in_ms'] / 1000:.1f}",
-            " ".join(lease.get("keys", [str(lease["keys_total"])])),
-        )
-        for lease in leases
-    ]
-    print_table(("id", "seconds", "left", "keys"), rows)

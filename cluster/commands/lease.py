@@ -1,0 +1,79 @@
+"""`raftkv lease …`: grants, renews and ends leases."""
+
+from __future__ import annotations
+
+import click
+
+from cluster.commands.connection import (
+    confirm,
+    output_option,
+    with_client,
+    yes_option,
+)
+from cluster.commands.duration import Duration
+from cluster.commands.group import Group
+from cluster.commands.output import (
+    print_json,
+    print_table,
+)
+from raftkv.client import SyncClient
+
+
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  raftkv lease grant 30
+  raftkv lease list""",
+)
+def lease() -> None:
+    """Grant, renew and end leases. When a lease ends, its keys are deleted."""
+
+
+@lease.command(epilog="Example: raftkv lease grant 30")
+@click.argument("ttl_s", metavar="DURATION", type=Duration(0.1))
+@with_client
+def grant(ttl_s: float, client: SyncClient) -> None:
+    """Grant a lease that ends after DURATION unless it is renewed, and print its id."""
+    click.echo(client.grant_lease(ttl_s))
+
+
+@lease.command(epilog="Example: raftkv lease keep 6d2f10000")
+@click.argument("id")
+@with_client
+def keep(id: str, client: SyncClient) -> None:
+    """Renew a lease, which resets its TTL."""
+    client.keep_lease(id)
+
+
+@lease.command(epilog="Example: raftkv lease end 6d2f10000")
+@click.argument("id")
+@yes_option
+@with_client
+def end(id: str, yes: bool, client: SyncClient) -> None:
+    """End a lease and delete its keys. Asks first on a terminal."""
+    confirm(f"End lease {id} and delete its keys?", yes=yes)
+    click.echo(f"deleted {client.end_lease(id)}")
+
+
+@lease.command(name="list", epilog="Example: raftkv lease list 6d2f10000")
+@click.argument("id", required=False)
+@output_option
+@with_client
+def list_(id: str | None, output: str, client: SyncClient) -> None:
+    """List the leases and their remaining time. With an ID, also list that lease's keys."""
+    leases = client.leases() if id is None else [client.lease(id)]
+    if output == "json":
+        for entry in leases:
+            print_json(entry)
+        return
+    rows = [
+        (
+            lease["id"],
+            f"{lease['ttl_ms'] / 1000:g}",
+            f"{lease['expires_in_ms'] / 1000:.1f}",
+            " ".join(lease.get("keys", [str(lease["keys_total"])])),
+        )
+        for lease in leases
+    ]
+    print_table(("id", "seconds", "left", "keys"), rows)

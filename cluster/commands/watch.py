@@ -1,0 +1,72 @@
+"""`raftkv watch`: prints changes as they happen."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+import click
+
+from cluster.commands.connection import (
+    output_option,
+    with_client,
+)
+from cluster.commands.output import (
+    large_value,
+    preview,
+    print_json,
+    print_row,
+    value_fields,
+)
+from raftkv.client import Change, SyncClient
+from raftkv.client.responses import fields_of_key
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv watch --prefix app/
+  raftkv watch config --initial -o json
+  raftkv watch --prefix jobs/ --after 57"""
+)
+@click.argument("key", required=False)
+@click.option("--prefix", help="Watch every key with this prefix. '' is every key.")
+@click.option("--after", type=click.IntRange(0), help="Start after this revision.")
+@click.option("--initial", is_flag=True, help="First print what exists now, with the store's revision.")
+@click.option("--count", type=click.IntRange(1), help="Stop after this many changes.")
+@output_option
+@with_client
+def watch(
+    key: str | None,
+    prefix: str | None,
+    after: int | None,
+    initial: bool,
+    count: int | None,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Print each change as it happens: revision, put or delete, key and value. If a node fails, another one
+    continues without a gap."""
+    if (key is None) == (prefix is None):
+        raise click.UsageError("give either a KEY or a --prefix")
+    timeout_s = click.get_current_context().params["timeout_s"]
+    with suppress(KeyboardInterrupt):
+        changes = client.watch(key, prefix=prefix, after=after, initial=initial, timeout_s=timeout_s)
+        for change in islice(changes, count):
+            item = change.item
+            if output == "json":
+                event: dict[str, Any] = {"revision": change.revision, "type": change.type}
+                event |= fields_of_key(change.key)
+                event |= {"cause": change.cause} if item is None else value_fields(item)
+                print_json(event)
+            else:
+                print_row((change.revision, change.type, change.key, _summary(change)))
+            sys.stdout.flush()
+
+
+def _summary(change: Change) -> object:
+    if change.item is None:
+        return change.cause
+    return large_value(change.item) if change.item.is_large else preview(change.item.value)
