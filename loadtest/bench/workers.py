@@ -111,12 +111,12 @@ def measured(options: argparse.Namespace, workers: int, secured: bool) -> dict[s
 
 
 def put(cluster: LocalCluster, case: Case, seconds: int, *headers: tuple[str, str]) -> load.Load:
-    asked = requests("raftkv", case, f"{time.monotonic():.3f}")
+    messages = requests("raftkv", case, f"{time.monotonic():.3f}")
     if cluster.token:
         headers = (*headers, ("Authorization", f"Bearer {cluster.token}"))
     for name, value in headers:
-        asked = [with_header(each, name, value) for each in asked]
-    return load.wrk(cluster.api_url(cluster.wait_leader()), asked, case, seconds)
+        messages = [with_header(each, name, value) for each in messages]
+    return load.wrk(cluster.api_url(cluster.wait_leader()), messages, case, seconds)
 
 
 def main_cpu_seconds(cluster: LocalCluster) -> float:
@@ -186,8 +186,15 @@ def report(results: dict[tuple[str, int], float]) -> int:
 def watching(cluster: LocalCluster, count: int) -> Iterator[None]:
     """Opens the watches in a child process, and yields once all are established."""
     url = cluster.api_url(cluster.wait_leader())
-    asked = ("--watch", url, str(cluster.tls_dir / "ca.pem"), str(cluster.token), "--watchers", str(count))
-    command = [sys.executable, "-m", "loadtest.bench.workers", *asked]
+    arguments = (
+        "--watch",
+        url,
+        str(cluster.tls_dir / "ca.pem"),
+        str(cluster.token),
+        "--watchers",
+        str(count),
+    )
+    command = [sys.executable, "-m", "loadtest.bench.workers", *arguments]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
@@ -202,13 +209,13 @@ async def watch(url: str, ca_file: str, token: str, count: int) -> None:
     """Reports when all watches are established, then reads them until it is killed."""
     parts, context = urlsplit(url), ssl.create_default_context(cafile=ca_file)
     opening = asyncio.Semaphore(OPENING_MAX)
-    asked = f"GET /v1/watch?prefix=bench/ HTTP/1.1\r\nHost: {parts.netloc}\r\n"
-    asked += f"Authorization: Bearer {token}\r\n\r\n"
+    request = f"GET /v1/watch?prefix=bench/ HTTP/1.1\r\nHost: {parts.netloc}\r\n"
+    request += f"Authorization: Bearer {token}\r\n\r\n"
 
     async def open_watch() -> asyncio.StreamReader:
         async with opening:
             reader, writer = await asyncio.open_connection(parts.hostname, parts.port, ssl=context)
-            writer.write(asked.encode())
+            writer.write(request.encode())
             response = await reader.readuntil(b"\r\n")
             assert b" 200 " in response, response
             return reader
