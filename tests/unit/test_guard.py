@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 import pytest
-from hypothesis import record
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -84,7 +84,7 @@ Prefixes = st.sampled_from([b"", b"k", b"k0", b"k1", b"\xff"])
 Grants = st.lists(st.tuples(st.sampled_from(["read", "write", "admin"]), Prefixes), max_size=4)
 
 
-@record(Commands, Grants)
+@given(Commands, Grants)
 def test_transaction_needs_the_permissions_of_its_parts(
     command: Command, grants: list[tuple[str, bytes]]
 ) -> None:
@@ -97,7 +97,7 @@ def test_transaction_needs_the_permissions_of_its_parts(
     assert permitted(requester, command) == all(permitted(requester, part) for part in parts)
 
 
-@record(Commands, Grants)
+@given(Commands, Grants)
 def test_more_grants_never_permit_less(command: Command, grants: list[tuple[str, bytes]]) -> None:
     allowed = permitted(caller(*grants), command)
     for index in range(len(grants)):
@@ -105,7 +105,7 @@ def test_more_grants_never_permit_less(command: Command, grants: list[tuple[str,
             assert allowed
 
 
-@record(Commands)
+@given(Commands)
 def test_no_grant_permits_nothing_and_an_admin_grant_permits_everything(command: Command) -> None:
     empty = Transaction((), (), ())
     without = command == empty or (isinstance(command, Transaction) and not _accesses_keys(command))
