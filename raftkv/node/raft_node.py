@@ -59,6 +59,15 @@ CLOCK_STEP_S = 1.0
 class RaftNode:
     """Implements the service layer's `Consensus`. Calls `on_fatal` on the loop when the node must stop."""
 
+    __slots__ = (  # see docs/profile.md
+        "__dict__", "_accept_forwarded", "_apply_callbacks", "_client_urls", "_credentials", "_disk",
+        "_draining", "_drills", "_executors", "_exit", "_kernel_sync", "_led_until", "_links",
+        "_log_bytes_kept", "_loop", "_maintenance", "_measures", "_on_fatal", "_open_store", "_settings",
+        "_stopping", "_tick_due", "_tick_handle", "_ticks", "_verifying_disk", "_waiting",
+        "_wall_clock_offset_s", "_was_ready", "engine", "leadership", "machine", "snapshots", "threads_left",
+        "values",
+    )  # fmt: skip
+
     def __init__(
         self,
         settings: NodeSettings,
@@ -114,7 +123,7 @@ class RaftNode:
         self._draining = False
         self._stopping = False
         self._was_ready = False
-        self._empty_machine = Machine()
+        self.machine = Machine()  # empty until the engine runs, and then the engine's
         self._apply_callbacks: list[Callable[[], None]] = []
         self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
 
@@ -126,7 +135,8 @@ class RaftNode:
         Raises SnapshotDamaged, or a Fatal error such as ConfigError or JournalDamaged.
         """
         settings = self._settings
-        self._kernel_sync = kernel_sync = KernelSync.open(asyncio.get_running_loop())
+        self._loop = asyncio.get_running_loop()  # On Python 3.11, each such call is a system call.
+        self._kernel_sync = kernel_sync = KernelSync.open(self._loop)
         self._disk = disk = await self._executors.call(
             "journal",
             lambda: DataDirectory.open(
@@ -184,6 +194,7 @@ class RaftNode:
             unix_time=time.time,
             backup_store=self.snapshots.published(),
         )
+        self.machine = engine.machine
         self.snapshots.begin_backup(
             engine,
             policy=settings.archive,
@@ -217,7 +228,7 @@ class RaftNode:
         now = time.monotonic()
         self._measures.late_seconds.add(max(0.0, now - self._tick_due))
         self._tick_due = now + TICK_S
-        self._tick_handle = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._tick_handle = self._loop.call_later(TICK_S, self._tick)
         engine, known = self.engine, self._links.known
         if engine is None:
             self._links.log_waiting()
@@ -368,7 +379,7 @@ class RaftNode:
         self._executors.run(worker, job, done)
 
     def soon(self, callback: Callable[[], None]) -> None:
-        asyncio.get_running_loop().call_soon(callback)
+        self._loop.call_soon(callback)
 
     def fatal(self, error: Fatal) -> None:
         self._on_fatal(error)
@@ -383,6 +394,8 @@ class RaftNode:
             self._measures.follows(self.leadership.leader, self.leadership.term)
 
     def _entries_applied(self) -> None:
+        assert self.engine is not None
+        self.machine = self.engine.machine  # A snapshot from the leader replaces it.
         self._waiting.changed()
         for callback in self._apply_callbacks:
             callback()
@@ -400,10 +413,6 @@ class RaftNode:
     def check_formed(self) -> None:
         """Raises NotReady until the engine runs, because there is no state to read yet."""
         self._running()
-
-    @property
-    def machine(self) -> Machine:
-        return self._empty_machine if self.engine is None else self.engine.machine
 
     @property
     def last_index(self) -> int:
@@ -441,7 +450,7 @@ class RaftNode:
         self._running().read_index(done, timeout_s)
 
     def reads_at_once(self) -> bool:
-        return self.engine is not None and self.engine.reads_at_once()
+        return self._settings.timing.read_lease and self.engine is not None and self.engine.reads_at_once()
 
     async def wait_revision(self, revision: int, *, timeout_s: float) -> None:
         """Waits until this node has applied the revision. Raises TimeoutError."""
