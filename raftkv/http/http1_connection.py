@@ -287,18 +287,23 @@ class Connection(ClientSocket):
             self._has_request = True
         if self.state is TAKING:
             self.state = READY
-        if at or not self._unparsed:
-            self._unparsed_since = self._active_at  # the held bytes now belong to another request
-        self._unparsed = data[at:] if at < end and self.state not in (CLOSING, CLOSED) else b""
-        if self._unparsed and self.state is not READY:
-            self._transport.pause_reading()
-        if len(self._unparsed) > FREE_BYTES or self._memory is not None:
-            self._account_memory()
+        if at < end or self._unparsed or self._memory is not None:
+            self._buffer_rest(data, at)
         if self.unanswered and self.unanswered[0].response is not None:
             if self.state is READY:
                 self.server.flush_immediate_response(self)
             else:
                 self.flush()
+
+    def _buffer_rest(self, data: bytes, at: int) -> None:
+        """Replaces the buffered bytes with those from `at` on."""
+        if at or not self._unparsed:
+            self._unparsed_since = self._active_at  # the held bytes now belong to another request
+        self._unparsed = data[at:] if self.state not in (CLOSING, CLOSED) else b""
+        if self._unparsed and self.state is not READY:
+            self._transport.pause_reading()
+        if len(self._unparsed) > FREE_BYTES or self._memory is not None:
+            self._account_memory()
 
     def _take_one(self, data: bytes, at: int) -> int:
         """Starts the request at `at` and returns its length, or 0 if it is incomplete, must wait, or is

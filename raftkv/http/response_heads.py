@@ -14,14 +14,15 @@ REVISION = "Raftkv-Revision"
 
 class ResponseHeads:
     def __init__(self, service: KVService) -> None:
-        self._service = service
+        self._name = service.name
+        self._consensus = service.consensus
         self._leadership: object = None
         self._valid_until = 0.0
         self._common = ""
 
     def common(self, now: float) -> str:
         """Returns the lines that change only with the leadership or once a second. `now` is monotonic."""
-        leadership = self._service.consensus.leadership
+        leadership = self._consensus.leadership
         if leadership is not self._leadership or now >= self._valid_until:
             second, past = divmod(time.time(), 1.0)
             self._leadership, self._valid_until = leadership, now + 1.0 - past
@@ -29,7 +30,7 @@ class ResponseHeads:
             self._common = (
                 f"Date: {formatdate(second, usegmt=True)}\r\n"
                 "Cache-Control: no-cache\r\n"  # otherwise a proxy may serve a stale read
-                f"Raftkv-Served-By: {self._service.name}\r\n"
+                f"Raftkv-Served-By: {self._name}\r\n"
                 f"{leader}Raftkv-Term: {leadership.term}\r\n"
             )
         return self._common
@@ -39,8 +40,8 @@ class ResponseHeads:
         belongs to a list, or comes from a leader that is ahead of this node."""
         if response.headers and any(name == REVISION for name, _ in response.headers):
             return f"Request-Id: {request.request_id}\r\n"
-        revision = self._service.consensus.machine.revision if request.revision is None else request.revision
-        return f"{REVISION}: {revision}\r\nRequest-Id: {request.request_id}\r\n"
+        revision = self._consensus.machine.revision if request.revision is None else request.revision
+        return f"Raftkv-Revision: {revision}\r\nRequest-Id: {request.request_id}\r\n"
 
     def http1(self, request: Request, response: Response, fields: str, ending: str, now: float) -> bytes:
         """Returns the whole head for HTTP/1.1."""

@@ -25,15 +25,12 @@ ENTRY_VERSION = 1
 
 _HEAD = struct.Struct("<BQ")
 _LENGTH = struct.Struct("<I")
-_unpack_length = _LENGTH.unpack_from
-_encoder = msgspec.msgpack.Encoder()
+_pack_length, _unpack_length = _LENGTH.pack, _LENGTH.unpack_from
 _decode: Callable[[bytes | memoryview], Command] = msgspec.msgpack.Decoder(Command).decode
 _TAGS = frozenset(kind.__struct_config__.tag for kind in get_args(Command))
 
-
-def encode(command: Command) -> bytes:
-    """Encodes one command, without its length prefix."""
-    return _encoder.encode(command)
+# Encodes one command, without its length prefix.
+encode: Callable[[Command], bytes] = msgspec.msgpack.Encoder().encode
 
 
 def decode(data: bytes) -> Command:
@@ -53,8 +50,7 @@ def encode_entry(log_time_ms: int, commands: Iterable[bytes], kind: bytes = b"")
     """Builds a log entry's payload from encoded commands, prefixed with `kind`."""
     parts = [kind, _HEAD.pack(ENTRY_VERSION, log_time_ms)]
     for command in commands:
-        parts.append(_LENGTH.pack(len(command)))
-        parts.append(command)
+        parts += (_pack_length(len(command)), command)
     return b"".join(parts)
 
 

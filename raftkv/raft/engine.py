@@ -236,7 +236,7 @@ class Engine:
         """Whether writes go through `forward`. A node that cannot apply would never learn the result."""
         core = self.core
         if core.is_leader:
-            return self.forwarder.holds_writes
+            return self.forwarder.holds_writes()
         return core.committed_membership.level >= WITH_FORWARDING and not self.why_behind()
 
     def forward(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:

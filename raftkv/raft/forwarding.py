@@ -99,7 +99,6 @@ class Forwarder:
         self._expire_at = -math.inf
         self.writes = 0  # accepted since the start
 
-    @property
     def holds_writes(self) -> bool:
         """Whether a write that is proposed directly could overtake one that was forwarded before it."""
         session = self._session

@@ -39,11 +39,17 @@ class Put(KeyWrite, frozen=True, tag="p"):
 
     @classmethod
     def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Put:
-        ttl_ms, lease = given["ttl"], given["lease"]
+        value, content_type, ttl_ms, lease = (
+            given["value"],
+            given["content_type"],
+            given["ttl"],
+            given["lease"],
+        )
+        if not (ttl_ms or lease):
+            return Put(key, value, content_type, condition, given["prev"])
         if ttl_ms and lease:
             raise BadRequest("ttl and lease: cannot be combined")
-        fields = (key, given["value"], given["content_type"], condition, given["prev"])
-        return LeasedPut(*fields, lease=lease, ttl_ms=ttl_ms) if ttl_ms or lease else Put(*fields)
+        return LeasedPut(key, value, content_type, condition, given["prev"], lease=lease, ttl_ms=ttl_ms)
 
     def write(
         self, machine: Machine, block: Block, old: Record | None, revision: int
