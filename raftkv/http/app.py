@@ -64,6 +64,14 @@ class ApiServer:
 
     pipeline_class: type[Pipeline] = Pipeline
 
+    __slots__ = (  # see docs/profile.md
+        "__dict__", "_flushes", "_last_at_once", "_operations", "_tasks", "_timeout_check", "admission",
+        "bytes_received", "bytes_sent", "closing", "connections", "connections_accepted", "followers", "grpc",
+        "hasher", "heads", "in_flight_elsewhere", "last_client", "limits", "listeners", "memory", "metrics",
+        "new_request_id", "ops_port", "ops_slots", "pipeline", "planned", "port", "presence", "requests",
+        "requests_in_flight", "response_heads", "security", "service", "slots", "transfer_memory", "workers",
+    )  # fmt: skip
+
     def __init__(
         self,
         service: KVService,
