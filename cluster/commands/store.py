@@ -63,22 +63,21 @@ def store_option(
     )(backup_key_option(command))
 
 
-def backup_key_option(command: _Command) -> _Command:
-    """Adds `--backup-key-file`. It is read with `backup_keys`, not passed to the command."""
-    return click.option(
-        "--backup-key-file",
-        envvar="RAFTKV_BACKUP_KEY_FILE",
-        show_envvar=True,
-        type=click.Path(dir_okay=False, path_type=Path),
-        callback=_keep_key_file,
-        expose_value=False,
-        metavar="FILE",
-        help="The keys of an encrypted store or data directory. RAFTKV_BACKUP_KEY can hold a key itself.",
-    )(command)
-
-
-def _keep_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
+def _store_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
     ctx.meta[_KEY_FILE] = value
+
+
+# The command reads this option with `backup_keys`.
+backup_key_option = click.option(
+    "--backup-key-file",
+    envvar="RAFTKV_BACKUP_KEY_FILE",
+    show_envvar=True,
+    type=click.Path(dir_okay=False, path_type=Path),
+    callback=_store_key_file,
+    expose_value=False,
+    metavar="FILE",
+    help="The keys of an encrypted store or data directory. RAFTKV_BACKUP_KEY can hold a key itself.",
+)
 
 
 def backup_keys() -> tuple[bytes, ...]:
@@ -89,21 +88,20 @@ def backup_keys() -> tuple[bytes, ...]:
     return keys
 
 
-def encrypt_option(command: _Command) -> _Command:
-    """Adds `--encrypt-data-dir`. It is read with `disk_keys`, not passed to the command."""
-    return click.option(
-        "--encrypt-data-dir",
-        is_flag=True,
-        envvar="RAFTKV_ENCRYPT_DATA_DIR",
-        show_envvar=True,
-        callback=_keep_encrypt,
-        expose_value=False,
-        help="Encrypt the new data directories with the first backup key. Their nodes need it to start.",
-    )(command)
-
-
-def _keep_encrypt(ctx: click.Context, option: click.Parameter, value: bool) -> None:
+def _store_encrypt(ctx: click.Context, option: click.Parameter, value: bool) -> None:
     ctx.meta[_ENCRYPT] = value
+
+
+# The command reads this option with `disk_keys`.
+encrypt_option = click.option(
+    "--encrypt-data-dir",
+    is_flag=True,
+    envvar="RAFTKV_ENCRYPT_DATA_DIR",
+    show_envvar=True,
+    callback=_store_encrypt,
+    expose_value=False,
+    help="Encrypt the new data directories with the first backup key. Their nodes need it to start.",
+)
 
 
 def disk_keys() -> DiskKeys:
@@ -115,23 +113,21 @@ def disk_keys() -> DiskKeys:
     return keys
 
 
-def skip_lost_option(command: _Command) -> _Command:
-    return click.option(
-        "--skip-lost-values",
-        "skip_lost",
-        is_flag=True,
-        help="Continue if values in the store are missing or damaged. Their keys can't be read until they "
-        "are written again.",
-    )(command)
+skip_lost_option = click.option(
+    "--skip-lost-values",
+    "skip_lost",
+    is_flag=True,
+    help="Continue if values in the store are missing or damaged. Their keys can't be read until they "
+    "are written again.",
+)
 
 
-def cluster_option(command: _Command) -> _Command:
-    return click.option(
-        "--cluster",
-        default="",
-        metavar="ID",
-        help="Which cluster, by the start of its id. Needed if the store has several.",
-    )(command)
+cluster_option = click.option(
+    "--cluster",
+    default="",
+    metavar="ID",
+    help="Which cluster, by the start of its id. Needed if the store has several.",
+)
 
 
 def target_options(command: Callable[..., None]) -> Callable[..., None]:

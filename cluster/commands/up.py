@@ -29,7 +29,7 @@ from cluster.local.data_directory import NODES_MAX, claimed, own_store, refuse_t
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 
-WATCH_SECONDS = 0.5
+POLL_SECONDS = 0.5
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
 RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
 STEADY_SECONDS = 60.0
@@ -38,7 +38,7 @@ _SILENT = "it does not respond yet"
 
 
 @dataclass
-class _Watched:
+class _NodeState:
     """The supervisor's state for one node."""
 
     started_at: float = 0.0
@@ -71,26 +71,25 @@ Examples:
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("raftkv-data"),
     show_default=True,
-    help="The data directory. Start with the same directory again to continue.",
+    help="The data directory. Reuse it to restart the same cluster.",
 )
 @click.option(
-    "--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes. [default: 3, or what the data has]"
+    "--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes. [default: 3, or the saved value]"
 )
 @click.option(
     "--base-port",
     type=click.IntRange(1024, 65000),
-    help="API port of the first node; each further node adds 10. [default: 8400, or what the data has]",
+    help="API port of the first node; each further node adds 10. [default: 8400, or the saved value]",
 )
 @click.option(
     "--tls/--no-tls",
     default=None,
-    help="Use TLS everywhere, with certificates generated in DATA_DIR/tls. [default: no, or what the data "
-    "has]",
+    help="Use TLS on all ports, with certificates in DATA_DIR/tls. [default: no, or the saved value]",
 )
 @click.option(
     "--auth/--no-auth",
     default=None,
-    help="Clients need a token: DATA_DIR/admin-token has the first. [default: no, or what the data has]",
+    help="Require tokens. The first is in DATA_DIR/admin-token. [default: no, or the saved value]",
 )
 @click.option(
     "--snapshots",
@@ -203,7 +202,7 @@ class _Supervisor:
         self._values_in_store = values_in_store
         self._stop = threading.Event()
         self._interrupts = 0
-        self._nodes = {name: _Watched() for name in cluster.names}
+        self._nodes = {name: _NodeState() for name in cluster.names}
         self._view = _View()
         self._leader_pid = cluster.data_dir / "leader.pid"
 
@@ -211,15 +210,15 @@ class _Supervisor:
         """Runs until a signal arrives, or every node is permanently down. Returns the exit code."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, self._on_signal)
-        self._introduce()
+        self._print_nodes()
         for name in self._cluster.names:
             self._start(name)
         try:
-            while not self._stop.wait(WATCH_SECONDS):
+            while not self._stop.wait(POLL_SECONDS):
                 self._supervise()
                 self._report_changes(self._cluster.statuses())
                 if all(node.given_up for node in self._nodes.values()):
-                    report("every node is down for good; see above")
+                    report("all nodes have failed; see above")
                     return 1
             self._stop_in_order()
         finally:
@@ -248,11 +247,11 @@ class _Supervisor:
             if node.restart_at is not None:
                 if now >= node.restart_at:
                     self._start(name)
-                    report(f"{name} started again, pid {self._cluster.pid(name)}")
+                    report(f"{name} restarted, pid {self._cluster.pid(name)}")
             elif not self._cluster.alive(name):
                 self._handle_exit(name, node, now)
 
-    def _handle_exit(self, name: str, node: _Watched, now: float) -> None:
+    def _handle_exit(self, name: str, node: _NodeState, now: float) -> None:
         """Reports how a node died, and decides whether and when to restart it."""
         code = self._cluster.exit_code(name)
         assert code is not None
@@ -260,23 +259,21 @@ class _Supervisor:
         self._view.ready = False
         if code > 0:
             node.given_up = True
-            report(f"{name} REFUSED TO GO ON (exit code {code}); it is not started again. Its last words:")
+            report(f"{name} FAILED (exit code {code}) and is not restarted. Its log ends:")
         elif node.deaths > RESTARTS_MAX:
             node.given_up = True
-            report(
-                f"{name} DIED {node.deaths} times in a row ({cause_of(code)}): not started again. Its log:"
-            )
+            report(f"{name} DIED {node.deaths} times in a row ({cause_of(code)}): giving up. Its log ends:")
         else:
             delay = RESTART_DELAYS_SECONDS[min(node.deaths, len(RESTART_DELAYS_SECONDS)) - 1]
             node.restart_at = now + delay
-            report(f"{name} DIED ({cause_of(code)}), to be started again in {delay:g} s. Its log ends:")
+            report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
         for line in self._cluster.last_log_lines(name, 8):
             click.echo(f"    {line}")
 
     def _stop_in_order(self) -> None:
         leader = self._cluster.leader()
         order = sorted(self._cluster.names, key=lambda name: name == leader)
-        report(f"stopping {', '.join(filter(self._cluster.alive, order))} (Ctrl-C again: at once)")
+        report(f"stopping {', '.join(filter(self._cluster.alive, order))} (Ctrl-C again kills them)")
         for name in order:
             if self._cluster.alive(name):
                 code = self._cluster.stop(name)
@@ -284,7 +281,7 @@ class _Supervisor:
 
     # --- reporting ----------------------------------------------------------------------------------
 
-    def _introduce(self) -> None:
+    def _print_nodes(self) -> None:
         cluster = self._cluster
         click.echo(f"raftkv: {len(cluster.names)} node(s) in {cluster.data_dir}")
         for name in cluster.names:
@@ -295,12 +292,12 @@ class _Supervisor:
 
     def _report_changes(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
         view = self._view
-        led = {
+        leaders = {
             status["leader"]: status["term"]
             for status in statuses.values()
             if status is not None and status.get("role") == "leader" and status.get("leader")
         }
-        leader, term = max(led.items(), key=lambda pair: pair[1], default=(None, view.term))
+        leader, term = max(leaders.items(), key=lambda pair: pair[1], default=(None, view.term))
         if (leader, term) != (view.leader, view.term):
             report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
             view.leader, view.term = leader, term
@@ -321,11 +318,11 @@ class _Supervisor:
             if kind and kind != self._view.reported_waiting.get(name):
                 report(f"{name} waits: {reason}")
             self._view.reported_waiting[name] = kind
-        led = self._view.leader is not None  # the nodes may have become ready after the status poll
-        if led and len(reasons) == len(self._nodes) and not any(reasons.values()):
+        has_leader = self._view.leader is not None  # the nodes may have become ready after the status poll
+        if has_leader and len(reasons) == len(self._nodes) and not any(reasons.values()):
             self._view.ready = True
             report(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
-            self._example()
+            self._print_examples()
 
     def _reason(self, name: str) -> str:
         """Returns why the node is not ready, or "" if it is."""
@@ -354,7 +351,7 @@ class _Supervisor:
         if self._cluster.auth:
             yield f"RAFTKV_TOKEN_FILE={quoted(self._cluster.token_path)}"
 
-    def _example(self) -> None:
+    def _print_examples(self) -> None:
         urls = self._cluster.api_urls()
         curl = f"curl --cacert {quoted(self._cluster.tls_dir / 'ca.pem')}" if self._cluster.tls else "curl"
         if self._cluster.auth:
@@ -368,7 +365,7 @@ class _Supervisor:
         click.echo(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")
         click.echo(f"    {curl} {urls[2 % len(urls)]}/v1/kv/hello")
         if len(urls) > 2:
-            click.echo("  to see a failover, kill the leader; it is started again:")
+            click.echo("  to see a failover, kill the leader; it is restarted:")
             click.echo(f"    kill -9 $(cat {quoted(self._leader_pid)})")
 
 

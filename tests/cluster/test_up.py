@@ -132,7 +132,7 @@ def test_cluster_serves_survives_a_kill_and_keeps_its_data(tmp_path: Path) -> No
             lambda: '"revision"' in curl_or_nothing("-L", "-X", "PUT", "-d", "again", f"{urls[2]}/v1/kv/k")
         )
         up.wait_printed(r"n1 DIED \(killed by SIGKILL\)", after=before)
-        up.wait_printed("n1 started again", after=before)
+        up.wait_printed("n1 restarted", after=before)
         up.wait_printed("ready: 3 of 3 nodes", after=before)
         assert pid_of(base) != victim
         assert curl(f"{urls[0]}/v1/kv/k") == "again"
@@ -229,9 +229,9 @@ def test_node_that_refuses_to_run_is_not_restarted(tmp_path: Path) -> None:
     base = find_base_port(1)
     with Up(tmp_path / "data", "--nodes", "1", "--base-port", str(base), "--", "--no-such-flag") as up:
         assert up.process.wait(HANG_S) == 1
-    assert "n1 REFUSED TO GO ON (exit code 2)" in up.printed
+    assert "n1 FAILED (exit code 2)" in up.printed
     assert "No such option" in up.printed
-    assert "every node is down for good" in up.printed
+    assert "all nodes have failed" in up.printed
 
 
 # --- errors before any node starts ------------------------------------------------------------------------
