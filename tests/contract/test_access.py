@@ -541,9 +541,9 @@ async def test_a_forwarded_request_is_authorized_again() -> None:
 
 async def test_authentication_precedes_header_validation(guarded: Node) -> None:
     admitted = install_token(make_token(("admin", b"")), guarded)
-    mismatches = {"Request-Id": ""}
-    assert (await guarded.http("GET", "/v1/kv", headers=mismatches)).status == 401
-    assert (await guarded.http("GET", "/v1/kv", headers=mismatches | admitted.headers)).status == 400
+    invalid = {"Request-Id": ""}
+    assert (await guarded.http("GET", "/v1/kv", headers=invalid)).status == 401
+    assert (await guarded.http("GET", "/v1/kv", headers=invalid | admitted.headers)).status == 400
 
 
 # --- The token cache -------------------------------------------------------------------------------------
@@ -596,9 +596,9 @@ async def test_a_wrong_secret_is_hashed_once_too(monkeypatch: pytest.MonkeyPatch
         lambda secret, token: verified.append(token.id) or original(secret, token),
     )
     token = install_token(make_token(("admin", b"")), guarded)
-    mismatches = {"Authorization": f"Bearer rkv_{token.record.id}_{'0' * 64}"}
+    wrong_secret = {"Authorization": f"Bearer rkv_{token.record.id}_{'0' * 64}"}
     for _ in range(5):
-        assert (await guarded.http("GET", "/v1/kv/a", headers=mismatches)).status == 401
+        assert (await guarded.http("GET", "/v1/kv/a", headers=wrong_secret)).status == 401
     assert verified == [token.record.id]
 
 

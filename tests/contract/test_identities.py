@@ -277,7 +277,7 @@ async def test_an_unavailable_issuer_blocks_no_request(
     unblocked.clear()
     try:
         now += PAUSE_S + 1
-        foreign_key = asyncio.create_task(keys.get("made-up"))
+        unknown_lookup = asyncio.create_task(keys.get("made-up"))
         await asyncio.sleep(0)
         async with asyncio.timeout(20):
             await keys.get("first")
@@ -289,7 +289,7 @@ async def test_an_unavailable_issuer_blocks_no_request(
     finally:
         unblocked.set()
     with pytest.raises(jwt.InvalidKeyError):
-        await foreign_key
+        await unknown_lookup
 
 
 def test_a_renewed_ca_is_trusted_without_a_restart(issuer: Issuer, tmp_path: Path) -> None:

@@ -259,8 +259,8 @@ async def test_a_scan_of_the_objects_survives_the_replacement_of_the_machine(nod
     monkeypatch.setattr(garbage, "OBJECTS_AT_ONCE", 1)
     numbers = [(await node.write(ReserveObject(9, 60_000))).object for _ in range(3)]
     machines, scanned = [node.machine.copy() for _ in range(4) if node.machine.state_hash], []
-    async for found in garbage.scan_objects(lambda: machines[-1]):
-        scanned += [each.number for each in found]
+    async for page in garbage.scan_objects(lambda: machines[-1]):
+        scanned += [record.number for record in page]
         machines.pop().discard()
 
     assert scanned == numbers

@@ -253,10 +253,10 @@ async def test_calls_wait_through_an_outage_and_the_queue_is_bounded(client: Cli
     async with replicated_object(client, ReplCounter()) as counter:
         with monkeypatch.context() as outage:
             outage.setattr(Log, "append", unavailable)
-            with pytest.raises(CallFailed) as late_joiner:
+            with pytest.raises(CallFailed) as timed_out:
                 await asyncio.to_thread(counter.inc, sync=True, timeout=0.05)
             calls = [counter.inc() for _ in range(3)]
-        assert (late_joiner.value.errorCode, late_joiner.value.outcome) == ("Timeout", "unknown")
+        assert (timed_out.value.errorCode, timed_out.value.outcome) == ("Timeout", "unknown")
         assert calls[2].exception(0).errorCode == FAIL_REASON.QUEUE_FULL
         assert await calls[0] == 2
 
