@@ -851,7 +851,7 @@ async def test_denials_and_admin_actions_are_audited_by_route_only(
     caplog.set_level("INFO", "raftkv.audit")
     admin = install_token(make_token(("admin", b""), name="boss"), guarded)
     reader = install_token(make_token(("read", b"app/"), name="reader"), guarded)
-    caller_kind, root = f"{reader.record.id}:reader", f"{admin.record.id}:boss"
+    reader_label, admin_label = f"{reader.record.id}:reader", f"{admin.record.id}:boss"
     line = b'{"key": "planted-key", "value": "planted-value"}'
     await guarded.http("GET", "/v1/kv/planted-key", headers=reader.headers)
     await guarded.http("PUT", "/v1/kv/planted-key?prev=true", b"planted-value", reader.headers)
@@ -864,18 +864,20 @@ async def test_denials_and_admin_actions_are_audited_by_route_only(
     messages = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
     denials = [message.split(" request_id=")[0] for message in messages if message.startswith("denied")]
     assert denials == [
-        f'denied who={caller_kind} what="GET /v1/kv/{{key}}" code=forbidden',
-        f'denied who={caller_kind} what="PUT /v1/kv/{{key}}" code=forbidden',
+        f'denied who={reader_label} what="GET /v1/kv/{{key}}" code=forbidden',
+        f'denied who={reader_label} what="PUT /v1/kv/{{key}}" code=forbidden',
         'denied who=- what="GET /v1/kv" code=unauthenticated',
-        f'denied who={caller_kind} what="POST /v1/batch" code=forbidden',
-        f'denied who={caller_kind} what="DELETE /v1/cluster/members/{{id}}" code=forbidden',
+        f'denied who={reader_label} what="POST /v1/batch" code=forbidden',
+        f'denied who={reader_label} what="DELETE /v1/cluster/members/{{id}}" code=forbidden',
     ]
     actions = [message for message in messages if message.startswith("admin_action")]
     assert len(actions) == 2
-    assert actions[0].startswith(f'admin_action who={root} what="DELETE /v1/cluster/members/{{id}}" status=')
+    assert actions[0].startswith(
+        f'admin_action who={admin_label} what="DELETE /v1/cluster/members/{{id}}" status='
+    )
     assert actions[0].endswith(" target=n9")
     revision = created["revision"]
-    assert f'who={root} what="POST /v1/tokens" status=201 revision={revision} ' in actions[1]
+    assert f'who={admin_label} what="POST /v1/tokens" status=201 revision={revision} ' in actions[1]
     assert actions[1].endswith(f" target={created['id']}")
     assert "planted" not in "".join(messages)
     metrics = (await guarded.http("GET", "/metrics", headers=admin.headers)).body
