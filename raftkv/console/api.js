@@ -1,12 +1,12 @@
-// Requests to the node that this page came from. The console uses the public API alone.
+// Requests to the node that served this page. The console uses only the public API.
 
 import { parameter, parsed } from './names.js';
 
-const TOKEN = 'raftkv-token'; // in sessionStorage: it is gone with the tab
+const TOKEN = 'raftkv-token'; // The key in sessionStorage, which ends with the tab.
 const READ_MS = 10_000;
-const WRITE_MS = 20_000; // an election is over by then
-const AGAIN_MS = 500;
-const SILENT_MS = 25_000; // a watch says something every 10 s
+const WRITE_MS = 20_000; // An election takes less.
+const RETRY_MS = 500;
+const WATCH_TIMEOUT_MS = 25_000; // A watch sends progress every 10 s.
 const END_LINE_BYTES_MAX = 1024;
 const SEARCHED_BYTES = 4 << 20;
 
@@ -29,33 +29,33 @@ export class Problem extends Error {
 
 /** Reads JSON. Parameters that are null are left out. */
 export async function read(path, query = {}, signal = null) {
-  const response = await send('GET', path, query, { signal: within(READ_MS, signal) });
+  const response = await send('GET', path, query, { signal: withTimeout(READ_MS, signal) });
   return parsed(await response.text());
 }
 
-/** A page of keys, without their values. */
+/** Returns a page of keys, without their values. */
 export async function readKeys(query, signal = null) {
   const page = await read('/v1/kv', { ...query, keys_only: true }, signal);
   return { ...page, keys: page.items.map((item) => item.key) };
 }
 
 export async function readText(path, signal = null) {
-  const response = await send('GET', path, {}, { signal: within(READ_MS, signal) });
+  const response = await send('GET', path, {}, { signal: withTimeout(READ_MS, signal) });
   return response.text();
 }
 
-/** Writes, and keeps trying while the cluster has no leader. The idempotency key makes that safe: it happens once. */
+/** Writes, and retries while the cluster has no leader. The idempotency key makes the retries safe. */
 export async function write(method, path, query = {}, { body, type } = {}) {
-  const headers = { 'Idempotency-Key': `console-${random()}`, ...(type && { 'Content-Type': type }) };
-  const until = Date.now() + WRITE_MS;
+  const headers = { 'Idempotency-Key': `console-${randomId()}`, ...(type && { 'Content-Type': type }) };
+  const deadline = Date.now() + WRITE_MS;
   for (;;) {
     try {
-      const response = await send(method, path, query, { body, headers, signal: within(READ_MS) });
+      const response = await send(method, path, query, { body, headers, signal: withTimeout(READ_MS) });
       return await response.json();
     } catch (problem) {
-      const again = problem.status === 0 || problem.retryable || problem.code === 'in_flight';
-      if (!again || Date.now() > until) throw problem;
-      await pause(AGAIN_MS);
+      const retryable = problem.status === 0 || problem.retryable || problem.code === 'in_flight';
+      if (!retryable || Date.now() > deadline) throw problem;
+      await pause(RETRY_MS);
     }
   }
 }
@@ -63,7 +63,7 @@ export async function write(method, path, query = {}, { body, type } = {}) {
 /** Sends JSON without retrying, for the requests that take no idempotency key. */
 export async function writeOnce(method, path, document) {
   const options = { body: JSON.stringify(document), headers: { 'Content-Type': 'application/json' } };
-  return (await send(method, path, {}, { ...options, signal: within(WRITE_MS) })).json();
+  return (await send(method, path, {}, { ...options, signal: withTimeout(WRITE_MS) })).json();
 }
 
 /** Returns the export of a prefix as a `blob` of NDJSON, and its number of `keys`. */
@@ -108,49 +108,49 @@ export function transfer(method, query, { file = null, headers = {}, progress, s
   });
 }
 
-/** Shows a range as it is, and then each change to it, until the signal ends it. `begin` shows it and returns the
- * revision up to which it did. It is called again if the history no longer has the changes since then. `tell` gets
- * each revision after it, and `fail` what goes wrong before there is anything to see. */
-export async function follow(range, signal, { begin, tell, fail }) {
+/** Loads a range and then watches it, until the signal aborts. `load` returns the revision that it has loaded, and is
+ * called again if the history since then is compacted. `onChange` gets each later revision. `onError` gets the errors
+ * that leave nothing to show. */
+export async function follow(range, signal, { load, onChange, onError }) {
   let position = null;
   while (!signal.aborted) {
-    await shown(signal);
+    await untilVisible(signal);
     const connection = new AbortController();
     const hidden = () => document.hidden && connection.abort();
     document.addEventListener('visibilitychange', hidden, { signal: connection.signal });
     signal.addEventListener('abort', () => connection.abort(), { signal: connection.signal });
     try {
-      position ??= await begin();
+      position ??= await load();
       for await (const message of messages({ ...range, after: position }, connection)) {
-        if (message.changes) tell(message);
+        if (message.changes) onChange(message);
         position = message.revision;
       }
     } catch (problem) {
       if (problem.code === 'compacted') position = null;
-      else if (position === null || problem.status === 403) fail(problem);
+      else if (position === null || problem.status === 403) onError(problem);
       if (problem.status === 403) return;
     } finally {
       connection.abort();
     }
-    if (!signal.aborted) await pause(AGAIN_MS);
+    if (!signal.aborted) await pause(RETRY_MS);
   }
 }
 
-/** The lines of a watch. */
+/** Yields the messages of a watch. */
 async function* messages(query, connection) {
   const headers = { Accept: 'application/x-ndjson' };
   const response = await send('GET', '/v1/watch', query, { headers, signal: connection.signal });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
   for (;;) {
-    const silent = setTimeout(() => connection.abort(), SILENT_MS);
-    const { done, value } = await reader.read().finally(() => clearTimeout(silent));
+    const timer = setTimeout(() => connection.abort(), WATCH_TIMEOUT_MS);
+    const { done, value } = await reader.read().finally(() => clearTimeout(timer));
     if (done) return;
     const lines = (rest + value).split('\n');
     rest = lines.pop();
     for (const line of lines.filter(Boolean)) {
       const message = parsed(line);
-      if (message.code) throw new Problem(0, message); // the last one says why the watch ends
+      if (message.code) throw new Problem(0, message); // The last line says why the watch ends.
       yield message;
     }
   }
@@ -179,31 +179,31 @@ async function send(method, path, query, { body, headers = {}, signal }) {
       redirect: 'error',
     });
   } catch (error) {
-    if (error.name === 'AbortError') throw error; // nobody waits for it any more
-    throw new Problem(0, { detail: 'the node does not answer', code: 'unreachable' });
+    if (error.name === 'AbortError') throw error; // The caller cancelled the request.
+    throw new Problem(0, { detail: 'the node is not responding', code: 'unreachable' });
   }
   if (response.ok) return response;
   throw new Problem(response.status, await response.json().catch(() => ({})));
 }
 
-function within(ms, signal = null) {
+function withTimeout(ms, signal = null) {
   const limit = AbortSignal.timeout(ms);
   return signal ? AbortSignal.any([signal, limit]) : limit;
 }
 
 /** crypto.randomUUID exists only on HTTPS and localhost. */
-function random() {
+function randomId() {
   return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
 export const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Returns once the page is visible. A hidden tab keeps no connection: browsers have six for each address. */
-function shown(signal) {
+/** Returns once the page is visible. A hidden tab keeps no connection, since browsers allow six per host. */
+function untilVisible(signal) {
   if (!document.hidden || signal.aborted) return Promise.resolve();
   return new Promise((resolve) => {
-    const look = () => (!document.hidden || signal.aborted) && resolve();
-    document.addEventListener('visibilitychange', look, { signal });
-    signal.addEventListener('abort', look);
+    const check = () => (!document.hidden || signal.aborted) && resolve();
+    document.addEventListener('visibilitychange', check, { signal });
+    signal.addEventListener('abort', check);
   });
 }

@@ -6,10 +6,10 @@ const WIDTH = 240;
 const HEIGHT = 48;
 export const POINTS = 60;
 
-/** `lines` are [name, values]: the newest value last, null where nothing was measured. `print` writes a value. */
+/** `lines` are [name, values], with the newest value last and null for a gap. `print` formats a value. */
 export function chart(title, lines, print) {
-  const most = Math.max(...lines.flatMap(([, values]) => values), 0) || 1;
-  const shown = lines.map(([name, values]) => `${name} ${formatted(values.at(-1), print)}`);
+  const max = Math.max(...lines.flatMap(([, values]) => values), 0) || 1;
+  const latest = lines.map(([name, values]) => `${name} ${formatted(values.at(-1), print)}`);
   return make(
     'figure',
     {},
@@ -27,30 +27,30 @@ export function chart(title, lines, print) {
         viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
         preserveAspectRatio: 'none',
         role: 'img',
-        'aria-label': `${title}: ${shown.join(', ')}; at most ${print(most)} in the last minutes`,
+        'aria-label': `${title}: ${latest.join(', ')}; at most ${print(max)} in the last minutes`,
       },
-      lines.map(([, values], at) => draw('path', { class: `line-${at}`, d: path(values, most) })),
+      lines.map(([, values], at) => draw('path', { class: `line-${at}`, d: path(values, max) })),
     ),
   );
 }
 
 const formatted = (value, print) => (value == null ? '–' : print(value));
 
-/** A line with a gap wherever nothing was measured. */
-function path(values, most) {
-  const left = POINTS - values.length;
+/** Returns the SVG path of a line, with a gap for each null. */
+function path(values, max) {
+  const offset = POINTS - values.length;
   let pen = 'M';
-  let drawn = '';
+  let data = '';
   for (const [at, value] of values.entries()) {
     if (value == null) {
       pen = 'M';
       continue;
     }
-    const x = ((left + at) / (POINTS - 1)) * WIDTH;
-    const y = HEIGHT - 1 - (value / most) * (HEIGHT - 2);
-    drawn += `${pen}${x.toFixed(1)} ${y.toFixed(1)}`;
-    if (pen === 'M') drawn += 'h0.01'; // a single value shows as a dot
+    const x = ((offset + at) / (POINTS - 1)) * WIDTH;
+    const y = HEIGHT - 1 - (value / max) * (HEIGHT - 2);
+    data += `${pen}${x.toFixed(1)} ${y.toFixed(1)}`;
+    if (pen === 'M') data += 'h0.01'; // A single value shows as a dot.
     pen = 'L';
   }
-  return drawn;
+  return data;
 }

@@ -1,23 +1,23 @@
-// The cluster: its members, how fast this node is, the space left, and the backups.
+// The cluster view: members, alarms, this node's load and capacity, and backups.
 
 import { pause, read, write } from './api.js';
 import { POINTS, chart } from './charts.js';
 import { Part, fill, make, table } from './elements.js';
-import { between, reading } from './metrics.js';
+import { between, scrape } from './metrics.js';
 import { pulse } from './pulse.js';
-import { rulesAll } from './session.js';
+import { isOperator } from './session.js';
 import { bytes, count, counted, moment, rate, seconds } from './units.js';
 
 const SNAPSHOTS_SHOWN = 10;
 const SNAPSHOTS_EVERY_MS = 30_000;
-const LOOK_MS = 500; // between two looks at a snapshot under way
+const POLL_MS = 500; // while a snapshot is being taken
 
-const points = []; // what the charts show. It stays while the person looks at other views
-let before = null; // the reading before
+const points = []; // The charts' data, which is kept while other views are open.
+let previous = null; // the previous scrape
 
 class ClusterView extends Part {
   begin(signal) {
-    this.members = table('Members', ['Member', 'Role', 'State', 'Behind', 'Address']);
+    this.members = table('Members', ['Member', 'Role', 'State', 'Lag', 'Address']);
     this.alarms = make('ul', { class: 'alarms' });
     this.charts = make('div', { class: 'charts' });
     this.facts = make('dl');
@@ -26,26 +26,26 @@ class ClusterView extends Part {
       make('section', {}, make('h2', {}, 'Members'), this.members),
       make('section', {}, make('h2', {}, 'Alarms'), this.alarms),
       make('section', {}, this.node, this.charts, this.facts),
-      rulesAll() ? make('snapshot-list') : '',
+      isOperator() ? make('snapshot-list') : '',
     );
-    const look = () => this.look(signal);
-    pulse.addEventListener('look', look, { signal });
-    look();
+    const refresh = () => this.refresh(signal);
+    pulse.addEventListener('poll', refresh, { signal });
+    refresh();
   }
 
-  async look(signal) {
-    if (this.looking || !pulse.status) return;
-    this.looking = true;
+  async refresh(signal) {
+    if (this.refreshing || !pulse.status) return;
+    this.refreshing = true;
     this.showStatus(pulse.status);
     // Only the leader knows how far the others are behind.
-    const leads = pulse.cluster.leader && read('/v1/cluster', { view: 'leader' }, signal);
-    const cluster = (await Promise.resolve(leads).catch(() => null)) || pulse.cluster;
+    const fromLeader = pulse.cluster.leader && read('/v1/cluster', { view: 'leader' }, signal);
+    const cluster = (await Promise.resolve(fromLeader).catch(() => null)) || pulse.cluster;
     fill(
       this.members,
       cluster.members.map((member) => memberRow(member, pulse.status.name)),
     );
     await this.measure(signal).catch(() => signal.aborted || points.push(null));
-    this.looking = false;
+    this.refreshing = false;
   }
 
   showStatus(status) {
@@ -53,7 +53,7 @@ class ClusterView extends Part {
       make('li', {}, make('b', {}, name.replaceAll('_', ' ')), ` ${detail}`),
     );
     this.alarms.replaceChildren(
-      ...(alarms.length ? alarms : [make('li', { class: 'quiet' }, `${status.name} sees no problem.`)]),
+      ...(alarms.length ? alarms : [make('li', { class: 'quiet' }, `${status.name} has no alarms.`)]),
     );
     this.node.textContent = `This node, ${status.name}`;
     this.facts.replaceChildren(
@@ -62,9 +62,9 @@ class ClusterView extends Part {
   }
 
   async measure(signal) {
-    const now = await reading(signal);
-    if (before) points.push(between(before, now));
-    before = now;
+    const now = await scrape(signal);
+    if (previous) points.push(between(previous, now));
+    previous = now;
     points.splice(0, points.length - POINTS);
     const values = (pick) => points.map((point) => point && pick(point));
     const times = (name) => [
@@ -73,33 +73,33 @@ class ClusterView extends Part {
     ];
     this.charts.replaceChildren(
       chart(
-        'Requests a second',
+        'Requests per second',
         [
           ['reads', values((point) => point.reads)],
           ['writes', values((point) => point.writes)],
         ],
         rate,
       ),
-      chart('Time of a read', times('read_times'), seconds),
-      chart('Time of a write', times('write_times'), seconds),
-      chart('Time of a disk sync', times('sync_times'), seconds),
+      chart('Read latency', times('read_times'), seconds),
+      chart('Write latency', times('write_times'), seconds),
+      chart('Disk sync latency', times('sync_times'), seconds),
     );
   }
 }
 
 function memberRow(member, own) {
-  const silent =
+  const unreachable =
     member.last_contact_ms === null
-      ? 'silent since it started'
-      : `silent for ${seconds(member.last_contact_ms / 1000)}`;
-  const address = /^https?:/.test(member.client_url) && member.name !== own;
+      ? 'no contact since startup'
+      : `no contact for ${seconds(member.last_contact_ms / 1000)}`;
+  const linked = /^https?:/.test(member.client_url) && member.name !== own;
   return [
     member.name,
     make('b', {}, member.name),
     member.role,
-    make('span', { class: member.reachable ? 'good' : 'bad' }, member.reachable ? 'answers' : silent),
-    member.lag === null ? '–' : member.lag ? counted(member.lag, 'entry', 'entries') : 'nothing',
-    address ? make('a', { href: member.client_url }, member.client_url) : `${member.client_url} (this node)`,
+    make('span', { class: member.reachable ? 'good' : 'bad' }, member.reachable ? 'reachable' : unreachable),
+    member.lag === null ? '–' : member.lag ? counted(member.lag, 'entry', 'entries') : 'none',
+    linked ? make('a', { href: member.client_url }, member.client_url) : `${member.client_url} (this node)`,
   ];
 }
 
@@ -111,13 +111,13 @@ function factsOf({ keys, bytes: size, revision, room, journal, version, term, va
         make('meter', { max: quota, value: size, high: quota * 0.85, 'aria-label': 'Quota used' }),
       ]
     : [`${bytes(size)}, no quota`];
-  const known = (number) => (number == null ? 'unknown' : `${bytes(number)} free`);
+  const free = (number) => (number == null ? 'unknown' : `${bytes(number)} free`);
   return [
     ['Keys', count(keys)],
     ['Data', ...used],
     ...(values ? valueFacts(values) : []),
-    ['Disk', known(room.disk_free_bytes)],
-    ['Memory', `${known(room.memory_available_bytes)}, ${bytes(room.memory_resident_bytes ?? 0)} in use`],
+    ['Disk', free(room.disk_free_bytes)],
+    ['Memory', `${free(room.memory_available_bytes)}, ${bytes(room.memory_resident_bytes ?? 0)} in use`],
     ['Log', `${bytes(journal.bytes)} in ${counted(journal.segments, 'file')}`],
     ['Revision', `${count(revision)}, term ${count(term)}`],
     ['Version', version],
@@ -136,7 +136,7 @@ function valueFacts({ mode, memory_bytes: memory, store_bytes: store, garbage_by
 
 customElements.define('cluster-view', ClusterView);
 
-/** For administrators of every key, since a snapshot holds them all. */
+/** Lists and takes snapshots. Only operators and administrators of every key see it. */
 class SnapshotList extends Part {
   begin(signal) {
     this.state = make('p', { class: 'quiet' });
@@ -156,22 +156,22 @@ class SnapshotList extends Part {
       (log.state === 'failing'
         ? `The log can't be sent there: ${log.error}.`
         : `It has the log up to ${seconds(log.lag_s)} ago.`);
-    const since = archive?.restorable_since; // only the leader knows
+    const since = archive?.restorable_since; // Only the leader knows this.
     const past = since ? `Every moment since ${moment(since * 1000)} can be restored.` : '';
     this.state.textContent = archive
       ? `Snapshots go to ${archive.store}. ${archive.error} ${lag ?? ''} ${past}`
-      : 'No store is set, so these snapshots are on the disk of this node alone.';
+      : 'No store is set, so these snapshots are only on this node\'s disk.';
     try {
       const { snapshots } = await read('/v1/snapshots', {}, signal);
       const rows = snapshots.slice(0, SNAPSHOTS_SHOWN);
       fill(
         this.table,
-        rows.map((each) => [
-          each.id,
-          moment(each.time),
-          count(each.revision),
-          count(each.keys),
-          each.damage ?? bytes(each.bytes),
+        rows.map((snapshot) => [
+          snapshot.id,
+          moment(snapshot.time),
+          count(snapshot.revision),
+          count(snapshot.keys),
+          snapshot.damage ?? bytes(snapshot.bytes),
         ]),
       );
     } catch (problem) {
@@ -182,12 +182,12 @@ class SnapshotList extends Part {
   async take(signal) {
     this.note.textContent = 'Taking a snapshot…';
     try {
-      let work = await write('POST', '/v1/snapshots');
-      while (work.state === 'running') {
-        await pause(LOOK_MS);
-        work = await read(`/v1/operations/${work.id}`, {}, signal);
+      let operation = await write('POST', '/v1/snapshots');
+      while (operation.state === 'running') {
+        await pause(POLL_MS);
+        operation = await read(`/v1/operations/${operation.id}`, {}, signal);
       }
-      if (work.state === 'failed') throw new Error(work.detail);
+      if (operation.state === 'failed') throw new Error(operation.detail);
       await this.load(signal);
       this.note.textContent = 'Done.';
     } catch (problem) {

@@ -1,13 +1,13 @@
-// Questions that need an answer before anything happens.
+// Modal dialogs that ask for a confirmation or a choice.
 
 import { make } from './elements.js';
 
 /** Shows a dialog. Returns the name of the button that was pressed, or null if it was closed. `buttons` are
- * [name, label, class]. The first one has the focus, unless it destroys something. */
+ * [name, label, class]. The first one has the focus, unless it is destructive. */
 export function choose(title, content, buttons, close = 'Cancel') {
   const { promise, resolve } = withResolvers();
-  const destroys = buttons[0]?.[2] === 'danger';
-  const careful = destroys || content.querySelector?.('[autofocus]');
+  const destructive = buttons[0]?.[2] === 'danger';
+  const focusElsewhere = destructive || content.querySelector?.('[autofocus]');
   const dialog = make(
     'dialog',
     { 'aria-labelledby': 'question', onclose: () => resolve(dialog.returnValue || null) },
@@ -20,9 +20,9 @@ export function choose(title, content, buttons, close = 'Cancel') {
         'footer',
         {},
         buttons.map(([name, label, kind], at) =>
-          make('button', { value: name, class: kind, formnovalidate: at > 0, autofocus: at === 0 && !careful }, label),
+          make('button', { value: name, class: kind, formnovalidate: at > 0, autofocus: at === 0 && !focusElsewhere }, label),
         ),
-        make('button', { value: '', formnovalidate: true, autofocus: destroys }, close),
+        make('button', { value: '', formnovalidate: true, autofocus: destructive }, close),
       ),
     ),
   );

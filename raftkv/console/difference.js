@@ -1,15 +1,15 @@
-// What differs between two values, line by line.
+// Line-by-line diffs of two values.
 
 import { make } from './elements.js';
 import { indent, jsonProblem, print, textOf, visible } from './values.js';
 
-const CELLS_MAX = 4_000_000; // of the table below: 16 MB
-const AROUND = 3; // equal lines that are shown beside different ones
-const LINES_MAX = 2000; // that are shown
+const CELLS_MAX = 4_000_000; // in the table of `middle`, which then takes 16 MB
+const CONTEXT_LINES = 3; // unchanged lines around each change
+const LINES_MAX = 2000;
 
-/** Pairs of a mark and a line. '-' is only in `before`, '+' only in `after`, ' ' in both. */
+/** Returns pairs of a mark and a line: '-' if it is only in `before`, '+' if only in `after`, and ' ' if in both. */
 export function difference(before, after) {
-  const [start, end] = common(before, after);
+  const [start, end] = commonEnds(before, after);
   const both = (line) => [' ', line];
   return [
     ...before.slice(0, start).map(both),
@@ -18,8 +18,8 @@ export function difference(before, after) {
   ];
 }
 
-/** How many lines are equal at the start and at the end. */
-function common(before, after) {
+/** Returns how many lines are equal at the start and at the end. */
+function commonEnds(before, after) {
   let start = 0;
   let end = 0;
   const shorter = Math.min(before.length, after.length);
@@ -28,14 +28,14 @@ function common(before, after) {
   return [start, end];
 }
 
-/** The part of a text that is new, for a preview. */
+/** Returns the changed part of a text, for a preview. */
 export function newPart(before, after) {
-  const [old, young] = [before.split('\n'), after.split('\n')];
-  const [start, end] = common(old, young);
-  return young.slice(start, young.length - end).join('\n') || after;
+  const [old, updated] = [before.split('\n'), after.split('\n')];
+  const [start, end] = commonEnds(old, updated);
+  return updated.slice(start, updated.length - end).join('\n') || after;
 }
 
-/** The longest common subsequence. Texts that are too long for its table are shown as replaced. */
+/** Diffs by the longest common subsequence. Texts that are too long for its table are shown as replaced. */
 function middle(before, after) {
   const [rows, columns] = [before.length, after.length];
   if (!rows || !columns || rows * columns > CELLS_MAX) {
@@ -50,42 +50,42 @@ function middle(before, after) {
       shared[at] = equal ? shared[at + width + 1] + 1 : Math.max(shared[at + width], shared[at + 1]);
     }
   }
-  const found = [];
+  const diff = [];
   let [row, column] = [0, 0];
   while (row < rows || column < columns) {
     if (row < rows && column < columns && before[row] === after[column]) {
-      found.push([' ', before[row]]);
+      diff.push([' ', before[row]]);
       row += 1;
       column += 1;
     } else if (
       column === columns ||
       (row < rows && shared[(row + 1) * width + column] >= shared[row * width + column + 1])
     ) {
-      found.push(['-', before[row]]);
+      diff.push(['-', before[row]]);
       row += 1;
     } else {
-      found.push(['+', after[column]]);
+      diff.push(['+', after[column]]);
       column += 1;
     }
   }
-  return found;
+  return diff;
 }
 
-/** One column, with what was removed and what was added. Null stands for a value that doesn't exist. */
+/** Renders a unified diff. Null stands for a value that does not exist. */
 export function differenceOf(before, after) {
-  const [old, young] = linesOf(before, after);
-  return drawn(difference(old, young), 'Changes');
+  const [old, updated] = linesOf(before, after);
+  return render(difference(old, updated), 'Changes');
 }
 
-/** Two columns: each value, with its own lines marked. */
-export function besideEachOther(left, right) {
+/** Renders two values side by side, each with its own lines marked. */
+export function sideBySide(left, right) {
   const lines = difference(...linesOf(left.bytes, right.bytes));
   const column = (title, mark) =>
     make(
       'section',
       { 'aria-label': title },
       make('h3', {}, title),
-      drawn(
+      render(
         lines.filter(([kind]) => kind === ' ' || kind === mark),
         title,
       ),
@@ -93,21 +93,21 @@ export function besideEachOther(left, right) {
   return make('div', { class: 'beside' }, column(left.title, '-'), column(right.title, '+'));
 }
 
-/** Both as text, or else both as hex. JSON on one line is indented, since a line is what is compared. */
+/** Returns the lines of both values, as text or else as hex. Single-line JSON is indented first. */
 function linesOf(...values) {
   const texts = values.map((bytes) => (bytes === null ? '' : textOf(bytes)));
   if (texts.includes(null)) return values.map((bytes) => (bytes?.length ? print('hex', bytes).split('\n') : []));
   const flat = texts.some((text) => !text.trim().includes('\n') && /^\s*[[{]/.test(text));
-  const laid =
+  const indented =
     flat && texts.every((text) => !text || !jsonProblem(text)) ? texts.map((text) => text && indent(text)) : texts;
-  const shown = laid[0] === laid[1] ? texts : laid;
-  return shown.map((text) => (text === '' ? [] : text.split('\n')));
+  const compared = indented[0] === indented[1] ? texts : indented;
+  return compared.map((text) => (text === '' ? [] : text.split('\n')));
 }
 
-function drawn(lines, title) {
+function render(lines, title) {
   const near = new Set();
   lines.forEach(([mark], at) => {
-    if (mark !== ' ') for (let other = at - AROUND; other <= at + AROUND; other += 1) near.add(other);
+    if (mark !== ' ') for (let other = at - CONTEXT_LINES; other <= at + CONTEXT_LINES; other += 1) near.add(other);
   });
   const rows = [];
   let skipped = 0;

@@ -17,8 +17,8 @@ class ValueEditor extends Part {
     const formats = Object.entries(FORMATS).map(([value, label]) => make('option', { value }, label));
     this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: edited });
     this.format = make('select', { onchange: () => this.convert() }, formats);
-    this.kind = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
-    this.tidy = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
+    this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
+    this.indentButton = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
     this.verdict = make('span', { class: 'verdict', role: 'status' });
     this.highlighted = make('pre', { 'aria-hidden': 'true' });
     const measure = () => this.measure();
@@ -30,13 +30,13 @@ class ValueEditor extends Part {
         'div',
         { class: 'tools' },
         make('label', {}, 'Show as', this.format),
-        make('label', {}, 'Type', this.kind),
+        make('label', {}, 'Type', this.typeField),
         make(
           'datalist',
           { id: 'types' },
           TYPES.map((value) => make('option', { value })),
         ),
-        this.tidy,
+        this.indentButton,
       ),
       make('div', { class: 'panes' }, this.preview, make('div', { class: 'code' }, this.highlighted, this.area)),
       this.verdict,
@@ -47,8 +47,8 @@ class ValueEditor extends Part {
   show(bytes, type, readOnly) {
     const text = textOf(bytes);
     this.detected = languageOf('', '', text ?? ''); // It stays in force while an edit breaks the syntax.
-    this.kind.value = type;
-    this.area.readOnly = this.kind.readOnly = readOnly;
+    this.typeField.value = type;
+    this.area.readOnly = this.typeField.readOnly = readOnly;
     this.print(text === null ? 'hex' : 'text', bytes);
   }
 
@@ -60,15 +60,15 @@ class ValueEditor extends Part {
   }
 
   get type() {
-    return this.kind.value.trim() || 'application/octet-stream';
+    return this.typeField.value.trim() || 'application/octet-stream';
   }
 
-  /** The value as it is now. Throws an Error if the text is not what its format allows. */
+  /** The current value. Throws an Error if the text is invalid in its format. */
   get bytes() {
     return parse(this.shownAs, this.area.value, this.crlf);
   }
 
-  /** Whether this is the value, to the last bit. */
+  /** Returns whether the editor has exactly these bytes and this type. */
   holds(value) {
     try {
       return this.type === value.type && same(this.bytes, value.bytes);
@@ -77,16 +77,16 @@ class ValueEditor extends Part {
     }
   }
 
-  /** What the fields have in them, right or wrong, for `resume`. */
+  /** The contents of the fields, valid or not, for `resume`. */
   get state() {
-    return { format: this.shownAs, text: this.area.value, type: this.kind.value, crlf: this.crlf };
+    return { format: this.shownAs, text: this.area.value, type: this.typeField.value, crlf: this.crlf };
   }
 
   resume({ format, text, type, crlf }) {
     Object.assign(this, { shownAs: format, crlf });
     this.format.value = format;
     this.area.value = text;
-    this.kind.value = type;
+    this.typeField.value = type;
     this.edited();
   }
 
@@ -94,9 +94,9 @@ class ValueEditor extends Part {
   get problem() {
     try {
       const text = textOf(this.bytes);
-      if (/[^ -~]/.test(this.type)) return 'The type has letters that no content type has.';
-      const wrong = isJsonType(this.type) && (text === null ? 'these bytes are no text' : jsonProblem(text));
-      return wrong ? `Not valid JSON: ${wrong}` : '';
+      if (/[^ -~]/.test(this.type)) return 'The content type must be printable ASCII.';
+      const error = isJsonType(this.type) && (text === null ? 'these bytes are not text' : jsonProblem(text));
+      return error ? `Not valid JSON: ${error}` : '';
     } catch (error) {
       return error.message;
     }
@@ -113,7 +113,7 @@ class ValueEditor extends Part {
     this.verdict.textContent = problem || syntax.verdict;
     this.verdict.classList.toggle('bad', Boolean(problem || this.warning));
     this.highlighted.replaceChildren(syntax.nodes ?? '');
-    this.tidy.hidden = language !== 'json' || syntax.problem || this.area.readOnly;
+    this.indentButton.hidden = language !== 'json' || syntax.problem || this.area.readOnly;
     if (!problem) this.showImage(imageUrl(this.bytes));
     this.dispatchEvent(new Event('edit'));
   }

@@ -1,17 +1,17 @@
-// How every part of the console makes its elements.
+// Helpers that create elements and tables.
 
-/** An element with attributes and children. Strings become text nodes, so no key and no value turns into markup.
- * An attribute that is a function listens: {onclick: save}. One that is false or null is left out. */
+/** Creates an element. Strings become text nodes, so keys and values never turn into markup. An attribute that is a
+ * function is an event listener, as in {onclick: save}. One that is false or null is omitted. */
 export function make(name, attributes = {}, ...children) {
-  return furnish(document.createElement(name), attributes, children);
+  return populate(document.createElement(name), attributes, children);
 }
 
-/** The same for SVG. */
+/** Like `make`, for SVG. */
 export function draw(name, attributes = {}, ...children) {
-  return furnish(document.createElementNS('http://www.w3.org/2000/svg', name), attributes, children);
+  return populate(document.createElementNS('http://www.w3.org/2000/svg', name), attributes, children);
 }
 
-function furnish(element, attributes, children) {
+function populate(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (typeof value === 'function') element.addEventListener(name.slice(2), value);
     else if (value !== false && value != null) element.setAttribute(name, value === true ? '' : value);
@@ -20,7 +20,7 @@ function furnish(element, attributes, children) {
   return element;
 }
 
-/** A custom element that is alive while it is on the page. `begin` gets a signal that ends with it. */
+/** A custom element. `begin` is called when it joins the page, with a signal that aborts when it leaves. */
 export class Part extends HTMLElement {
   connectedCallback() {
     this.ending = new AbortController();
@@ -32,7 +32,7 @@ export class Part extends HTMLElement {
   }
 }
 
-/** A table to `fill`. It scrolls by itself where the page is narrow. */
+/** Creates a table for `fill`. It scrolls horizontally on narrow screens. */
 export function table(label, columns) {
   const head = make(
     'tr',
@@ -46,10 +46,9 @@ export function table(label, columns) {
   );
 }
 
-/** Shows rows of [name, ...cells]; a cell is text or elements. What looks the same keeps its element, and so the focus
- * if it has it. */
-export function fill(place, rows) {
-  const [body] = place.querySelector('table').tBodies;
+/** Shows rows of [name, ...cells], where a cell is text or elements. Unchanged cells keep their element and focus. */
+export function fill(container, rows) {
+  const [body] = container.querySelector('table').tBodies;
   const cellsOf = ([, ...cells]) => cells.map((cell) => make('td', {}, cell));
   const names = [...body.rows].map((row) => row.dataset.name);
   if (names.length !== rows.length || rows.some(([name], at) => name !== names[at])) {

@@ -56,10 +56,10 @@ class FolderPage extends Part {
   }
 
   async load() {
-    const turn = (this.turn = {});
+    const attempt = (this.attempt = {});
     try {
       const [listing, counts] = await Promise.all([this.list(), this.count()]);
-      if (turn !== this.turn) return; // A newer load has begun.
+      if (attempt !== this.attempt) return; // A newer load has begun.
       const folders = listing.prefixes.map((prefix) => this.folderRow(prefix, counts));
       fill(this.table, [...folders, ...listing.items.map((item) => this.keyRow(item))]);
       this.facts.textContent = counts.total ? total(counts) : 'There are no keys here.';

@@ -1,8 +1,8 @@
-// One key: its value, its history, and how it is saved without losing what others write.
+// The page of one key: its value and history. Saving never overwrites another client's change unasked.
 
 import { follow, read, readKeys, transfer, write } from './api.js';
 import { choose } from './dialogs.js';
-import { besideEachOther, differenceOf } from './difference.js';
+import { sideBySide, differenceOf } from './difference.js';
 import { Part, make } from './elements.js';
 import { chooseFile, download, imageUrl } from './files.js';
 import { pathHeading } from './folder.js';
@@ -28,11 +28,11 @@ const valueOf = (item) => ({
   large: item.sha256 && { size: item.size, sha256: item.sha256 },
 });
 
-/** Unsaved edits, by key. They wait here while the person looks at other keys. */
+/** Unsaved edits by key, which are kept while other keys are open. */
 const drafts = new Map();
 addEventListener('beforeunload', (event) => (drafts.size || document.querySelector('progress')) && event.preventDefault());
 
-/** Set `key` before it is on the page. */
+/** Set `key` before adding it to the page. */
 class KeyPage extends Part {
   begin(signal) {
     const heading = pathHeading(this.key);
@@ -47,16 +47,16 @@ class KeyPage extends Part {
     this.writable = may('write', this.key);
     this.editor = Object.assign(make('value-editor', { onedit: () => this.edited() }), { key: this.key });
     const press = (act) => () => act.call(this).catch((problem) => this.say(problem.message, 'bad'));
-    this.saving = make('button', { type: 'button', class: 'main', onclick: press(this.save) }, 'Save…');
-    this.undoing = make(
+    this.saveButton = make('button', { type: 'button', class: 'main', onclick: press(this.save) }, 'Save…');
+    this.undoButton = make(
       'button',
       { type: 'button', onclick: () => this.show(this.theirs ?? this.base) },
       'Undo changes',
     );
-    this.deleting = make('button', { type: 'button', class: 'danger', onclick: press(this.delete) }, 'Delete…');
-    this.downloading = make('button', { type: 'button', onclick: press(this.download) }, 'Download');
-    this.expiring = make('button', { type: 'button', onclick: press(this.setTtl) }, 'Set TTL…');
-    const uploading = make('button', { type: 'button', onclick: press(this.upload) }, 'Upload…');
+    this.deleteButton = make('button', { type: 'button', class: 'danger', onclick: press(this.delete) }, 'Delete…');
+    this.downloadButton = make('button', { type: 'button', onclick: press(this.download) }, 'Download');
+    this.ttlButton = make('button', { type: 'button', onclick: press(this.setTtl) }, 'Set TTL…');
+    const uploadButton = make('button', { type: 'button', onclick: press(this.upload) }, 'Upload…');
     this.changes = make('change-list', { onrestore: (event) => press(this.restore.bind(this, event.detail))() });
     this.changes.restores = this.writable;
     this.digest = make('code', { class: 'digest' });
@@ -65,8 +65,8 @@ class KeyPage extends Part {
       'div',
       { class: 'buttons' },
       this.writable
-        ? [this.saving, this.undoing, uploading, this.downloading, this.expiring, this.deleting]
-        : this.downloading,
+        ? [this.saveButton, this.undoButton, uploadButton, this.downloadButton, this.ttlButton, this.deleteButton]
+        : this.downloadButton,
     );
     this.form = make(
       'div',
@@ -79,18 +79,18 @@ class KeyPage extends Part {
       this.changes,
     );
     this.append(this.form);
-    pulse.addEventListener('look', () => this.showExpiry(), { signal });
+    pulse.addEventListener('poll', () => this.showExpiry(), { signal });
     follow({ key: this.key, previous: true }, signal, {
-      begin: () => this.load(),
-      tell: (message) => this.changed(message),
-      fail: (problem) => this.say(`This key can't be read now: ${problem.message}.`, 'bad'),
+      load: () => this.load(),
+      onChange: (message) => this.changed(message),
+      onError: (problem) => this.say(`This key can't be read now: ${problem.message}.`, 'bad'),
     });
   }
 
-  /** Shows the history first: the value is then never older than the changes that follow. */
+  /** Loads the history first, so that the value is never older than the changes that follow. */
   async load() {
     const revision = await this.changes.load({ key: this.key });
-    this.meet(await this.current(), revision);
+    this.receive(await this.current(), revision);
     this.form.hidden = false;
     return revision;
   }
@@ -107,11 +107,11 @@ class KeyPage extends Part {
   changed({ revision, changes }) {
     this.changes.add(revision, changes);
     const change = changes.at(-1);
-    if (revision > this.seen) this.meet(change.type === 'put' ? valueOf(change) : ABSENT, revision);
+    if (revision > this.seen) this.receive(change.type === 'put' ? valueOf(change) : ABSENT, revision);
   }
 
-  /** Takes in what the key is at a revision of the store. An edit that has begun stays as it is. */
-  meet(value, revision) {
+  /** Handles the value that the key has at a revision. An unsaved edit is kept. */
+  receive(value, revision) {
     const first = !this.base;
     this.seen = revision;
     const draft = drafts.get(this.key);
@@ -162,19 +162,19 @@ class KeyPage extends Part {
     const id = this.base?.lease;
     const lease = id && (await read(`/v1/leases/${id}`, {}, this.ending.signal).catch(() => null));
     if (id !== this.base?.lease) return;
-    const known = lease ? `expires in ${seconds(lease.expires_in_ms / 1000)}` : 'expires';
-    this.expiry.textContent = id ? ` · ${known} with lease ${id}` : '';
+    const text = lease ? `expires in ${seconds(lease.expires_in_ms / 1000)}` : 'expires';
+    this.expiry.textContent = id ? ` · ${text} with lease ${id}` : '';
   }
 
   edited() {
     const changed = !this.editor.holds(this.base);
     if (changed) drafts.set(this.key, { base: this.base, state: this.editor.state });
     else drafts.delete(this.key);
-    this.saving.disabled = this.editor.problem !== '' || (!changed && this.base.revision !== 0);
-    this.undoing.hidden = !changed;
-    this.editor.hidden = this.saving.hidden = Boolean(this.base.large) && !changed;
-    this.deleting.hidden = this.downloading.hidden = this.expiring.hidden = this.base.revision === 0;
-    this.expiring.disabled = changed; // It writes a revision, which would conflict with the edit.
+    this.saveButton.disabled = this.editor.problem !== '' || (!changed && this.base.revision !== 0);
+    this.undoButton.hidden = !changed;
+    this.editor.hidden = this.saveButton.hidden = Boolean(this.base.large) && !changed;
+    this.deleteButton.hidden = this.downloadButton.hidden = this.ttlButton.hidden = this.base.revision === 0;
+    this.ttlButton.disabled = changed; // It writes a revision, which would conflict with the edit.
   }
 
   say(text, kind = '', ...more) {
@@ -184,7 +184,7 @@ class KeyPage extends Part {
 
   // --- writing --------------------------------------------------------------------------------------------------
 
-  /** Shows the difference, and saves it if the person agrees. */
+  /** Shows the diff, and saves the edit if the user confirms. */
   async save() {
     if (this.theirs) return this.compare();
     const { bytes, type } = this.editor;
@@ -193,20 +193,20 @@ class KeyPage extends Part {
     const warning = this.editor.warning && make('p', { class: 'bad' }, this.editor.warning);
     const src = textOf(bytes) === null && imageUrl(bytes);
     const change = src ? make('img', { src, alt: 'The new image' }) : differenceOf(before?.bytes ?? null, bytes);
-    const shown = make('div', { class: 'fields' }, warning || null, retyped, change);
+    const content = make('div', { class: 'fields' }, warning || null, retyped, change);
     const title = `${before ? 'Save' : 'Create'} ${visibleKey(this.key)}?`;
-    return (await choose(title, shown, [['save', 'Save', 'main']])) && this.put(this.base);
+    return (await choose(title, content, [['save', 'Save', 'main']])) && this.put(this.base);
   }
 
-  /** Writes the edit if the key is still what `over` says. */
-  async put(over) {
+  /** Writes the edit if the key is still at the revision of `base`. */
+  async put(base) {
     const { bytes, type } = this.editor;
-    const query = { key: this.key, if_revision: over.revision, lease: over.lease };
+    const query = { key: this.key, if_revision: base.revision, lease: base.lease };
     this.say('Saving…');
-    this.editor.inert = true; // what is typed now would be lost
+    this.editor.inert = true; // Anything typed now would be lost.
     try {
       const { revision } = await write('PUT', '/v1/kv', query, { body: bytes, type });
-      this.saved({ ...over, large: null, bytes, type, revision, version: over.version + 1 });
+      this.saved({ ...base, large: null, bytes, type, revision, version: base.version + 1 });
     } catch (problem) {
       if (problem.code !== 'precondition_failed') throw unsaved(problem);
       const now = await this.current();
@@ -224,25 +224,25 @@ class KeyPage extends Part {
     this.say(`Saved as revision ${value.revision}.`, 'good');
   }
 
-  /** The answer to a write may come after news of what others wrote since. */
+  /** The response to a write may arrive after the watch has delivered other clients' later writes. */
   wrote(value, revision) {
     if (revision >= this.seen) this.show(value);
   }
 
-  /** Somebody else changed the key since this edit began: shows both, and lets the person choose. */
+  /** Resolves a conflict: shows both values, and lets the user choose. */
   async compare() {
     const { theirs } = this;
     const { problem } = this.editor;
     if (problem) return this.say(`${problem} Correct that first, or undo your changes.`, 'bad');
     const title = theirs.revision ? `Theirs, revision ${theirs.revision}` : 'Theirs: deleted';
-    const both = besideEachOther({ title, bytes: theirs.bytes }, { title: 'Yours', bytes: this.editor.bytes });
+    const both = sideBySide({ title, bytes: theirs.bytes }, { title: 'Yours', bytes: this.editor.bytes });
     const choice = await choose('Somebody else changed this key', both, [
       ['theirs', 'Take theirs', 'main'],
       ['yours', 'Save yours instead', 'danger'],
     ]);
     if (choice === 'yours') return this.put(theirs);
     if (choice === null) return this.warn();
-    this.show(this.theirs ?? this.base); // it may have changed again, even to what the person wrote
+    this.show(this.theirs ?? this.base); // It may have changed again, even to the user's value.
     return this.say('');
   }
 
@@ -288,7 +288,7 @@ class KeyPage extends Part {
       return;
     }
     this.editor.show(new Uint8Array(await file.arrayBuffer()), file.type || 'application/octet-stream', false);
-    if (!this.saving.disabled) await this.save();
+    if (!this.saveButton.disabled) await this.save();
   }
 
   /** Streams a file to the store, unless the key changes meanwhile. The watch then shows the new value. */
@@ -335,7 +335,7 @@ class KeyPage extends Part {
 const unsaved = ({ message, outcome }) =>
   new Error(
     outcome === 'unknown'
-      ? `Nobody knows yet whether this was saved: ${message}. Save again to be sure.`
+      ? `It is unknown whether this was saved: ${message}. Save again to be sure.`
       : `Not saved: ${message}.`,
   );
 

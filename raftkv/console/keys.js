@@ -1,4 +1,4 @@
-// The view of the keys: the tree or what a search found on one side, a key or a folder on the other.
+// The keys view: the tree or search results on one side, and a key or folder on the other.
 
 import { choose } from './dialogs.js';
 import { Part, make } from './elements.js';
@@ -6,7 +6,7 @@ import { addressOf, visibleKey } from './names.js';
 import { may, readable } from './session.js';
 import './tree.js';
 
-const TYPED_MS = 200; // after the last letter, before a search begins
+const DEBOUNCE_MS = 200; // between the last keystroke and the search
 
 class KeysView extends Part {
   begin(signal) {
@@ -26,12 +26,12 @@ class KeysView extends Part {
       make('div', { class: 'side' }, make('div', { class: 'tools' }, search, create), this.tree, this.results),
       this.detail,
     );
-    let typed;
+    let timer;
     search.addEventListener(
       'input',
       () => {
-        clearTimeout(typed);
-        typed = setTimeout(() => this.search(search.value), TYPED_MS);
+        clearTimeout(timer);
+        timer = setTimeout(() => this.search(search.value), DEBOUNCE_MS);
       },
       { signal },
     );
@@ -60,14 +60,14 @@ class KeysView extends Part {
   }
 
   async create() {
-    const shown = this.name || readable()[0];
+    const current = this.name || readable()[0];
     const warning = make('p', { class: 'note tight', role: 'status' });
     const check = () => {
-      const seen = visibleKey(name.value);
-      warning.textContent = seen === name.value ? '' : `This name has stray spaces or invisible characters: ${seen}`;
+      const escaped = visibleKey(name.value);
+      warning.textContent = escaped === name.value ? '' : `This name has stray spaces or invisible characters: ${escaped}`;
     };
     const name = make('input', {
-      value: shown.slice(0, shown.lastIndexOf('/') + 1),
+      value: current.slice(0, current.lastIndexOf('/') + 1),
       'aria-label': 'Name',
       spellcheck: 'false',
       autocomplete: 'off',

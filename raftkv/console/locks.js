@@ -1,7 +1,6 @@
-// Locks and elections with their holders, and the leases that they and other keys hang on.
+// The view of locks, elections and leases.
 //
-// The API has no list of locks. It doesn't need one: a lock's key is named after the lease that it hangs on, so the
-// leases lead to the locks.
+// The API has no list of locks. A lock's key is named after its lease, so the list of leases leads to the locks.
 
 import { read, write } from './api.js';
 import { choose } from './dialogs.js';
@@ -18,7 +17,7 @@ const KEYS_SHOWN = 3;
 class LocksView extends Part {
   begin(signal) {
     this.limit = PAGE;
-    this.known = new Map(); // the leases of the last look, by their ids
+    this.known = new Map(); // the leases of the last refresh, by id
     this.note = make('p', { class: 'note', role: 'status' });
     this.locks = table('Locks and elections', ['Name', 'Holder', 'Token', 'Lease ends in', 'Waiting']);
     this.leases = table('Leases', ['Lease', 'Ends in', 'Keys', 'Action']);
@@ -28,48 +27,48 @@ class LocksView extends Part {
       make('h2', {}, 'Locks and elections'),
       this.locks,
       make('h2', {}, 'Leases'),
-      make('p', { class: 'quiet' }, 'Keys go when their lease ends, unless their owner keeps it alive.'),
+      make('p', { class: 'quiet' }, 'Keys are deleted when their lease expires or is revoked.'),
       this.leases,
       this.more,
     );
-    pulse.addEventListener('look', () => this.look(signal), { signal });
-    this.look(signal);
+    pulse.addEventListener('poll', () => this.refresh(signal), { signal });
+    this.refresh(signal);
   }
 
   showMore() {
     this.limit += PAGE;
-    return this.look(this.ending.signal);
+    return this.refresh(this.ending.signal);
   }
 
-  async look(signal) {
-    if (this.looking) return;
-    this.looking = true;
+  async refresh(signal) {
+    if (this.refreshing) return;
+    this.refreshing = true;
     try {
       const { leases, next_cursor: more } = await read('/v1/leases', { limit: this.limit }, signal);
-      const full = (await Promise.all(leases.map((lease) => this.withKeys(lease, signal)))).filter(Boolean);
-      this.known = new Map(full.map((lease) => [lease.id, lease]));
-      const names = [...new Set(full.flatMap(locksOf))].filter(fitsPath).sort();
+      const detailed = (await Promise.all(leases.map((lease) => this.withKeys(lease, signal)))).filter(Boolean);
+      this.known = new Map(detailed.map((lease) => [lease.id, lease]));
+      const names = [...new Set(detailed.flatMap(locksOf))].filter(fitsPath).sort();
       const locks = await Promise.all(
         names.map(async (name) => [name, await read(`/v1/locks/${encodeURIComponent(name)}`, {}, signal)]),
       );
-      const left = new Map(full.map((lease) => [lease.id, lease.expires_in_ms]));
+      const remainingMs = new Map(detailed.map((lease) => [lease.id, lease.expires_in_ms]));
       fill(
         this.locks,
-        locks.filter(([, lock]) => lock.token !== null).map(([name, lock]) => lockRow(name, lock, left)),
+        locks.filter(([, lock]) => lock.token !== null).map(([name, lock]) => lockRow(name, lock, remainingMs)),
       );
       fill(
         this.leases,
-        full.map((lease) => this.leaseRow(lease)),
+        detailed.map((lease) => this.leaseRow(lease)),
       );
       this.more.hidden = !more;
       this.note.textContent = '';
     } catch (problem) {
       this.note.textContent = signal.aborted ? '' : `This list can't be read now: ${problem.message}`;
     }
-    this.looking = false;
+    this.refreshing = false;
   }
 
-  /** Null if the lease has ended since it was listed. */
+  /** Adds the keys to a lease. Returns null if it has ended since it was listed. */
   async withKeys(lease, signal) {
     const known = this.known.get(lease.id);
     if (known?.keys_total === lease.keys_total) return { ...lease, keys: known.keys };
@@ -82,9 +81,9 @@ class LocksView extends Part {
   }
 
   leaseRow(lease) {
-    const shown = lease.keys.slice(0, KEYS_SHOWN).map((key) => make('a', { href: addressOf(key) }, visibleKey(key)));
-    const others = lease.keys_total - shown.length;
-    const ends = lease.keys.every((key) => may('write', key));
+    const links = lease.keys.slice(0, KEYS_SHOWN).map((key) => make('a', { href: addressOf(key) }, visibleKey(key)));
+    const others = lease.keys_total - links.length;
+    const mayRevoke = lease.keys.every((key) => may('write', key));
     const end = make(
       'button',
       { type: 'button', class: 'danger', 'aria-label': `End lease ${lease.id}`, onclick: () => this.end(lease) },
@@ -94,20 +93,20 @@ class LocksView extends Part {
       lease.id,
       make('code', {}, lease.id),
       `${seconds(lease.expires_in_ms / 1000)} of ${seconds(lease.ttl_ms / 1000)}`,
-      [...shown.flatMap((link) => [link, ' ']), others > 0 ? `and ${others} more` : ''],
-      ends ? end : '',
+      [...links.flatMap((link) => [link, ' ']), others > 0 ? `and ${others} more` : ''],
+      mayRevoke ? end : '',
     ];
   }
 
   async end(lease) {
-    const what = `This deletes ${counted(lease.keys_total, 'key')}. Whoever holds a lock with this lease loses it.`;
-    if (!(await choose(`End lease ${lease.id}?`, make('p', {}, what), [['end', 'End lease', 'danger']]))) return;
+    const warning = `This deletes ${counted(lease.keys_total, 'key')}. Locks that are held with this lease are released.`;
+    if (!(await choose(`End lease ${lease.id}?`, make('p', {}, warning), [['end', 'End lease', 'danger']]))) return;
     await write('DELETE', `/v1/leases/${lease.id}`);
-    await this.look(this.ending.signal);
+    await this.refresh(this.ending.signal);
   }
 }
 
-/** The locks that a lease holds or waits for. */
+/** Returns the names of the locks that a lease holds or waits for. */
 function locksOf(lease) {
   const end = `/${lease.id}`;
   return lease.keys
@@ -115,12 +114,12 @@ function locksOf(lease) {
     .map((key) => key.slice(0, -end.length));
 }
 
-/** A browser takes the name `..` for the folder above, however it is written. */
+/** Browsers resolve `.` and `..` in a path, even if they are percent-encoded. */
 const fitsPath = (name) => name.isWellFormed() && name !== '.' && name !== '..';
 
-function lockRow(name, lock, left) {
+function lockRow(name, lock, remainingMs) {
   const waiting = lock.waiting.map((claim) => visible(claim.value || claim.lease)).join(', ');
-  const ms = left.get(lock.lease);
+  const ms = remainingMs.get(lock.lease);
   return [
     name,
     make('a', { href: addressOf(`${name}/${lock.lease}`) }, visibleKey(name)),

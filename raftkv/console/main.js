@@ -1,40 +1,38 @@
-// The console: a web page that every node serves, for looking at a cluster and for changing a value by hand.
+// The console: a web page that every node serves, for inspecting a cluster and editing values.
 //
-//   main.js       this file: signs in, shows the view that the address names, and how the cluster is
-//   api.js        requests to the node            session.js    who looks, and what they may do
-//   pulse.js      a look every two seconds        elements.js   makes elements and tables
-//   keys.js       the view of the keys:           tree.js, search.js, folder.js, key.js with editor.js
-//   changes.js    the view of all changes, and the history of one key
-//   locks.js      the view of locks and leases
-//   cluster.js    the view of the cluster:        metrics.js, charts.js
-//   tokens.js     the view of the tokens          files.js      uploads, downloads and images
-//   syntax.js     checks and highlights values    yaml.js       scans YAML for it
-//   values.js     bytes as text, hex and Base64   difference.js what differs between two values
-//   dialogs.js    questions before an act         units.js      numbers for people
-//   names.js      keys as text, and their addresses
+//   main.js       sign-in, routing and health     api.js         requests to the node
+//   session.js    the user's permissions          pulse.js       polls the node every two seconds
+//   keys.js       the keys view, with tree.js, search.js, folder.js, key.js and editor.js
+//   changes.js    the changes view, and the history of one key
+//   cluster.js    the cluster view, with metrics.js and charts.js
+//   locks.js      the view of locks and leases    tokens.js      the tokens view
+//   elements.js   creates elements and tables     dialogs.js     modal dialogs
+//   values.js     bytes as text, hex and Base64   difference.js  diffs of values
+//   syntax.js     checks and highlights values    yaml.js        the YAML scanner
+//   names.js      keys as text and in URLs        units.js       formats numbers
+//   files.js      uploads, downloads and images
 //
-// There is no build step: the node serves these files as they are. The API is the only source of data. The tree of
-// keys comes first, so the page loads only what that needs (`modulepreload` in index.html), and the rest when it is
-// shown.
+// There is no build step: the node serves these files as they are. The API is the only source of data. The page first
+// loads only what the tree of keys needs (`modulepreload` in index.html), and the other modules on demand.
 
 import { Problem, token } from './api.js';
 import { make } from './elements.js';
-import { addressOf, folderAddress, placeAt, visibleKey } from './names.js';
+import { addressOf, folderAddress, parseAddress, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
-import { enter, leave, managesTokens, session } from './session.js';
+import { loadSession, managesTokens, session, signOut } from './session.js';
 import { moment } from './units.js';
 import './keys.js';
 
-const AGAIN_MS = 1000;
+const RETRY_MS = 1000;
 const VIEWS = { keys: 'Keys', changes: 'Changes', locks: 'Locks', cluster: 'Cluster', tokens: 'Tokens' };
 
 const main = document.querySelector('main');
 const health = document.querySelector('#health');
 const warning = document.querySelector('#warning');
 
-/** Shows what the address names: `#/keys/app%2Fconfig` is the key app/config. */
+/** Shows the view that the URL names. `#/keys/app%2Fconfig` is the key app/config. */
 function show() {
-  const [, name, ...rest] = location.hash.split('/'); // a person may type the slashes of a key as they are
+  const [, name, ...rest] = location.hash.split('/'); // A user may type a key's slashes unencoded.
   const chosen = Object.hasOwn(VIEWS, name) && (name !== 'tokens' || managesTokens()) ? name : 'keys';
   for (const link of document.querySelectorAll('nav a')) {
     if (link.hash === `#/${chosen}`) link.setAttribute('aria-current', 'page');
@@ -42,29 +40,29 @@ function show() {
   }
   const tag = `${chosen}-view`;
   if (main.firstElementChild?.localName !== tag) {
-    import(`./${chosen}.js`); // the element comes alive with it
+    import(`./${chosen}.js`); // The module defines the element.
     main.replaceChildren(make(tag));
   }
-  const place = placeAt(rest.join('/'));
-  if (place.name) history.replaceState(null, '', (place.folder ? folderAddress : addressOf)(place.name));
-  document.title = `${visibleKey(place.name) || VIEWS[chosen]} · raftkv`;
-  if (chosen === 'keys') main.firstElementChild.show(place);
+  const target = parseAddress(rest.join('/'));
+  if (target.name) history.replaceState(null, '', (target.folder ? folderAddress : addressOf)(target.name));
+  document.title = `${visibleKey(target.name) || VIEWS[chosen]} · raftkv`;
+  if (chosen === 'keys') main.firstElementChild.show(target);
 }
 
-/** One line that says whether the cluster works, and what it can still take. */
+/** Shows whether the cluster has a quorum, and how many more members may fail. */
 function showHealth() {
-  const { cluster, status, answers } = pulse;
-  warning.hidden = answers;
-  if (!answers) {
+  const { cluster, status, responding } = pulse;
+  warning.hidden = responding;
+  if (!responding) {
     const others = (cluster?.members ?? []).filter(
       (member) => member.name !== status.name && /^https?:/.test(member.client_url),
     );
     const links = others.flatMap((member) => [' ', make('a', { href: member.client_url }, member.name)]);
-    const who = status?.name ?? 'This node';
+    const nodeName = status?.name ?? 'This node';
     health.className = 'bad';
-    health.textContent = `${who} does not answer`;
+    health.textContent = `${nodeName} is not responding`;
     warning.replaceChildren(
-      `${who} has not responded since ${moment(pulse.since)}. This page keeps trying.`,
+      `${nodeName} has not responded since ${moment(pulse.since)}. This page keeps trying.`,
       links.length ? ' Other members:' : '',
       ...links,
     );
@@ -74,7 +72,7 @@ function showHealth() {
   const { reachable, voters, quorum, failures_tolerated: spare } = cluster;
   const works = cluster.leader && reachable >= quorum;
   health.className = works ? (spare ? 'good' : 'tight') : 'bad';
-  const line = `${reachable} of ${voters} members answer; ${spare || 'none'} may fail`;
+  const line = `${reachable} of ${voters} members reachable; ${spare || 'none'} may fail`;
   const text = works ? line : status.ready_reason || 'No leader is known';
   if (health.textContent !== text) health.textContent = text;
 }
@@ -95,40 +93,40 @@ function signIn(problem = '') {
       make('label', {}, 'Token', field),
       make('p', { class: 'note bad', role: 'alert' }, problem),
       make('button', { class: 'main' }, 'Sign in'),
-      make('p', { class: 'quiet' }, 'The token stays in this tab. To make one, run “raftkv token create”.'),
+      make('p', { class: 'quiet' }, 'The token stays in this tab. To create one, run “raftkv token create”.'),
     ),
   );
   field.focus();
 }
 
-/** Shows the views if the node lets this person in. Asks for a token if it wants one. */
-async function begin(refusal = '') {
+/** Shows the views, or the sign-in form if the node requires a valid token. */
+async function begin(rejection = '') {
   try {
-    if (!(await enter())) {
-      signIn(token.get() === null ? '' : refusal);
+    if (!(await loadSession())) {
+      signIn(token.get() === null ? '' : rejection);
       return;
     }
   } catch (problem) {
     main.replaceChildren(make('p', { class: 'note bad', role: 'status' }, `Trying again: ${problem.message}`));
-    setTimeout(begin, AGAIN_MS, refusal);
+    setTimeout(begin, RETRY_MS, rejection);
     return;
   }
   document.querySelector('nav').hidden = false;
   document.querySelector('nav [href="#/tokens"]').hidden = !managesTokens();
-  const out = document.querySelector('#leave');
-  out.hidden = !session.guarded;
-  out.title = `Signed in as ${session.name}`;
+  const signOutButton = document.querySelector('#leave');
+  signOutButton.hidden = !session.authenticated;
+  signOutButton.title = `Signed in as ${session.name}`;
   pulse.start();
   show();
 }
 
-document.querySelector('#leave').addEventListener('click', leave);
+document.querySelector('#leave').addEventListener('click', signOut);
 document.querySelector('#skip').addEventListener('click', (event) => {
-  event.preventDefault(); // the address names the view
+  event.preventDefault(); // The fragment selects the view.
   main.focus();
 });
-pulse.addEventListener('look', showHealth);
-pulse.addEventListener('stranger', leave);
+pulse.addEventListener('poll', showHealth);
+pulse.addEventListener('unauthenticated', signOut);
 addEventListener('hashchange', show);
 addEventListener('unhandledrejection', (event) => {
   if (event.reason.name === 'AbortError') event.preventDefault();

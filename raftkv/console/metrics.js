@@ -1,30 +1,30 @@
-// Rates and latencies of this node, from two readings of its /metrics.
+// Request rates and latencies of this node, from two scrapes of /metrics.
 
 import { readText } from './api.js';
 
 const WANTED = /^raftkv_(http_requests_total|http_request_seconds_bucket|journal_sync_seconds_bucket)/;
 const LINE = /^(\w+)(?:\{(.*)\})? (\S+)$/;
 const LABEL = /(\w+)="((?:[^"\\]|\\.)*)"/g;
-const DATA = /^\/v1\/(kv|txn|batch|export)/; // the routes of clients, rather than of people and probes
+const DATA = /^\/v1\/(kv|txn|batch|export)/; // excludes probes and administration
 
-export async function reading(signal) {
+export async function scrape(signal) {
   const samples = [];
   for (const line of (await readText('/metrics', signal)).split('\n')) {
-    const found = WANTED.test(line) && LINE.exec(line);
-    if (!found) continue;
-    const labels = Object.fromEntries([...(found[2] ?? '').matchAll(LABEL)].map(([, name, value]) => [name, value]));
-    samples.push({ name: found[1], labels, value: Number(found[3]) });
+    const match = WANTED.test(line) && LINE.exec(line);
+    if (!match) continue;
+    const labels = Object.fromEntries([...(match[2] ?? '').matchAll(LABEL)].map(([, name, value]) => [name, value]));
+    samples.push({ name: match[1], labels, value: Number(match[3]) });
   }
   return { at: performance.now(), samples };
 }
 
-/** What happened between two readings: requests a second, and latencies in seconds (null: there were none). */
+/** Returns the requests per second and the latencies in seconds between two scrapes. A latency is null without data. */
 export function between(before, after) {
   const isRead = ({ route, method }) => DATA.test(route) && ['GET', 'HEAD'].includes(method);
   const isWrite = ({ route, method }) => DATA.test(route) && !['GET', 'HEAD'].includes(method);
   const elapsed = (after.at - before.at) / 1000;
-  const rate = (which) => grown(before, after, 'raftkv_http_requests_total', which) / elapsed;
-  const times = (name, which) => [0.5, 0.99].map((share) => quantile(share, before, after, name, which));
+  const rate = (filter) => increase(before, after, 'raftkv_http_requests_total', filter) / elapsed;
+  const times = (name, filter) => [0.5, 0.99].map((fraction) => quantile(fraction, before, after, name, filter));
   return {
     reads: rate(isRead),
     writes: rate(isWrite),
@@ -34,29 +34,29 @@ export function between(before, after) {
   };
 }
 
-const total = (reading, name, which) =>
-  reading.samples.reduce((sum, each) => (each.name === name && which(each.labels) ? sum + each.value : sum), 0);
+const total = ({ samples }, name, filter) =>
+  samples.reduce((sum, sample) => (sample.name === name && filter(sample.labels) ? sum + sample.value : sum), 0);
 
-/** A node that was restarted meanwhile counts from 0. */
-function grown(before, after, name, which) {
-  const [old, now] = [total(before, name, which), total(after, name, which)];
+/** A counter that went down was reset by a restart. */
+function increase(before, after, name, filter) {
+  const [old, now] = [total(before, name, filter), total(after, name, filter)];
   return now >= old ? now - old : now;
 }
 
-/** As in Prometheus: values are taken to be spread evenly within their bucket. */
-function quantile(share, before, after, name, which) {
-  const bounds = [...new Set(after.samples.filter((each) => each.name === name).map((each) => each.labels.le))];
+/** As in Prometheus, values are assumed to be spread evenly within their bucket. */
+function quantile(fraction, before, after, name, filter) {
+  const bounds = [...new Set(after.samples.filter((sample) => sample.name === name).map((sample) => sample.labels.le))];
   const counts = bounds.map((bound) => [
     Number(bound.replace('+Inf', 'Infinity')),
-    grown(before, after, name, (labels) => labels.le === bound && which(labels)),
+    increase(before, after, name, (labels) => labels.le === bound && filter(labels)),
   ]);
   counts.sort(([one], [other]) => one - other);
   const all = counts.at(-1)?.[1];
   if (!all) return null;
   let [lower, below] = [0, 0];
   for (const [bound, number] of counts) {
-    if (number >= share * all)
-      return bound === Infinity ? lower : lower + (bound - lower) * ((share * all - below) / (number - below || 1));
+    if (number >= fraction * all)
+      return bound === Infinity ? lower : lower + (bound - lower) * ((fraction * all - below) / (number - below || 1));
     [lower, below] = [bound, number];
   }
   return lower;

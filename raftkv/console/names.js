@@ -8,16 +8,16 @@ const KEY_SUFFIX = '?key';
 const STRAY_SPACES = / {2,}|(?<=^|\/) | (?=\/|$)/g;
 const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
-/** Parses an answer of the API. Its keys are strings, whatever their bytes. */
+/** Parses a response of the API. Its keys become strings, whatever their bytes. */
 export function parsed(json) {
   return JSON.parse(json, (_, value) => {
     if (value?.key_base64) value.key = fromBase64(value.key_base64);
-    for (const name of ['keys', 'prefixes']) value?.[`${name}_base64`]?.forEach((each) => value[name].push(fromBase64(each)));
+    for (const name of ['keys', 'prefixes']) value?.[`${name}_base64`]?.forEach((encoded) => value[name].push(fromBase64(encoded)));
     return value;
   });
 }
 
-/** The parameter of a request that names a key, or the beginning of one. */
+/** Returns the query parameter for a key or prefix, in base64 if it is not UTF-8. */
 export const parameter = (name, text) => (`${text}`.isWellFormed() ? [name, text] : [`${name}_base64`, toBase64(text)]);
 
 /** The address of a folder's page. A leading = marks base64, and can't begin an encoded name, where it is %3D. */
@@ -29,19 +29,19 @@ export function folderAddress(prefix) {
 export const addressOf = (key) => folderAddress(key) + (key.endsWith('/') ? KEY_SUFFIX : '');
 
 /** Returns the `name` in the part of an address after `#/keys/`, and whether it is a `folder`. */
-export function placeAt(rest) {
+export function parseAddress(rest) {
   const isKey = rest.endsWith(KEY_SUFFIX);
   const encoded = isKey ? rest.slice(0, -KEY_SUFFIX.length) : rest;
   let name = encoded;
   try {
     name = encoded.startsWith('=') ? fromBase64(decodeURIComponent(encoded.slice(1))) : decodeURIComponent(encoded);
   } catch {
-    // Somebody typed a key with a % or a leading =, and means it literally.
+    // The user typed a key with a % or a leading =, and means it literally.
   }
   return { name, folder: name === '' || (name.endsWith('/') && !isKey) };
 }
 
-/** A key for people to read. Spaces that are easy to miss become ␣, and other invisible characters are escaped. */
+/** Formats a key for display. Spaces that are easy to miss become ␣, and other invisible characters are escaped. */
 export function visibleKey(key) {
   return visible(key)
     .replace(/[^\S ]|␣/g, (character) => `\\u{${character.codePointAt(0).toString(16)}}`)

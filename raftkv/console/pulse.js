@@ -1,56 +1,55 @@
-// A look at the node every two seconds. Every part of the console that can change listens to it.
+// Polls the node every two seconds, and dispatches `poll` for the views to refresh.
 
 import { Problem, read } from './api.js';
 
-const EVERY_MS = 2000;
-const PATIENCE_MS = 4000;
+const INTERVAL_MS = 2000;
+const TIMEOUT_MS = 4000;
 
 class Pulse extends EventTarget {
   cluster = null; // the last /v1/cluster
   status = null; // the last /v1/status
-  answers = true;
-  since = new Date(); // the last answer
+  responding = true;
+  since = new Date(); // the time of the last response
 
-  /** Looks at once, and from then on. */
   start() {
-    document.addEventListener('visibilitychange', () => document.hidden || this.look());
-    setInterval(() => document.hidden || this.look(), EVERY_MS);
-    return this.look();
+    document.addEventListener('visibilitychange', () => document.hidden || this.poll());
+    setInterval(() => document.hidden || this.poll(), INTERVAL_MS);
+    return this.poll();
   }
 
-  async look() {
-    if (this.looking) return;
-    this.looking = true;
-    const patience = AbortSignal.timeout(PATIENCE_MS);
+  async poll() {
+    if (this.polling) return;
+    this.polling = true;
+    const timeout = AbortSignal.timeout(TIMEOUT_MS);
     try {
       [this.cluster, this.status] = await Promise.all([
-        read('/v1/cluster', {}, patience),
-        read('/v1/status', {}, patience),
+        read('/v1/cluster', {}, timeout),
+        read('/v1/status', {}, timeout),
       ]);
-      this.answers = true;
+      this.responding = true;
       this.since = new Date();
     } catch (problem) {
-      this.answers = problem.status !== 0;
-      if (problem.status === 401) this.dispatchEvent(new Event('stranger'));
+      this.responding = problem.status !== 0;
+      if (problem.status === 401) this.dispatchEvent(new Event('unauthenticated'));
     }
-    this.looking = false;
-    this.dispatchEvent(new Event('look'));
+    this.polling = false;
+    this.dispatchEvent(new Event('poll'));
   }
 }
 
 export const pulse = new Pulse();
 
-/** Calls `act` now, and after each look that found a new revision in the store, while the signal lasts. If a request
- * in it fails, it is called again after the next look. */
-export function whenChanged(signal, act) {
+/** Calls `refresh` now, and after each poll that finds a new revision, until the signal aborts. If a request in it
+ * fails, it is called again after the next poll. */
+export function whenChanged(signal, refresh) {
   let seen = null;
   let busy = false;
-  const look = async () => {
+  const poll = async () => {
     const revision = pulse.status?.revision;
-    if (busy || revision === seen || !pulse.answers) return;
+    if (busy || revision === seen || !pulse.responding) return;
     busy = true;
     try {
-      await act();
+      await refresh();
       seen = revision;
     } catch (problem) {
       if (!(problem instanceof Problem)) throw problem;
@@ -58,6 +57,6 @@ export function whenChanged(signal, act) {
       busy = false;
     }
   };
-  pulse.addEventListener('look', look, { signal });
-  look();
+  pulse.addEventListener('poll', poll, { signal });
+  poll();
 }

@@ -1,5 +1,5 @@
-// Finds keys by a part of their name. Those that begin with it come first, from the index. The others are looked for
-// page by page, and only as far as the person wants.
+// Finds keys by a part of their name. Prefix matches come first, from the index. The others need a scan of all keys,
+// which continues only when the user asks.
 
 import { readKeys } from './api.js';
 import { Part, make } from './elements.js';
@@ -8,54 +8,54 @@ import { readable } from './session.js';
 import { count, counted } from './units.js';
 
 const PAGE = 1000;
-const PAGES = 20; // that are looked through at once
-const FOUND_MAX = 200;
+const PAGES = 20; // per scan
+const MATCHES_MAX = 200;
 
 class KeySearch extends Part {
   begin(signal) {
     this.list = make('ul', { class: 'found' });
     this.note = make('p', { class: 'quiet', role: 'status' });
-    this.on = make('button', { type: 'button', hidden: true, onclick: () => this.look(signal) }, 'Search further');
-    this.replaceChildren(this.list, this.note, this.on);
+    this.more = make('button', { type: 'button', hidden: true, onclick: () => this.scan(signal) }, 'Search further');
+    this.replaceChildren(this.list, this.note, this.more);
     this.start(signal);
   }
 
   async start(signal) {
     const text = this.getAttribute('text');
-    this.found = new Set();
-    this.seen = 0;
-    this.places = readable().map((prefix) => ({ prefix, cursor: null }));
-    for (const { prefix } of this.places) {
+    this.results = new Set();
+    this.scanned = 0;
+    this.ranges = readable().map((prefix) => ({ prefix, cursor: null }));
+    for (const { prefix } of this.ranges) {
       const narrow = text.startsWith(prefix) ? text : prefix.startsWith(text) ? prefix : null;
       if (narrow === null) continue;
-      const page = await readKeys({ prefix: narrow, limit: FOUND_MAX }, signal);
+      const page = await readKeys({ prefix: narrow, limit: MATCHES_MAX }, signal);
       this.add(page.keys);
     }
-    await this.look(signal);
+    await this.scan(signal);
   }
 
-  /** Looks through some pages more. */
-  async look(signal) {
+  /** Scans the next pages. */
+  async scan(signal) {
     const text = this.getAttribute('text').toLowerCase();
-    const most = this.found.size + FOUND_MAX;
-    for (let pages = 0; pages < PAGES && this.places.length && this.found.size < most; pages += 1) {
-      const place = this.places[0];
-      const page = await readKeys({ ...place, limit: PAGE }, signal);
-      this.seen += page.items.length;
+    const limit = this.results.size + MATCHES_MAX;
+    for (let pages = 0; pages < PAGES && this.ranges.length && this.results.size < limit; pages += 1) {
+      const range = this.ranges[0];
+      const page = await readKeys({ ...range, limit: PAGE }, signal);
+      this.scanned += page.items.length;
       this.add(page.keys.filter((key) => key.toLowerCase().includes(text)));
-      place.cursor = page.next_cursor;
-      if (!place.cursor) this.places.shift();
+      range.cursor = page.next_cursor;
+      if (!range.cursor) this.ranges.shift();
     }
-    const more = this.places.length > 0;
-    const among = more ? `the first ${count(this.seen)} keys` : counted(this.seen, 'key');
-    this.note.textContent = `${counted(this.found.size, 'match', 'matches')} in ${among}`;
-    this.on.hidden = !more;
+    const more = this.ranges.length > 0;
+    const among = more ? `the first ${count(this.scanned)} keys` : counted(this.scanned, 'key');
+    this.note.textContent = `${counted(this.results.size, 'match', 'matches')} in ${among}`;
+    this.more.hidden = !more;
   }
 
   add(keys) {
     for (const key of keys) {
-      if (this.found.has(key)) continue;
-      this.found.add(key);
+      if (this.results.has(key)) continue;
+      this.results.add(key);
       this.list.append(make('li', {}, make('a', { href: addressOf(key) }, visibleKey(key))));
     }
   }

@@ -1,14 +1,14 @@
-// Who looks at this page, and what they may do. The console leaves out what they may not.
+// The signed-in user's permissions. The console hides what they do not permit.
 
 import { read, token } from './api.js';
 
-export const session = { grants: [], id: '', name: '', guarded: false };
+export const session = { grants: [], id: '', name: '', authenticated: false };
 
-/** Learns what the token permits. False: the node wants a token, or another one. */
-export async function enter() {
+/** Loads the permissions of the token. Returns false if the node requires a token, or rejects this one. */
+export async function loadSession() {
   try {
     const own = await read('/v1/tokens/self');
-    Object.assign(session, { grants: own.grants, id: own.id, name: own.name, guarded: own.id !== '' });
+    Object.assign(session, { grants: own.grants, id: own.id, name: own.name, authenticated: own.id !== '' });
     return true;
   } catch (problem) {
     if (problem.status !== 401) throw problem;
@@ -16,7 +16,7 @@ export async function enter() {
   }
 }
 
-export function leave() {
+export function signOut() {
   token.forget();
   location.reload();
 }
@@ -27,21 +27,22 @@ export function may(role, key) {
 }
 
 /** Whether the token may see snapshots and change the cluster. */
-export function rulesAll() {
+export function isOperator() {
   return session.grants.some(
     (grant) => grant.role === 'operator' || (grant.role === 'admin' && grant.prefix === ''),
   );
 }
 
-export const managesTokens = () => session.guarded && session.grants.some((grant) => grant.role === 'admin');
+export const managesTokens = () => session.authenticated && session.grants.some((grant) => grant.role === 'admin');
 
-/** The prefixes that the token may read, without those inside of others. */
+/** Returns the prefixes that the token may read, without those that others contain. */
 export function readable() {
   const all = prefixes('read');
   return all.filter((prefix) => !all.some((other) => other !== prefix && prefix.startsWith(other)));
 }
 
 function prefixes(role) {
-  const found = session.grants.filter((grant) => grant.role === role || grant.role === 'admin');
-  return [...new Set(found.map((grant) => grant.prefix))].sort();
+  const grants = session.grants.filter((grant) => grant.role === role || grant.role === 'admin');
+  // A key or range that was granted through etcd's API has no prefix.
+  return [...new Set(grants.flatMap((grant) => grant.prefix ?? []))].sort();
 }

@@ -19,7 +19,7 @@ class TokensView extends Part {
     const create = make('button', { type: 'button', onclick: () => this.attempt(this.create()) }, 'New token');
     this.replaceChildren(make('div', { class: 'tools' }, make('h2', {}, 'Tokens'), create), this.note, this.table);
     // Tokens don't change the store's revision, so there is no change to wait for.
-    pulse.addEventListener('look', () => this.load().catch(() => {}), { signal });
+    pulse.addEventListener('poll', () => this.load().catch(() => {}), { signal });
     this.attempt(this.load());
   }
 

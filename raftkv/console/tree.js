@@ -1,5 +1,5 @@
-// The tree of keys, by their slashes. A folder asks for its rows when it is opened, and for one page at a time, so
-// it does not matter how many keys there are.
+// The tree of keys, split at slashes. A folder loads its rows when it is opened, a page at a time, so the number of
+// keys does not matter.
 
 import { readKeys } from './api.js';
 import { Part, make } from './elements.js';
@@ -13,36 +13,36 @@ const ARROW_PX = 22; // The width of the arrow in front of a folder.
 
 /** The keys that begin with `prefix`, up to the next slash. */
 class Folder {
-  rows = new Map(); // elements, by the whole name of the key or folder
+  rows = new Map(); // elements, by the full name of the key or folder
   cursor = null;
 
   constructor(prefix, level, list) {
     Object.assign(this, { prefix, level, list });
   }
 
-  /** Reads as many rows as it shows, and `more`; then the open folders below. */
+  /** Reloads the visible rows and `more` further ones, and then the open subfolders. */
   async load(more = 0) {
-    const wanted = Math.max(PAGE, this.rows.size) + more;
-    const found = [];
+    const count = Math.max(PAGE, this.rows.size) + more;
+    const entries = [];
     let cursor = null;
     do {
-      const limit = Math.min(PAGE_MAX, wanted - found.length);
+      const limit = Math.min(PAGE_MAX, count - entries.length);
       const page = await readKeys({ prefix: this.prefix, delimiter: '/', limit, cursor });
-      found.push(...page.keys.map((key) => [key, false]), ...page.prefixes.map((prefix) => [prefix, true]));
+      entries.push(...page.keys.map((key) => [key, false]), ...page.prefixes.map((prefix) => [prefix, true]));
       cursor = page.next_cursor;
-    } while (cursor && found.length < wanted);
-    found.sort(([one], [other]) => (one < other ? -1 : 1));
-    this.show(found, cursor);
+    } while (cursor && entries.length < count);
+    entries.sort(([one], [other]) => (one < other ? -1 : 1));
+    this.show(entries, cursor);
     await Promise.all([...this.rows.values()].filter(isOpen).map((row) => row.folder.load()));
   }
 
-  /** `found` has pairs of a name and whether it is a folder. Rows that stay keep their element and their state. */
-  show(found, cursor) {
+  /** `entries` has pairs of a name and whether it is a folder. Rows that stay keep their element and their state. */
+  show(entries, cursor) {
     const names = [...this.rows.keys()];
-    const same = names.length === found.length && names.every((name, at) => name === found[at][0]);
+    const same = names.length === entries.length && names.every((name, at) => name === entries[at][0]);
     if (same && cursor === this.cursor && this.list.firstChild) return;
     const focused = document.activeElement;
-    this.rows = new Map(found.map(([name, isFolder]) => [name, this.rows.get(name) ?? this.row(name, isFolder)]));
+    this.rows = new Map(entries.map(([name, isFolder]) => [name, this.rows.get(name) ?? this.row(name, isFolder)]));
     this.cursor = cursor;
     const more = () => this.load(PAGE);
     this.list.replaceChildren(...this.rows.values(), ...(cursor ? [rowOf('Show more', this.level, 'more', more)] : []));
@@ -52,7 +52,7 @@ class Folder {
   row(name, isFolder) {
     const label = visibleKey(name.slice(this.prefix.length) || name);
     const row = isFolder ? folderRow(name, label, this.level) : rowOf(label, this.level, 'key', () => show(name));
-    row.whole = name;
+    row.fullName = name;
     return row;
   }
 }
@@ -63,16 +63,16 @@ const show = (key) => {
 
 const isOpen = (row) => row.getAttribute('aria-expanded') === 'true';
 
-/** `act` is what a click or the Enter key does. */
-function rowOf(label, level, kind, act) {
+/** `activate` is what a click or the Enter key does. */
+function rowOf(label, level, kind, activate) {
   const attributes = { role: 'treeitem', 'aria-level': level, 'aria-label': label, tabindex: -1, class: kind };
-  return Object.assign(make('li', attributes, make('span', {}, label)), { act });
+  return Object.assign(make('li', attributes, make('span', {}, label)), { activate });
 }
 
 function folderRow(prefix, label, level) {
   const row = rowOf(label, level, 'folder', async () => {
     // The first click shows the folder, and only a second one closes it.
-    await turn(row, !isOpen(row) || location.hash !== folderAddress(prefix));
+    await setOpen(row, !isOpen(row) || location.hash !== folderAddress(prefix));
     location.hash = folderAddress(prefix);
   });
   const list = make('ul', { role: 'group', hidden: true });
@@ -83,7 +83,7 @@ function folderRow(prefix, label, level) {
 }
 
 /** Opens or closes a folder. */
-async function turn(row, open) {
+async function setOpen(row, open) {
   if (open) await row.folder.load();
   row.setAttribute('aria-expanded', open);
   row.lastChild.hidden = !open;
@@ -92,11 +92,11 @@ async function turn(row, open) {
 export class KeyTree extends Part {
   begin(signal) {
     const list = make('ul', { role: 'tree', 'aria-label': 'Keys', hidden: true });
-    this.note = make('p', { class: 'quiet' }, 'Reading…');
+    this.note = make('p', { class: 'quiet' }, 'Loading…');
     this.replaceChildren(list, this.note);
     this.root = new Folder('', 1, list);
-    this.addEventListener('click', (event) => this.clicked(event), { signal });
-    this.addEventListener('keydown', (event) => this.type(event), { signal });
+    this.addEventListener('click', (event) => this.onClick(event), { signal });
+    this.addEventListener('keydown', (event) => this.onKeyDown(event), { signal });
     addEventListener('hashchange', () => this.mark(), { signal });
     whenChanged(signal, () => this.load());
   }
@@ -115,7 +115,7 @@ export class KeyTree extends Part {
     this.note.hidden = !empty;
     this.note.textContent = prefixes.length ? 'There are no keys yet.' : 'This token may not read any key.';
     this.mark();
-    await this.lead();
+    await this.expandToPending();
   }
 
   /** For a token that may read only some prefixes: each of them is a folder. */
@@ -126,35 +126,35 @@ export class KeyTree extends Part {
       null,
     );
     const rows = [...this.root.rows.values()];
-    await Promise.all(rows.map((row) => (first ? turn(row, true) : isOpen(row) && row.folder.load())));
+    await Promise.all(rows.map((row) => (first ? setOpen(row, true) : isOpen(row) && row.folder.load())));
   }
 
-  /** Opens the folders that lead to a key, at once or when there are any. */
+  /** Opens the folders that lead to a key, as soon as the tree is loaded. */
   reveal(key) {
-    this.wanted = key;
-    return this.lead();
+    this.pendingKey = key;
+    return this.expandToPending();
   }
 
-  async lead() {
-    const key = this.wanted;
+  async expandToPending() {
+    const key = this.pendingKey;
     if (!key || !this.root.rows.size) return;
-    this.wanted = null;
+    this.pendingKey = null;
     let folder = this.root;
     for (;;) {
-      const row = [...folder.rows.values()].find((each) => each.folder && key.startsWith(each.whole));
+      const row = [...folder.rows.values()].find((entry) => entry.folder && key.startsWith(entry.fullName));
       if (!row) break;
-      if (!isOpen(row)) await turn(row, true);
+      if (!isOpen(row)) await setOpen(row, true);
       folder = row.folder;
     }
     this.mark();
     this.querySelector('[aria-selected="true"]')?.scrollIntoView({ block: 'nearest' });
   }
 
-  /** Marks the key that is shown. One row is the stop of the Tab key; the arrow keys lead to the others. */
+  /** Marks the selected row. Only one row is a tab stop, and the arrow keys reach the others. */
   mark() {
     const rows = [...this.querySelectorAll('li')];
     for (const row of rows) {
-      const address = row.whole && (row.folder ? folderAddress : addressOf)(row.whole);
+      const address = row.fullName && (row.folder ? folderAddress : addressOf)(row.fullName);
       row.setAttribute('aria-selected', address === location.hash);
     }
     if (rows.some((row) => row.tabIndex === 0 && row.checkVisibility())) return;
@@ -162,20 +162,20 @@ export class KeyTree extends Part {
     stop?.setAttribute('tabindex', 0);
   }
 
-  clicked({ target, offsetX }) {
+  onClick({ target, offsetX }) {
     const row = target.closest('li');
     return row?.folder && offsetX < ARROW_PX ? this.toggle(row) : this.press(row);
   }
 
   /** Opens or closes a folder without showing it. */
   toggle(row) {
-    return this.press(row, () => turn(row, !isOpen(row)));
+    return this.press(row, () => setOpen(row, !isOpen(row)));
   }
 
-  async press(row, act = row?.act) {
+  async press(row, activate = row?.activate) {
     if (!row) return;
     this.focusOn(row);
-    await act();
+    await activate();
     this.mark();
   }
 
@@ -186,10 +186,10 @@ export class KeyTree extends Part {
     row.focus();
   }
 
-  /** The keys that people who use screen readers know from other trees. */
-  type(event) {
+  /** Implements the keyboard interaction of the ARIA tree pattern. */
+  onKeyDown(event) {
     const row = event.target.closest('li');
-    const rows = [...this.querySelectorAll('li')].filter((each) => each.checkVisibility());
+    const rows = [...this.querySelectorAll('li')].filter((entry) => entry.checkVisibility());
     const at = rows.indexOf(row);
     const steps = {
       ArrowDown: () => this.focusOn(rows[at + 1]),

@@ -1,4 +1,4 @@
-// Numbers as people read them.
+// Formats numbers, sizes and times for display.
 
 const whole = new Intl.NumberFormat('en');
 const short = new Intl.NumberFormat('en', { maximumSignificantDigits: 3 });
@@ -23,7 +23,7 @@ export function seconds(number) {
 
 export const rate = (number) => (number < 10 ? short.format(number) : count(Math.round(number)));
 
-/** The time of today, or the date as well. */
+/** Formats a time, with its date unless that is today. */
 export function moment(when) {
   const date = new Date(when);
   const time = date.toLocaleTimeString('en-GB');

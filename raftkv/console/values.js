@@ -1,10 +1,10 @@
-// A value is bytes. An editor shows text. These functions lead from one to the other and back without a loss.
+// Lossless conversions between the bytes of a value and the text in the editor.
 
 export const FORMATS = { text: 'Text', hex: 'Hex', base64: 'Base64' };
-const HEX_A_LINE = 16;
+const HEX_BYTES_PER_LINE = 16;
 const CONTROL = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/;
-// Characters that would hide or reorder what stands beside them.
-const UNSEEN = /[^\P{Cc}\t]|[\p{Cf}\p{Cs}\p{Zl}\p{Zp}]/gu;
+// Characters that are invisible, or that reorder the text around them.
+const INVISIBLE = /[^\P{Cc}\t]|[\p{Cf}\p{Cs}\p{Zl}\p{Zp}]/gu;
 
 const encoder = new TextEncoder();
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
@@ -15,7 +15,7 @@ export function bytesOf(item) {
   return item.base64 == null ? encoder.encode(item.value ?? '') : parse('base64', item.base64);
 }
 
-/** The value as text, or null if a text field would change it. Such a field knows only one kind of line end. */
+/** Returns the value as text, or null if a text field would change it, as it does with mixed line endings. */
 export function textOf(bytes) {
   let text;
   try {
@@ -27,7 +27,7 @@ export function textOf(bytes) {
   return CONTROL.test(text) || mixed ? null : text;
 }
 
-/** The bytes as a text field shows them. */
+/** Formats bytes for a text field. */
 export function print(format, bytes) {
   if (format === 'text') return textOf(bytes);
   if (format === 'hex') return hex(bytes);
@@ -36,18 +36,18 @@ export function print(format, bytes) {
   return btoa(binary);
 }
 
-/** The bytes that a text field means. Throws an Error that says what is wrong. `crlf`: lines end with \r\n. */
+/** Parses the text of a field, or throws an Error with the reason. `crlf` means that lines end with \r\n. */
 export function parse(format, text, crlf = false) {
   if (format === 'text') return encoder.encode(crlf ? text.replaceAll('\n', '\r\n') : text);
-  const tight = text.replace(/\s/g, '');
+  const compact = text.replace(/\s/g, '');
   if (format === 'hex') {
-    const wrong = /[^0-9a-f]/i.exec(tight);
-    if (wrong) throw new Error(`Hex has only 0-9 and a-f, not “${wrong[0]}”.`);
-    if (tight.length % 2) throw new Error('Each byte needs two digits: one is missing.');
-    return Uint8Array.from(tight.match(/../g) ?? [], (pair) => parseInt(pair, 16));
+    const invalid = /[^0-9a-f]/i.exec(compact);
+    if (invalid) throw new Error(`Hex has only 0-9 and a-f, not “${invalid[0]}”.`);
+    if (compact.length % 2) throw new Error('Each byte needs two digits: one is missing.');
+    return Uint8Array.from(compact.match(/../g) ?? [], (pair) => parseInt(pair, 16));
   }
   try {
-    return Uint8Array.from(atob(tight), (character) => character.charCodeAt(0));
+    return Uint8Array.from(atob(compact), (character) => character.charCodeAt(0));
   } catch {
     throw new Error('This is not Base64.');
   }
@@ -55,8 +55,8 @@ export function parse(format, text, crlf = false) {
 
 function hex(bytes) {
   const lines = [];
-  for (let at = 0; at < bytes.length; at += HEX_A_LINE) {
-    const line = Array.from(bytes.subarray(at, at + HEX_A_LINE), (byte) => byte.toString(16).padStart(2, '0'));
+  for (let at = 0; at < bytes.length; at += HEX_BYTES_PER_LINE) {
+    const line = Array.from(bytes.subarray(at, at + HEX_BYTES_PER_LINE), (byte) => byte.toString(16).padStart(2, '0'));
     lines.push(line.join(' '));
   }
   return lines.join('\n');
@@ -66,16 +66,16 @@ export function same(one, other) {
   return one.length === other.length && one.every((byte, at) => byte === other[at]);
 }
 
-/** A key or value for people to read: what can't be seen is written out. */
+/** Escapes invisible characters for display. */
 export function visible(text) {
-  return text.replace(UNSEEN, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
+  return text.replace(INVISIBLE, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
 }
 
 // --- JSON ---------------------------------------------------------------------------------------------------
 
 export const isJsonType = (type) => /^[^;]*[/+]json\b/i.test(type);
 
-/** What is wrong with the text as JSON; '' if nothing is. */
+/** Returns the syntax error in JSON text, or ''. */
 export function jsonProblem(text) {
   try {
     JSON.parse(text);
@@ -90,7 +90,7 @@ export function indent(json) {
   const tokens = json.match(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
   let depth = 0;
   const line = () => `\n${'  '.repeat(depth)}`;
-  const laid = tokens.map((token, at) => {
+  const parts = tokens.map((token, at) => {
     if ('{['.includes(token)) {
       depth += 1;
       return '}]'.includes(tokens[at + 1]) ? token : token + line();
@@ -101,5 +101,5 @@ export function indent(json) {
     }
     return token === ',' ? token + line() : token === ':' ? ': ' : token;
   });
-  return `${laid.join('')}\n`;
+  return `${parts.join('')}\n`;
 }

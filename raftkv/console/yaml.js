@@ -26,7 +26,7 @@ const LITERAL = /^(?:true|false|null|~|[-+]?\d[\d._]*(?:e[-+]?\d+)?)$/i;
 const BAD_ESCAPE = /[^0abtnvfre "/\\N_LPxuU\t\n]/;
 const DEPTH_MAX = 200;
 
-class Mistake extends Error {}
+class YamlError extends Error {}
 
 /** Returns `tokens` as [start, end, class], and the first `problem`, or ''. */
 export function scanYaml(text) {
@@ -35,7 +35,7 @@ export function scanYaml(text) {
     scanner.stream();
     return { tokens: scanner.tokens, problem: '' };
   } catch (error) {
-    if (!(error instanceof Mistake)) throw error;
+    if (!(error instanceof YamlError)) throw error;
     const line = text.slice(0, scanner.at).split('\n').length;
     const end = text.indexOf('\n', scanner.at);
     return {
@@ -71,9 +71,9 @@ class Scanner {
     this.skip();
     const { column, first } = this;
     if (this.ended || (first && column < (afterKey && this.sees(DASH) ? parent : parent + 1))) return;
-    if (++this.depth > DEPTH_MAX) throw new Mistake('this is nested too deeply');
+    if (++this.depth > DEPTH_MAX) throw new YamlError('this is nested too deeply');
     const opens = this.sees(DASH) || this.sees(QUESTION) || this.sees(KEY);
-    if (opens && afterKey && !first) throw new Mistake('put this value in quotes, or on a line of its own');
+    if (opens && afterKey && !first) throw new YamlError('put this value in quotes, or on a line of its own');
     if (this.sees(DASH)) this.collection(column, () => this.item(column));
     else if (opens) this.collection(column, this.pair.bind(this, column, new Set()));
     else if (this.property()) this.node(parent, afterKey);
@@ -82,7 +82,7 @@ class Scanner {
     this.depth -= 1;
   }
 
-  /** Calls `entry` for each line at the column, until it returns false. */
+  /** Calls `entry` for sequence line at the column, until it returns false. */
   collection(column, entry) {
     while (entry()) {
       this.skip();
@@ -103,9 +103,9 @@ class Scanner {
       return true;
     }
     const key = this.sees(KEY)?.[0];
-    if (!key) throw new Mistake('expected “name: value”');
+    if (!key) throw new YamlError('expected “name: value”');
     const name = key.replace(/^(["'])(.*)\1$/, '$2');
-    if (names.has(name)) throw new Mistake(`“${name}” is a duplicate key`);
+    if (names.has(name)) throw new YamlError(`“${name}” is a duplicate key`);
     names.add(name);
     this.anchors.add(/^&(\S+)/.exec(key)?.[1]);
     this.take(KEY, 'name');
@@ -116,7 +116,7 @@ class Scanner {
 
   plain(parent) {
     const text = this.sees(PLAIN)?.[0];
-    if (!text) throw new Mistake(`put a value that begins with ${this.text[this.at]} in quotes`);
+    if (!text) throw new YamlError(`put a value that begins with ${this.text[this.at]} in quotes`);
     this.take(PLAIN, LITERAL.test(text) ? 'literal' : 'string');
     for (let gap; (gap = this.sees(CONTINUATION)?.[0]) && gap.length - gap.lastIndexOf('\n') - 1 > parent; ) {
       this.take(CONTINUATION);
@@ -125,7 +125,7 @@ class Scanner {
       if (this.sees(COLON)) {
         this.tokens.pop();
         this.at = start;
-        throw new Mistake('this line is indented wrongly, or the one above lacks a colon');
+        throw new YamlError('this line is indented wrongly, or the one above lacks a colon');
       }
     }
   }
@@ -150,19 +150,19 @@ class Scanner {
     if (next === '[' || next === '{') return this.flow(next === '[' ? ']' : '}');
     if (next === '*') {
       const alias = this.sees(ALIAS)?.[0] ?? '*';
-      if (!this.anchors.has(alias.slice(1))) throw new Mistake(`the alias ${alias} is undefined; add quotes?`);
+      if (!this.anchors.has(alias.slice(1))) throw new YamlError(`the alias ${alias} is undefined; add quotes?`);
       return this.take(ALIAS, 'literal');
     }
     if (next !== '"' && next !== "'") return false;
     const quoted = this.sees(QUOTED)?.[0];
-    if (!quoted) throw new Mistake('this quote is never closed');
-    const escape = next === '"' && quoted.match(/\\[^]/g)?.find((each) => BAD_ESCAPE.test(each[1]));
-    if (escape) throw new Mistake(`${escape} is not an escape sequence; use single quotes`);
+    if (!quoted) throw new YamlError('this quote is never closed');
+    const escape = next === '"' && quoted.match(/\\[^]/g)?.find((sequence) => BAD_ESCAPE.test(sequence[1]));
+    if (escape) throw new YamlError(`${escape} is not an escape sequence; use single quotes`);
     return this.take(QUOTED, 'string');
   }
 
   flow(closer) {
-    if (++this.depth > DEPTH_MAX) throw new Mistake('this is nested too deeply');
+    if (++this.depth > DEPTH_MAX) throw new YamlError('this is nested too deeply');
     this.at += 1;
     for (let filled = false, paired = false; ; ) {
       this.skip(true);
@@ -171,7 +171,7 @@ class Scanner {
       else if (!paired && this.take(filled ? /:/y : COLON)) [filled, paired] = [false, true];
       else if (!filled && (this.take(QUESTION) || this.property())) continue;
       else if (!filled && (this.enclosed() || this.take(FLOW_PLAIN, 'string'))) filled = true;
-      else throw new Mistake(`expected ${filled ? 'a comma' : 'a value'} or ${closer}`);
+      else throw new YamlError(`expected ${filled ? 'a comma' : 'a value'} or ${closer}`);
     }
     this.at += 1;
     this.depth -= 1;
@@ -182,11 +182,11 @@ class Scanner {
   skip(inFlow = false) {
     while (this.take(/[ \t\r\n]+/y) || this.take(/(?<![^\s\ufeff])#.*/y, 'comment'));
     if (!inFlow && !this.ended && this.first && this.text.slice(this.lineStart, this.at).includes('\t'))
-      throw new Mistake('indent with spaces, not tabs');
+      throw new YamlError('indent with spaces, not tabs');
   }
 
   unexpected() {
-    throw new Mistake(this.first ? 'this line is indented wrongly' : 'unexpected text after the value');
+    throw new YamlError(this.first ? 'this line is indented wrongly' : 'unexpected text after the value');
   }
 
   get column() {

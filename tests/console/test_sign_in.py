@@ -79,6 +79,22 @@ def test_a_restricted_token_sees_only_what_it_may_access(
     assert page.get_by_role("alert").filter(visible=True).count() == 0
 
 
+def test_a_role_with_a_single_key_does_not_hide_the_tree(
+    nodes: LocalCluster, admin: SyncClient, open_page: OpenPage
+) -> None:
+    """etcd's API can grant a key or a range, and such a grant has no prefix."""
+    admin.set_role("mixed", [("read", "app/")])
+    page = open_page(nodes.api_url("n1"))
+    granted = page.request.post(
+        f"{nodes.api_url('n1')}/v3/auth/role/grant",
+        data={"name": "mixed", "perm": {"key": "eA=="}},
+        headers={"Authorization": f"Bearer {nodes.token}"},
+    )
+    assert granted.ok
+    sign_in(page, admin.create_token("mixed", ["mixed"])["token"])
+    expect(page.get_by_role("treeitem", name="limits")).to_be_visible()
+
+
 def test_a_revoked_token_returns_to_sign_in(
     nodes: LocalCluster, admin: SyncClient, open_page: OpenPage
 ) -> None:

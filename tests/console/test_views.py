@@ -75,8 +75,8 @@ def test_the_cluster_shows_members_rates_and_snapshots(
     members = page.get_by_role("region", name="Members").get_by_role("row")
     expect(members).to_have_count(4)
     for name in nodes.names:
-        expect(members.filter(has_text=name)).to_contain_text("nothing")
-    expect(page.get_by_role("img", name="Requests a second")).to_be_visible()
+        expect(members.filter(has_text=name)).to_contain_text("none")
+    expect(page.get_by_role("img", name="Requests per second")).to_be_visible()
     page.get_by_role("button", name="Take a snapshot").click()
     expect(page.get_by_text("Done.")).to_be_visible()
     page.get_by_role("button", name="Take a snapshot").click()  # of the same state
@@ -139,7 +139,7 @@ def test_axe_finds_no_violations(
 ) -> None:
     location, prepare = VIEWS[name]
     page = open_page(nodes.api_url("n1"), **location, color_scheme="light", viewport=SCREEN)
-    expect(page.get_by_text("members answer")).to_be_visible()
+    expect(page.get_by_text("members reachable")).to_be_visible()
     prepare(page, client)
     assert find_violations(page) == []
     page.emulate_media(color_scheme="dark")
