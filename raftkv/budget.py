@@ -10,7 +10,7 @@ then busy ones if the requesting caller holds less. So a caller can only slow it
 | bytes of unfinished requests and unread responses | `--buffered-body-bytes-max` |
 | exports | `--exports-max` |
 | requests and batches that a node forwards to the leader | in `api/forwarding/pool.py` |
-| secrets of tokens that wait to be verified | in `access/guard.py` |
+| secrets of tokens that wait to be verified | in `access/hasher.py` |
 """
 
 from __future__ import annotations

@@ -10,21 +10,21 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
 
 **Where to start.**
 
-    api.py        assembles the API for the HTTP server
-    methods.py    the table of methods: path, message, required access and handler
-    ranges.py     reads of one key or a range
-    keys.py       gets, puts, deletes, compaction; `transactions.py`: transactions
-    watching.py   all watches of one stream
-    leases.py     leases; `locks.py`: locks and elections
-    members.py    membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)
-    cluster.py    status, alarms, hashes
-    auth.py       users, roles, sign-in and `auth enable`; `stored_auth.py`: the same in snapshots
-    probes.py     health probes; `metrics.py`: metrics under etcd's names
-    conversions.py    the parts of a response: headers, items and IDs
-    encoding.py   stored records as protobuf, for lists and watches; `responses.py`: whole responses
-    errors.py     maps raftkv's errors to etcd's codes and strings
-    gateway.py    the JSON gateway; `grpc.py`: the gRPC transport
-    messages.proto
+    api.py           assembles the API for the HTTP server
+    methods.py       the table of methods: path, handler and required access
+    ranges.py        reads of one key or a range
+    keys.py          gets, puts, deletes, compaction; `transactions.py`: transactions
+    watching.py      all watches of one stream
+    leases.py        leases; `locks.py`: locks and elections
+    members.py       membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)
+    cluster.py       status, alarms, hashes
+    auth.py          users, roles, sign-in and `auth enable`; `stored_auth.py`: the same in snapshots
+    probes.py        health probes; `metrics.py`: metrics under etcd's names
+    conversions.py   the parts of a response: headers, items and IDs
+    encoding.py      stored records as protobuf, for lists and watches; `responses.py`: whole responses
+    errors.py        maps raftkv's errors to etcd's codes and strings
+    gateway.py       the JSON gateway; `grpc.py`: the gRPC transport
+    messages.proto   the messages, from which `scripts/messages` generates `messages_pb2.py`
 
 **Concepts.**
 

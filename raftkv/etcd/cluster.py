@@ -9,10 +9,9 @@ from zlib import crc32
 
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
-from raftkv.errors import Compacted
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.conversions import compacted, header, member_id
-from raftkv.etcd.errors import FUTURE_REVISION, NO_LEADER, NO_SERVICE, Refused
+from raftkv.etcd.conversions import check_readable, compacted, header, member_id
+from raftkv.etcd.errors import NO_LEADER, NO_SERVICE, Refused
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import table_at
@@ -65,11 +64,8 @@ async def hash_store(context: Request, request: pb.HashRequest) -> pb.HashRespon
 async def hash_keys(context: Request, request: pb.HashKVRequest) -> pb.HashKVResponse:
     """Nodes whose keys are equal at a revision have the same hash for it."""
     service = context.service
-    if request.revision > service.machine.revision:
-        raise Refused(FUTURE_REVISION)
+    check_readable(service.machine, request.revision)
     oldest = compacted(service.machine)
-    if 0 < request.revision < oldest:
-        raise Compacted(request.revision, oldest_revision=oldest)
     revision, checksum = await _hash(service, request.revision)
     return pb.HashKVResponse(
         header=header(service, revision), hash=checksum, compact_revision=oldest or -1, hash_revision=revision

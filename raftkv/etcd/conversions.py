@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 from functools import lru_cache
 
-from raftkv.errors import ValueNotInline
+from raftkv.errors import Compacted, ValueNotInline
+from raftkv.etcd.errors import FUTURE_REVISION, Refused
 from raftkv.etcd.messages_pb2 import KeyValue, ResponseHeader
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
@@ -106,6 +107,14 @@ def unsigned(lease: int) -> int:
 def signed(lease: int) -> int:
     """Converts our lease ID to etcd's."""
     return lease if lease < 1 << 63 else lease - (1 << 64)
+
+
+def check_readable(machine: Machine, revision: int) -> None:
+    """Raises Refused for a future revision, and Compacted for an old one. 0 is the current revision."""
+    if revision > machine.revision:
+        raise Refused(FUTURE_REVISION)
+    if 0 < revision < compacted(machine):
+        raise Compacted(revision, oldest_revision=compacted(machine))
 
 
 def compacted(machine: Machine) -> int:

@@ -1,8 +1,8 @@
 """Encodes stored records as protobuf without building message objects. PURE.
 
 Lists and watches encode many `KeyValue` messages. The protobuf library would copy each value three times,
-and takes longer. A tag is `field number << 3 | wire type`, where wire type 0 is a varint
-and 2 is a length followed by bytes. `messages.proto` has the field numbers.
+and takes longer. A tag is `field number << 3 | wire type`, where wire type 0 is a varint and 2 is a length
+followed by bytes. `messages.proto` has the field numbers.
 """
 
 from __future__ import annotations

@@ -11,10 +11,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
 from time import monotonic
-from typing import Final, Protocol, cast
+from typing import Final, Protocol, TypeVar, cast
 from urllib.parse import quote
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from raftkv.access.caller import ANYONE
 from raftkv.api.pipeline import Pipeline
@@ -37,6 +37,8 @@ from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Grpc, Stream, Strea
 from raftkv.wire.parsing import body_too_large, collect_headers
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
+
+M = TypeVar("M", bound=Message)
 
 MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease
 RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
@@ -308,7 +310,7 @@ class EtcdGrpc:
             """Reads requests. A client that half-closes the stream still gets events until it disconnects."""
             try:
                 async for message in _messages(stream):
-                    watching.handle(_read_watch(message))
+                    watching.handle(_decode(WatchRequest, message))
                     await watching.wait_for_room()
             except RaftkvError as error:
                 watching.end(error)
@@ -331,7 +333,7 @@ class EtcdGrpc:
         if status is not _OK:
             return status
         request.touched = request.admission.touched(request.route, None, {})
-        leaders = locks.observe(request, LeaderRequest.FromString(payload))
+        leaders = locks.observe(request, _decode(LeaderRequest, payload))
         request.record(200)
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
@@ -341,23 +343,20 @@ class EtcdGrpc:
 async def _renew_batch(request: Request, batch: list[bytes]) -> bytes:
     """Takes requests from the front of the batch, and returns their framed responses. Takes none if they have
     to be relayed to the leader one by one, as below level 5."""
+    requests = [_decode(LeaseKeepAliveRequest, message) for message in batch[:RENEWALS_MAX]]
     try:
-        requests = [LeaseKeepAliveRequest.FromString(message) for message in batch[:RENEWALS_MAX]]
         responses = await leases.keep_alive_batch(request, requests)
-    except DecodeError as error:
-        raise BadRequest(f"a message of the stream is not a LeaseKeepAliveRequest ({error})") from error
     except NotLeader:
         return b""
     del batch[:RENEWALS_MAX]
     return b"".join([grpc.framed(message.SerializeToString()) for message in responses])
 
 
-def _read_watch(message: bytes) -> WatchRequest:
-    """Raises BadRequest."""
+def _decode(kind: type[M], message: bytes) -> M:
     try:
-        return WatchRequest.FromString(message)
+        return kind.FromString(message)
     except DecodeError as error:
-        raise BadRequest(f"a message of the stream is not a WatchRequest ({error})") from error
+        raise BadRequest(f"a message of the stream is not a {kind.DESCRIPTOR.name} ({error})") from error
 
 
 async def _message_batches(stream: Stream) -> AsyncIterator[list[bytes]]:

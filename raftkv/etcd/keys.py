@@ -10,29 +10,15 @@ from typing import Final
 
 import msgspec
 
+from raftkv.api.reads import leader_read
 from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import Compacted, Overloaded
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import compacted, header, inline_value, key_value, unsigned
 from raftkv.etcd.encoding import range_kvs, varint
-from raftkv.etcd.errors import (
-    FUTURE_REVISION,
-    LEASE_PROVIDED,
-    NO_KEY,
-    VALUE_PROVIDED,
-    Refused,
-)
-from raftkv.etcd.messages_pb2 import (
-    CompactionRequest,
-    CompactionResponse,
-    DeleteRangeRequest,
-    DeleteRangeResponse,
-    PutRequest,
-    PutResponse,
-    RangeRequest,
-    ResponseHeader,
-)
+from raftkv.etcd.errors import FUTURE_REVISION, LEASE_PROVIDED, NO_KEY, VALUE_PROVIDED, Refused
 from raftkv.etcd.ranges import ALL, bounds
 from raftkv.etcd.responses import MESSAGE, header_field
 from raftkv.kv.operations import (
@@ -70,7 +56,7 @@ Find = Callable[[Key, bool], Item | None]  # the flag says whether the value is 
 # --- reads -----------------------------------------------------------------------------------------------
 
 
-def plan_get(context: Request, request: RangeRequest) -> Lookup | None:
+def plan_get(context: Request, request: pb.RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = single_key(request)
     if key is None:
@@ -78,7 +64,7 @@ def plan_get(context: Request, request: RangeRequest) -> Lookup | None:
     return Lookup(key, _encode_get, STALE if request.serializable else LINEARIZABLE, Get(key))
 
 
-def single_key(request: RangeRequest) -> Key | None:
+def single_key(request: pb.RangeRequest) -> Key | None:
     """Returns the key of a request that sets no other field, except perhaps `serializable`. Checking its size
     is faster than checking each field."""
     key = request.key
@@ -97,18 +83,17 @@ def _encode_get(request: Request, key: Key, stored: Record | None) -> Response:
 # --- writes ----------------------------------------------------------------------------------------------
 
 
-def plan_put(context: Request, request: PutRequest) -> Write | None:
+def plan_put(context: Request, request: pb.PutRequest) -> Write | None:
     command = put_command(request, context.pipeline.limits, find_nothing)
     return Write(command, _encode_put, len(command.value)) if command.condition is None else None
 
 
 def _encode_put(request: Request, result: Written) -> Response:
-    return Response(
-        200, put_response(header_field(request.pipeline.service, result.revision), result), MESSAGE
-    )
+    encoded_header = header_field(request.pipeline.service, result.revision)
+    return Response(200, put_response(encoded_header, result), MESSAGE)
 
 
-async def put_keeping(context: Request, request: PutRequest) -> bytes:
+async def put_keeping(context: Request, request: pb.PutRequest) -> bytes:
     """A put that keeps the key's value or lease."""
     make = partial(put_command, request, context.limits)
     result = await write_keeping(context, make, keeps=True, size_bytes=len(request.value))
@@ -140,10 +125,10 @@ async def _make_with_values(request: Request, make: Callable[[Find], Command]) -
     """Calls `make` once to learn which keys it copies, and again once their cold values are fetched."""
     items: dict[tuple[Key, bool], Item | None] = {}
 
-    def note(key: Key, with_value: bool) -> None:
+    def remember(key: Key, with_value: bool) -> None:
         items[key, with_value] = request.service.machine.get(key)
 
-    make(note)
+    make(remember)
     copied = [lookup for lookup in items if lookup[1]]
     resolved = await request.service.resolver.items([items[lookup] for lookup in copied], request.timeout_s)
     items.update(zip(copied, resolved, strict=True))
@@ -154,8 +139,8 @@ def find_nothing(key: Key, with_value: bool) -> None:
     return None
 
 
-def put_command(request: PutRequest, limits: Limits, find: Find) -> Put:
-    """Returns the operation. It has a condition only if it keeps the value or lease that `find` shows."""
+def put_command(request: pb.PutRequest, limits: Limits, find: Find) -> Put:
+    """Returns the operation. It has a condition only if it keeps the value or lease that `find` returns."""
     key, value, lease = request.key, request.value, request.lease
     keeps_value, keeps_lease = request.ignore_value, request.ignore_lease
     if not key:
@@ -165,9 +150,8 @@ def put_command(request: PutRequest, limits: Limits, find: Find) -> Put:
         raise Refused(VALUE_PROVIDED)
     if keeps_lease and lease:
         raise Refused(LEASE_PROVIDED)
-    if (
-        len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max
-    ):  # the first is faster
+    # The first comparison only saves the cost of the property.
+    if len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max:
         raise value_too_large(limits, len(value))
     kind, condition = DEFAULT_CONTENT_TYPE, None
     if keeps_value or keeps_lease:
@@ -186,20 +170,19 @@ def put_response(header: bytes, result: Written) -> bytes:
     """Returns a `PutResponse` with this encoded header."""
     if result.previous is None:
         return header
-    return header + PutResponse(prev_kv=key_value(result.previous)).SerializeToString()
+    return header + pb.PutResponse(prev_kv=key_value(result.previous)).SerializeToString()
 
 
-def plan_delete(context: Request, request: DeleteRangeRequest) -> Write | None:
+def plan_delete(context: Request, request: pb.DeleteRangeRequest) -> Write | None:
     return None if request.range_end else Write(delete_of(request), _encode_delete)
 
 
 def _encode_delete(request: Request, result: Deleted) -> Response:
-    return Response(
-        200, delete_response(header(request.service, result.revision), result).SerializeToString(), MESSAGE
-    )
+    response = delete_response(header(request.service, result.revision), result)
+    return Response(200, response.SerializeToString(), MESSAGE)
 
 
-async def delete_range(context: Request, request: DeleteRangeRequest) -> DeleteRangeResponse:
+async def delete_range(context: Request, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
     """Below level 5 a large range is deleted in parts, because each part blocks every node's loop."""
     command = delete_of(request)
     if isinstance(command, DeleteRange) and not context.service.machine.level:
@@ -211,11 +194,12 @@ async def delete_range(context: Request, request: DeleteRangeRequest) -> DeleteR
         assert isinstance(part, RangeDeleted)
         result = msgspec.structs.replace(part, deleted=result.deleted + part.deleted)
         parts += 1
-    encode = partial(delete_response, header(context.service, _revision(result)), result)
+    assert isinstance(result, Deleted | RangeDeleted | TransactionDone)
+    encode = partial(delete_response, header(context.service, result.revision), result)
     return await asyncio.to_thread(encode) if items_in(result) > KEYS_PER_STEP else encode()
 
 
-def delete_of(request: DeleteRangeRequest) -> Delete | DeleteRange | RangeTransaction:
+def delete_of(request: pb.DeleteRangeRequest) -> Delete | DeleteRange | RangeTransaction:
     """Returns an operation that deletes the whole range.
 
     For `prev_kv` the range is read first, in the same revision, because `DeleteRange` would stop once its
@@ -229,7 +213,7 @@ def delete_of(request: DeleteRangeRequest) -> Delete | DeleteRange | RangeTransa
     return RangeTransaction((), (read, DeleteRange(start, end, ALL)), ())
 
 
-def delete_response(header: ResponseHeader, result: Result) -> DeleteRangeResponse:
+def delete_response(header: pb.ResponseHeader, result: Result) -> pb.DeleteRangeResponse:
     match result:
         case Deleted(deleted=deleted, previous=previous):
             items = () if previous is None else (previous,)
@@ -239,7 +223,7 @@ def delete_response(header: ResponseHeader, result: Result) -> DeleteRangeRespon
             items = ()
         case _:
             raise AssertionError(result)
-    return DeleteRangeResponse(header=header, deleted=deleted, prev_kvs=map(key_value, items))
+    return pb.DeleteRangeResponse(header=header, deleted=deleted, prev_kvs=map(key_value, items))
 
 
 def items_in(result: Result) -> int:
@@ -248,16 +232,10 @@ def items_in(result: Result) -> int:
     return len(result.items) if isinstance(result, GotRange) else 0
 
 
-def _revision(result: Result) -> int:
-    assert isinstance(result, Deleted | RangeDeleted | TransactionDone)
-    return result.revision
-
-
-async def compact(context: Request, request: CompactionRequest) -> CompactionResponse:
+async def compact(context: Request, request: pb.CompactionRequest) -> pb.CompactionResponse:
     """Compacts up to the preceding revision, because in etcd the compacted revision can still be watched."""
     service = context.service
-    service.check_leads()
-    await service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+    await leader_read(context)
     if request.revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     if request.revision <= compacted(service.machine):
@@ -266,4 +244,4 @@ async def compact(context: Request, request: CompactionRequest) -> CompactionRes
                 await write(context, Compact(request.revision - 1))
         raise Compacted(request.revision, oldest_revision=compacted(service.machine))
     await write(context, Compact(max(request.revision - 1, service.machine.history.floor)))
-    return CompactionResponse(header=header(service))
+    return pb.CompactionResponse(header=header(service))

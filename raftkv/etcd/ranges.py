@@ -7,10 +7,9 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from raftkv.api.request import Request
-from raftkv.errors import Compacted
-from raftkv.etcd.conversions import compacted, header, key_value
+from raftkv.etcd.conversions import check_readable, header, key_value
 from raftkv.etcd.encoding import Piece, key_values, range_stream_response
-from raftkv.etcd.errors import FUTURE_REVISION, INVALID_SORT, NO_KEY, Refused
+from raftkv.etcd.errors import INVALID_SORT, NO_KEY, Refused
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from raftkv.etcd.responses import LargeMessage
 from raftkv.kv.operations import GetRange
@@ -70,10 +69,7 @@ async def select(context: Request, request: RangeRequest) -> tuple[Selection, in
     """Reads the range from this node's state, and counts its keys. Raises Compacted, and Refused for a future
     revision."""
     service, revision = context.service, request.revision
-    if revision > service.machine.revision:
-        raise Refused(FUTURE_REVISION)
-    if revision > 0 and revision < compacted(service.machine):
-        raise Compacted(revision, oldest_revision=compacted(service.machine))
+    check_readable(service.machine, revision)
     at = revision if revision > 0 else None
     return await scans.select(
         lambda: service.machine,

@@ -260,10 +260,8 @@ def _branch_writes(branch: Sequence[RequestOp]) -> _Written:
     written = _Written(set(), [bounds(step.key, step.range_end) for step in deletes])
     for step in branch:
         if step.HasField("request_txn"):
-            on_success, on_failure = (
-                _branch_writes(step.request_txn.success),
-                _branch_writes(step.request_txn.failure),
-            )
+            on_success = _branch_writes(step.request_txn.success)
+            on_failure = _branch_writes(step.request_txn.failure)
             written.add_puts(on_success.puts | on_failure.puts)  # only one of the two branches runs
             written.deletes.extend(on_success.deletes + on_failure.deletes)
     for step in branch:

@@ -81,7 +81,7 @@ class Watch:
         return self._stream.take(self)
 
     def progress(self, revision: int) -> None:
-        # A client resumes after the last revision it was told of, which must not lie before its start.
+        # A client resumes after the last revision that it received, which must not lie before its start.
         if self.progress_notify and revision >= self.start_revision:
             self._stream.send_progress(self.id, revision)
 

@@ -138,11 +138,11 @@ def _value(
 ) -> tuple[bytes, str]:
     """Returns `(value, content type)`. A `json` member is stored verbatim, by default as JSON."""
     if (value is UNSET) + (encoded is UNSET) + (document is UNSET) != 2:
-        what = "missing" if value is encoded is document else "there twice"
+        what = "missing" if value is encoded is document else "given twice"
         raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")
     if not isinstance(value, UnsetType):
         location = f"{at}.value"
-        data = _text(value, location)
+        data = value.encode()
     elif not isinstance(encoded, UnsetType):
         location = f"{at}.base64"
         data = decode_base64(encoded, location)
@@ -236,8 +236,8 @@ def _count(body: TransactionBody, depth: int) -> int:
     return count
 
 
-def _transaction(body: TransactionBody, at: str, limits: Limits, *, within: bool = False) -> Transaction:
-    """`within` marks a nested transaction, which must have a type that is valid as an operation."""
+def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool = False) -> Transaction:
+    """A `nested` transaction must have a type that is valid as an operation."""
     success = _branch(body.success, at + "success", limits)
     failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
     plain: list[Compare] = []
@@ -248,7 +248,7 @@ def _transaction(body: TransactionBody, at: str, limits: Limits, *, within: bool
             plain.append(compare)
         else:
             ranges.append(compare)
-    if ranges or within:
+    if ranges or nested:
         return RangeTransaction(tuple(plain), success, failure, ranges=tuple(ranges))
     return Transaction(tuple(plain), success, failure)
 
@@ -266,19 +266,16 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     (name,) = present
     payload, at = getattr(body, name), f"{at}.{name}"
     if name == "txn":
-        return _transaction(payload, f"{at}.", limits, within=True)
+        return _transaction(payload, f"{at}.", limits, nested=True)
     if name not in ON_RANGE:
         return _on_key(name, payload, None, at, limits)
-    if _named(payload, "key", at) is None:
+    if _optional_bytes(payload, "key", at) is None:
         start, end = _range(payload, at, limits)
         ranged = ON_RANGE[name]
         return ranged.of(start, end, _arguments(payload, ranged.takes, at, limits), limits)
     for parameter in ON_RANGE[name].takes:
-        if parameter not in ON_KEY[name].takes and getattr(payload, parameter.name) not in (
-            UNSET,
-            False,
-            parameter.default,
-        ):
+        is_given = getattr(payload, parameter.name) not in (UNSET, False, parameter.default)
+        if is_given and parameter not in ON_KEY[name].takes:
             raise BadRequest(
                 f"{at}.{parameter.name}: applies only to ranges; use it with prefix, or start and end"
             )
@@ -292,15 +289,15 @@ def _on_key(name: str, payload: Any, condition: Condition | None, at: str, limit
 
 def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
     """Returns the bounds of `start <= key < end`. An `end` of None is unbounded."""
-    if _named(body, "key", at) is not None:
+    if _optional_bytes(body, "key", at) is not None:
         key = _key(body, at, limits)
         return key, key + b"\0"
-    prefix, start = _named(body, "prefix", at), _named(body, "start", at)
+    prefix, start = _optional_bytes(body, "prefix", at), _optional_bytes(body, "start", at)
     if prefix is not None:
         return prefix, prefix_end(prefix)
     if start is None:
         raise BadRequest(f"{at}: names no key; expected one of {_RANGE}")
-    return start, _named(body, "end", at) or None
+    return start, _optional_bytes(body, "end", at) or None
 
 
 def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
@@ -319,20 +316,20 @@ def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | i
         return "value", decode_base64(body.base64, at + ".base64")
     if body.target in ("value", "lease"):
         if not isinstance(expected, str):
-            raise BadRequest(f"{at}.value: must be a string (or use base64), not {_json_type(expected)}")
+            raise BadRequest(f"{at}.value: must be a string (or use base64), not {_describe(expected)}")
         if body.target == "lease":
             return "lease", lease_of(expected, at + ".value") if expected.strip("0") else 0
-        return "value", _text(expected, at + ".value")
+        return "value", expected.encode()
     if body.target == "exists":
         if not isinstance(expected, bool):
-            raise BadRequest(f"{at}.value: must be true or false, not {_json_type(expected)}")
+            raise BadRequest(f"{at}.value: must be true or false, not {_describe(expected)}")
         if body.op not in ("==", "!="):
             raise BadRequest(f"{at}.op: must be == or != for target exists, not {body.op}")
         return "exists", expected
     if isinstance(expected, bool) or not isinstance(expected, int) or not 0 <= expected <= INTEGER_MAX:
         raise BadRequest(
             f"{at}.value: must be an integer from 0 to {INTEGER_MAX} for target {body.target}, not "
-            f"{_json_type(expected)}"
+            f"{_describe(expected)}"
         )
     return body.target, expected
 
@@ -424,15 +421,14 @@ def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
 
 def _plain_line(body: PlainPut, limits: Limits) -> Line:
     """The second half of `parse_line`, for a line that is already decoded."""
-    key = check_key(_text(body.key, "line.key"), "line.key", limits)
+    key = check_key(body.key.encode(), "line.key", limits)
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     value, kind = _value(body.value, body.base64, UNSET, body.content_type, "line", limits)
     operation = Put(key, value, kind, condition, body.prev)
     if body.lease is not UNSET and body.mod_revision is UNSET:
         lease = lease_of(body.lease, "line.lease")
         operation = LeasedPut(key, value, kind, condition, body.prev, lease=lease)
-    name = None if body.idempotency_key is UNSET else _idempotency_key(body.idempotency_key)
-    return Line(operation, name, body.prev)
+    return Line(operation, _idempotency_key(body.idempotency_key), body.prev)
 
 
 def parse_line(line: bytes, limits: Limits) -> Line:
@@ -451,19 +447,18 @@ def parse_line(line: bytes, limits: Limits) -> Line:
         body.lease = UNSET  # an export names a lease of the cluster that it came from
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     operation = _fenced(_on_key(head.op, body, condition, "line", limits), body, limits)
-    name = None if body.idempotency_key is UNSET else _idempotency_key(body.idempotency_key)
-    return Line(operation, name, getattr(body, "prev", False))
+    return Line(operation, _idempotency_key(body.idempotency_key), getattr(body, "prev", False))
 
 
 def _fenced(operation: KeyWrites, body: Any, limits: Limits) -> KeyWrites | Fenced:
-    """Limits the write to the holder of a lock, if the line asks for that."""
+    """Limits the write to the holder of a lock, if the line names one."""
     if body.lock is UNSET and body.token is UNSET:
         return operation
     if body.lock is UNSET or body.token is UNSET:
         raise BadRequest("line: lock and token must both be given, or neither")
     if not 0 <= body.token <= INTEGER_MAX:
         raise BadRequest(f"line.token: must be a non-negative integer, not {body.token}")
-    lock = check_key(_text(body.lock, "line.lock"), "line.lock", limits)
+    lock = check_key(body.lock.encode(), "line.lock", limits)
     return Fenced(lock_prefix(lock), body.token, operation)
 
 
@@ -473,8 +468,8 @@ def _revision_condition(revision: int) -> Condition:
     return Condition(revision)
 
 
-def _idempotency_key(key: str) -> bytes:
-    return check_idempotency_key(key, "line.idempotency_key")
+def _idempotency_key(key: Text) -> bytes | None:
+    return None if key is UNSET else check_idempotency_key(key, "line.idempotency_key")
 
 
 # --- members ---------------------------------------------------------------------------------------------
@@ -489,17 +484,17 @@ def _key(body: _KeyBody, at: str, limits: Limits) -> bytes:
         and 0 < len(text) <= limits.key_bytes_max
     ):
         return text.encode()
-    key = _named(body, "key", at)
+    key = _optional_bytes(body, "key", at)
     if key is None:
         raise BadRequest(f"{at}: names no key; expected key or key_base64")
     return check_key(key, f"{at}.key", limits)
 
 
-def _named(body: _KeyBody, name: str, at: str) -> bytes | None:
+def _optional_bytes(body: _KeyBody, name: str, at: str) -> bytes | None:
     """Returns a key or prefix given as text or in base64, or None if it is absent."""
     text, encoded = getattr(body, name), getattr(body, f"{name}_base64")
     if encoded is UNSET:
-        return None if text is UNSET else _text(text, f"{at}.{name}")
+        return None if text is UNSET else text.encode()
     if text is not UNSET:
         raise BadRequest(f"{at}.{name}: given twice; use either {name} or {name}_base64")
     return decode_base64(encoded, f"{at}.{name}_base64")
@@ -513,17 +508,10 @@ def _decoded(decoder: msgspec.json.Decoder[T], body: bytes, what: str, allowed: 
         raise BadRequest(_explain(error, what, body, allowed)) from error
 
 
-def _text(text: str, at: str) -> bytes:
-    try:
-        return text.encode()
-    except UnicodeEncodeError as error:
-        raise BadRequest(f"{at}: must be valid Unicode, but contains an unpaired surrogate") from error
-
-
-def _json_type(value: object) -> str:
+def _describe(value: object) -> str:
     if isinstance(value, UnsetType):
         return "nothing"
-    return f"{'true' if value is True else 'false' if value is False else quoted(str(value))}"
+    return str(value).lower() if isinstance(value, bool) else quoted(str(value))
 
 
 def _check_utf8(body: bytes, what: str) -> None:

@@ -17,7 +17,7 @@ from raftkv.etcd import gateway
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import PUT, RANGE, WATCH, methods
+from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH, methods
 from raftkv.etcd.responses import LargeMessage
 from raftkv.wire.grpc import PREFIX, framed, split_messages
 from tests.contract.conftest import Node, start_node
@@ -81,6 +81,14 @@ async def test_any_authority_is_served(node: Node, authority: str, range_end: by
     async with Client("127.0.0.1", node.api.port) as client:
         response = await client.request(headers, framed(request.SerializeToString()))
     assert response.trailers == {"grpc-status": "0"}
+
+
+@pytest.mark.parametrize("path", [WATCH, OBSERVE])
+async def test_a_malformed_message_on_a_stream_is_an_invalid_argument(node: Node, path: str) -> None:
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{node.api.port}") as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="a message of the stream is not a") as raised:
+            await channel.stream_stream(path)(iter([b"\xff"]), timeout=20).read()
+    assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_etcd_clients_are_never_redirected(node: Node) -> None:

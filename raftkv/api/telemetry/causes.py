@@ -26,7 +26,7 @@ class Causes:
     def __init__(self, random: Random | None = None) -> None:
         self._random = random or Random()
         self._requests: dict[tuple[str, str], int] = {}
-        self._continued: dict[tuple[str, str], int] = {}  # the count that a cause inherited
+        self._inherited: dict[tuple[str, str], int] = {}  # the count that a cause inherited
         self._since = 0  # requests since the last sample
         self._due = 1  # sample the first request, so that a quiet node reports something
 
@@ -45,21 +45,21 @@ class Causes:
         cause = caller, prefix
         if cause not in self._requests and len(self._requests) >= CAUSES_MAX:
             smallest = min(self._requests, key=self._requests.__getitem__)
-            self._continued.pop(smallest, None)
-            self._requests[cause] = self._continued[cause] = self._requests.pop(smallest)
+            self._inherited.pop(smallest, None)
+            self._requests[cause] = self._inherited[cause] = self._requests.pop(smallest)
         self._requests[cause] = self._requests.get(cause, 0) + count
 
     def take(self) -> list[tuple[str, str, int]]:
         """Drains the table for another process. Returns `(caller, prefix, own requests)` tuples."""
-        counts = [(*cause, count - self._continued.get(cause, 0)) for cause, count in self._requests.items()]
+        counts = [(*cause, count - self._inherited.get(cause, 0)) for cause, count in self._requests.items()]
         self._requests.clear()
-        self._continued.clear()
+        self._inherited.clear()
         return counts
 
     def samples(self) -> Iterable[Sample]:
         for cause, count in self._requests.items():
-            continued = self._continued.get(cause)
-            if continued is None or count - continued >= REPORTED_MIN:
+            inherited = self._inherited.get(cause)
+            if inherited is None or count - inherited >= REPORTED_MIN:
                 help = "Requests of the top 50 sources by token and key prefix, estimated by sampling."
                 labels = {"caller": cause[0], "prefix": cause[1]}
                 yield Sample("requests_by_cause", help, float(count), labels, counter=True)

@@ -97,7 +97,7 @@ class RequestLog:
 
     def _write(self, request: Ended) -> None:
         context = trace_context(request.headers)
-        words = (
+        fields = (
             request.request_id,
             request.method,
             request.route,
@@ -110,9 +110,9 @@ class RequestLog:
         self._suppressed = 0
         text = "request_id=%s method=%s route=%s status=%d code=%s ms=%.1f trace_id=%s left_out=%d"
         if _failed(request):
-            log.warning("request_failed " + text, *words)
+            log.warning("request_failed " + text, *fields)
         else:
-            log.warning("request_slow " + text, *words)
+            log.warning("request_slow " + text, *fields)
 
 
 def _failed(request: Ended) -> bool:
