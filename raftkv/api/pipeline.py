@@ -48,7 +48,7 @@ from raftkv.api.telemetry.request_log import Ended, RequestLog
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.config.limits import Limits
 from raftkv.errors import Draining, InternalError, InternalErrorOnWrite, NotLeader, Overloaded, RaftkvError
-from raftkv.kv.operations.operation import KeyWrite
+from raftkv.kv.operations import Put
 from raftkv.kv.record import Record, is_reference
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
@@ -143,9 +143,7 @@ class Pipeline:
     def _can_start(self, request: Request, plan: Plan) -> bool:
         if type(plan) is Write:
             command = plan.command  # It must go into the log, and need no turn.
-            return isinstance(command, KeyWrite) or not (
-                command.only_reads or request.many_range_keys(command)
-            )
+            return type(command) is Put or not (command.only_reads or request.many_range_keys(command))
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision
             return revision is None or revision <= self.service.machine.revision
@@ -162,7 +160,8 @@ class Pipeline:
 
     def _write(self, request: Request, plan: Write) -> None:
         command = plan.command
-        writes.check_history_and_leases(request, command)
+        if type(command) is not Put:  # Every release knows a put, and it names no lease.
+            writes.check_history_and_leases(request, command)
         if request.head.idempotency_key is not None:
             command = writes.under_key(request, command)
         self.service.write_soon(

@@ -159,15 +159,17 @@ class Proposals:
             if full and tickets:
                 break
             waiting.popleft()
-            self._waiting_commands -= ticket.count
-            self._waiting_bytes -= ticket.size
             if ticket.done is _abandoned:
+                self._waiting_commands -= ticket.count
+                self._waiting_bytes -= ticket.size
                 continue
             count += ticket.count
             size += ticket.size
             tickets.append(ticket)
             commands += ticket.commands
             ticket.commands = ()
+        self._waiting_commands -= count
+        self._waiting_bytes -= size
         return tickets, commands
 
     @property
@@ -212,8 +214,8 @@ class Proposals:
 def _complete(tickets: list[Ticket], results: Sequence[Applied]) -> None:
     at = 0
     for ticket in tickets:
-        ticket.done(results[at : at + ticket.count])
-        at += ticket.count
+        start, at = at, at + ticket.count
+        ticket.done(results[start:at])
     assert at == len(results)
 
 

@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, takewhile
 
+import msgspec
+
 from raftkv.errors import (
     BadRequest,
     CommitTimeout,
@@ -219,6 +221,7 @@ class Writes:
         if type(command) is not RenewLeases:
             self._free_slots(size_bytes)
         pending = _Pending(self, (), 1, size_bytes, 0, done)
+        pending.begin()
         try:
             self._consensus.forward_soon(command, pending.ended, timeout_s=timeout_s, owner=owner)
         except BaseException:
@@ -268,7 +271,7 @@ class Writes:
         """Proposes as many leading commands as there is capacity for. They count as in flight until they
         complete. `keys` are their idempotency keys. Raises if the first one is rejected."""
         try:
-            count = self._admit(commands, size_bytes, owner, keyed=bool(keys))
+            count = self._admit(commands, size_bytes, owner, keys)
             first, response_bytes = commands[0], 0
             if count > 1 or type(first) is not Put or first.return_previous:
                 count, response_bytes = self._responses_that_fit(commands[:count])
@@ -277,6 +280,7 @@ class Writes:
                 keys = keys_of(commands)
                 size_bytes = sum(command.size_bytes for command in commands)
             pending = _Pending(self, keys, count, size_bytes, response_bytes, done)
+            pending.begin()
             try:
                 proposed = commands if origin is None else _marked(commands, origin)
                 self._consensus.propose_soon(proposed, pending.ended, timeout_s=timeout_s)
@@ -323,7 +327,9 @@ class Writes:
             )
         return len(commands), total
 
-    def _admit(self, commands: Sequence[Command], size_bytes: int, owner: str, *, keyed: bool) -> int:
+    def _admit(
+        self, commands: Sequence[Command], size_bytes: int, owner: str, keys: Sequence[Idempotency]
+    ) -> int:
         """Returns how many leading commands fit. Raises Draining, Overloaded or NoRoom if none does."""
         if self.draining:
             raise _draining()
@@ -331,7 +337,7 @@ class Writes:
             return 1
         free = self._free_slots(size_bytes)
         admitted = commands if len(commands) <= free else commands[:free]
-        if keyed and self.keys.has_no_room_for(owner):
+        if keys and self.keys.has_no_room_for(owner):
             admitted = list(takewhile(lambda command: command.idempotency is None, admitted))
             if not admitted:
                 raise self.keys.refusal()
@@ -407,44 +413,36 @@ class _Group:
         self._done(self._start, self.count, outcome)
 
 
-class _Pending:
+class _Pending(msgspec.Struct, eq=False):
     """Writes that succeed or fail together. They are in flight until they complete or time out."""
 
-    __slots__ = ("_count", "_done", "_keys", "_response_bytes", "_size_bytes", "_writes")
+    writes: Writes
+    keys: Sequence[Idempotency]
+    count: int
+    size_bytes: int
+    response_bytes: int
+    done: Done
 
-    def __init__(
-        self,
-        writes: Writes,
-        keys: Sequence[Idempotency],
-        count: int,
-        size_bytes: int,
-        response_bytes: int,
-        done: Done,
-    ) -> None:
-        self._writes = writes
-        self._keys = keys
-        self._count = count
-        self._size_bytes = size_bytes
-        self._response_bytes = response_bytes
-        self._done = done
-        writes.in_flight += count
-        writes.bytes_in_flight += size_bytes
-        writes.response_bytes_in_flight += response_bytes
-        if keys:
-            writes.keys.begin(keys)
+    def begin(self) -> None:
+        writes = self.writes
+        writes.in_flight += self.count
+        writes.bytes_in_flight += self.size_bytes
+        writes.response_bytes_in_flight += self.response_bytes
+        if self.keys:
+            writes.keys.begin(self.keys)
 
     def ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
         self.end()
-        if self._keys and isinstance(outcome, RaftkvError):
+        if self.keys and isinstance(outcome, RaftkvError):
             if outcome.outcome == "unknown":
-                self._writes.keys.note_doubt(self._keys)
-            outcome = self._writes.keys.truthful(outcome, self._keys)
-        self._done(outcome)
+                self.writes.keys.note_doubt(self.keys)
+            outcome = self.writes.keys.truthful(outcome, self.keys)
+        self.done(outcome)
 
     def end(self) -> None:
-        writes = self._writes
-        writes.in_flight -= self._count
-        writes.bytes_in_flight -= self._size_bytes
-        writes.response_bytes_in_flight -= self._response_bytes
-        if self._keys:
-            writes.keys.end(self._keys)
+        writes = self.writes
+        writes.in_flight -= self.count
+        writes.bytes_in_flight -= self.size_bytes
+        writes.response_bytes_in_flight -= self.response_bytes
+        if self.keys:
+            writes.keys.end(self.keys)
