@@ -222,7 +222,7 @@ class ApiServer:
         self.service.drain()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self.requests_in_flight or await self.in_flight_elsewhere():  # noqa: ASYNC110 (it tells nobody)
+                while self.requests_in_flight or await self.in_flight_elsewhere():  # noqa: ASYNC110 (there is no event)
                     await asyncio.sleep(DRAIN_POLL_S)
 
     async def close(self, timeout_s: float = 1.0) -> None:

@@ -54,7 +54,7 @@ from raftkv.wire.request_head import (
 from raftkv.wire.responses import Response, fields_of
 
 # Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
-UNANSWERED_MAX: Final = 64
+PENDING_MAX: Final = 64
 # The largest request that is served without a task. For larger ones the cost of a task hardly matters.
 PLAIN_BYTES_MAX: Final = 48 << 10
 # How long the rest of such a request may take to arrive. Then a task reads it, with a deadline of its own.
@@ -83,8 +83,8 @@ class Connection(ClientSocket):
         "_stay",
         "_task",
         "_unparsed_since",
+        "pending",
         "state",
-        "unanswered",
     )
 
     def __init__(self, server: Server, *, ops: bool = False) -> None:
@@ -92,7 +92,7 @@ class Connection(ClientSocket):
         super().__init__(server)
         limits = server.limits
         self.state = READY
-        self.unanswered: deque[Request] = deque()
+        self.pending: deque[Request] = deque()
         self._ops = ops
         self._pipeline = server.pipeline
         self._planned = {} if ops else server.planned
@@ -150,8 +150,8 @@ class Connection(ClientSocket):
         if self.state is CLOSED:
             return
         self._enter(CLOSED)
-        self.server.requests_in_flight -= len(self.unanswered)
-        self.unanswered.clear()
+        self.server.requests_in_flight -= len(self.pending)
+        self.pending.clear()
         self._unparsed = b""
         if self._body is not None:
             self._body.fail(ConnectionResetError("the client is gone"))
@@ -167,14 +167,14 @@ class Connection(ClientSocket):
             self._take(self._unparsed)
         elif self.state is SKIPPING:
             return False
-        return bool(self.unanswered or self._unparsed) and not secured(self._transport)
+        return bool(self.pending or self._unparsed) and not secured(self._transport)
 
     @property
     def gone(self) -> bool:
         return self.state is CLOSED or self._transport.is_closing()
 
     def close_if_idle(self) -> None:
-        if not self.unanswered:
+        if not self.pending:
             self._close()
 
     def _close(self) -> None:
@@ -191,7 +191,7 @@ class Connection(ClientSocket):
         """Whether the connection is waiting for a request, for the rest of one, or for the client to read."""
         if self._stalled is not None:
             return monotonic() - self._stalled[0] > EVICTION_GRACE_S
-        if not self.unanswered:
+        if not self.pending:
             return True
         return self._body is not None and monotonic() - self._body.waits_since > EVICTION_GRACE_S
 
@@ -199,7 +199,7 @@ class Connection(ClientSocket):
         """Evicts the connection. An incomplete request is rejected, and pending responses are aborted."""
         if self._stalled is None and self._body is not None and self._body.refuse(self.no_room()):
             pass  # its task responds, and closes the connection
-        elif self.state is READY and not self.unanswered and self._stalled is None:
+        elif self.state is READY and not self.pending and self._stalled is None:
             if self._unparsed:
                 self._refuse(self.no_room())
             else:
@@ -233,7 +233,7 @@ class Connection(ClientSocket):
 
     def _is_idle_too_long(self, now: float) -> bool:
         """Compares timestamps, since the periodic check may run late."""
-        if now - self._active_at <= self._idle_seconds_max or self.unanswered or self._unparsed:
+        if now - self._active_at <= self._idle_seconds_max or self.pending or self._unparsed:
             return False
         return not self._is_still_receiving(now)
 
@@ -276,7 +276,7 @@ class Connection(ClientSocket):
         at, end = 0, len(data)
         self.state = TAKING
         while at < end and self.state is TAKING:
-            if self._stalled is not None or len(self.unanswered) >= UNANSWERED_MAX:
+            if self._stalled is not None or len(self.pending) >= PENDING_MAX:
                 self._enter(WAITING)
                 break
             consumed = self._take_one(data, at)
@@ -289,7 +289,7 @@ class Connection(ClientSocket):
             self.state = READY
         if at < end or self._unparsed or self._memory is not None:
             self._buffer_rest(data, at)
-        if self.unanswered and self.unanswered[0].response is not None:
+        if self.pending and self.pending[0].response is not None:
             if self.state is READY:
                 self.server.flush_immediate_response(self)
             else:
@@ -344,7 +344,7 @@ class Connection(ClientSocket):
         body: bytes,
     ) -> bool:
         """Starts a complete request without a task. Returns False if it needs one, or has to wait."""
-        server, requests, pipeline = self.server, self.unanswered, self._pipeline
+        server, requests, pipeline = self.server, self.pending, self._pipeline
         if requests and not self._may_overlap(endpoint, key):
             self._enter(WAITING)
             return False
@@ -378,14 +378,14 @@ class Connection(ClientSocket):
     def _may_overlap(self, endpoint: Endpoint, key: bytes | None) -> bool:
         """Whether a request may start before the earlier ones have their responses. A transaction runs alone,
         since its response can be large."""
-        last = self.unanswered[-1]
+        last = self.pending[-1]
         if key is None or last.rest is None or last.endpoint.effect != endpoint.effect:
             return False
         return not (last.relayed and self._pipeline.service.accepts_writes)  # preserves the order
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
         """Starts a task that serves the request, with the part of the body that has arrived."""
-        if self.unanswered:
+        if self.pending:
             self._enter(WAITING)
             return 0
         request = self._add_request(line, head)
@@ -444,7 +444,7 @@ class Connection(ClientSocket):
         request = Request(
             pipeline, self, endpoint, head, line[2], query, request_id, self._active_at, ending=head.ending
         )
-        self.unanswered.append(request)
+        self.pending.append(request)
         server.requests_in_flight += 1
         return request
 
@@ -468,7 +468,7 @@ class Connection(ClientSocket):
         self.server.presence.stay()
         if self.state is not WAITING or self._stalled is not None:
             return
-        if len(self.unanswered) > UNANSWERED_MAX // 2:
+        if len(self.pending) > PENDING_MAX // 2:
             return
         unparsed, self._unparsed = self._unparsed, b""
         self._take(unparsed)
@@ -484,8 +484,8 @@ class Connection(ClientSocket):
     def _restart(self, request: Request) -> None:
         if not self.is_next(request):
             return  # The connection is closed.
-        _, *others = requests = list(self.unanswered)
-        self.unanswered.clear()
+        _, *others = requests = list(self.pending)
+        self.pending.clear()
         self.server.requests_in_flight -= len(requests)
         if self.state is CLOSING:  # The last request is malformed, and the connection ends before it.
             others.pop()
@@ -515,7 +515,7 @@ class Connection(ClientSocket):
     # --- outgoing responses ------------------------------------------------------------------------
 
     def responded(self, request: Request) -> None:
-        requests = self.unanswered
+        requests = self.pending
         if self.state is TAKING or self._flushing or not requests or requests[0].response is None:
             return  # earlier requests come first, or the caller will flush
         if len(requests) == 1:
@@ -525,7 +525,7 @@ class Connection(ClientSocket):
 
     def flush(self) -> None:
         """Writes the responses that are ready, in order."""
-        server, requests = self.server, self.unanswered
+        server, requests = self.server, self.pending
         now = monotonic()
         out: list[bytes] = []
         size = count = 0
@@ -584,7 +584,7 @@ class Connection(ClientSocket):
         return request.response
 
     def is_next(self, request: Request) -> bool:
-        return bool(self.unanswered) and self.unanswered[0] is request
+        return bool(self.pending) and self.pending[0] is request
 
     def _end_task(self) -> None:
         """Called after a task's response. The rest of the request's body may still arrive."""
@@ -651,7 +651,7 @@ class Connection(ClientSocket):
             self._stream_bytes = 0
         if self.state is CLOSED:
             return
-        self.unanswered.popleft()
+        self.pending.popleft()
         self.server.requests_in_flight -= 1
         if response.then is not None and request.method != "HEAD":
             self._leave_to(response.then(chunked))

@@ -158,5 +158,5 @@ class LentConnection(Connection):
         self._close()
 
     def _offer(self) -> None:
-        if self.state is READY and not self.unanswered and not self._unparsed and self._stalled is None:
+        if self.state is READY and not self.pending and not self._unparsed and self._stalled is None:
             cast(LentTransport, self._transport).offer()

@@ -123,7 +123,7 @@ class WorkerConnection(Connection):
     __slots__ = ()
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
-        if self.unanswered:
+        if self.pending:
             self._enter(WAITING)
             return 0
         self._lend(data[at:])

@@ -369,14 +369,14 @@ async def test_writes_of_one_connection_are_proposed_together(node: Node) -> Non
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(
-            b"".join(request("PUT", f"/v1/kv/{n}", [], b"v") for n in range(connections.UNANSWERED_MAX + 10))
+            b"".join(request("PUT", f"/v1/kv/{n}", [], b"v") for n in range(connections.PENDING_MAX + 10))
         )
-        await until(lambda: len(node.consensus.proposed) == connections.UNANSWERED_MAX)
+        await until(lambda: len(node.consensus.proposed) == connections.PENDING_MAX)
         connection.send(request("GET", "/v1/kv/0"))
         await asyncio.sleep(0)
-        assert len(node.consensus.proposed) == connections.UNANSWERED_MAX  # the concurrency limit
+        assert len(node.consensus.proposed) == connections.PENDING_MAX  # the concurrency limit
         node.consensus.release()
-        for _ in range(connections.UNANSWERED_MAX + 10):
+        for _ in range(connections.PENDING_MAX + 10):
             assert (await connection.reply()).status == 201
         assert (await connection.reply()).body == b"v"
 
@@ -556,7 +556,7 @@ async def run_connection(node: Node, rng: random.Random) -> None:
     node.consensus.release()
     server_side.resume_writing()
     server_side.unthrottle()
-    await until(lambda: not server_side.unanswered)
+    await until(lambda: not server_side.pending)
     wire.close()
     await until(lambda: node.api.connections_open == node.api.requests_in_flight == 0)
 
@@ -580,8 +580,8 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
         connection.send(request("GET", "/v1/kv/a") * 60)
         await until(lambda: any(server_side._stalled for server_side in node.api.connections))
         (server_side,) = node.api.connections
-        assert len(server_side.unanswered) > 10
-        assert all(request.response is None for request in server_side.unanswered)
+        assert len(server_side.pending) > 10
+        assert all(request.response is None for request in server_side.pending)
         for _ in range(60):
             assert (await connection.reply()).body == large
 

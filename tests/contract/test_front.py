@@ -131,7 +131,7 @@ async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> Non
         ]
         reader.send(request("GET", "/v1/kv/a", headers) * PIPELINED)
         async with asyncio.timeout(DEADLINE_S):
-            while not slow.unanswered:  # noqa: ASYNC110  # `until` is too slow for responses that take 1 ms
+            while not slow.pending:  # noqa: ASYNC110  # `until` is too slow for responses that take 1 ms
                 await asyncio.sleep(0)
         slow.pause_writing()  # as if its client read nothing
         for _ in range(3):
