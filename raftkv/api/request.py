@@ -15,7 +15,7 @@ from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.admission import Admission
-from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
+from raftkv.api.routes import ADMINISTRATION, CONDITION_HEADERS, Effect, Route
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
@@ -38,7 +38,7 @@ from raftkv.wire.parsing import (
     quoted,
     route_of,
 )
-from raftkv.wire.problems import NotImplementedHere, UnsupportedMediaType
+from raftkv.wire.problems import UnsupportedMediaType
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import JSON, Response
 
@@ -47,7 +47,6 @@ SECONDS_PER_BYTE: Final = 4e-9
 SECONDS_PER_KEY: Final = 1.3e-6  # to delete, read or search one key of a range
 RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
 
-ADMINISTRATION: Final = frozenset({"tokens", "operator", "cluster"})  # values of `Route.access`
 PERCENT: Final = ord("%")
 
 _Body = TypeVar("_Body")
@@ -152,7 +151,7 @@ class Query:
 
 
 class RequestPipeline(Protocol):
-    """The part of `pipeline.Pipeline` that a call uses."""
+    """The part of `pipeline.Pipeline` that a request uses."""
 
     service: KVService
     admission: Admission
@@ -164,7 +163,7 @@ class RequestPipeline(Protocol):
 
 
 class RequestConnection(Carrier, Protocol):
-    """The interface of the connection or stream that a call arrived on."""
+    """The interface of the connection or stream that a request arrived on."""
 
     caller: Caller
     certificate: Certificate | None
@@ -179,7 +178,7 @@ class RequestConnection(Carrier, Protocol):
 
     def identified(self, request: Request) -> None: ...
     def is_next(self, request: Request) -> bool:
-        """Whether no other response has to be written before this call's."""
+        """Whether no other response has to be written before this request's."""
         ...
 
 
@@ -195,7 +194,7 @@ class Request(msgspec.Struct, eq=False, gc=False):
     """One request and its context.
 
     The garbage collector skips it, since one is made for each request. So nothing that it refers to may refer
-    back to it, except the connection, which drops the call after the response.
+    back to it, except the connection, which drops the request after the response.
     """
 
     pipeline: RequestPipeline
@@ -301,9 +300,6 @@ class Request(msgspec.Struct, eq=False, gc=False):
         service = self.pipeline.service
         if service.leads or not (self.may_forward and service.accepts_writes):
             service.check_leads(keyed=keyed)
-
-    def freshness(self) -> Freshness:
-        return self.parsed.freshness
 
     def serve(self) -> Awaitable[Response | Streamed]:
         """Runs the handler on this node."""
@@ -419,6 +415,12 @@ def key_of(request: Request) -> bytes:
     return check_key(decoded(rest, "path: key"), "path: key", limits)
 
 
+def path_parameter(request: Request, name: str) -> str:
+    """Returns the variable part of the path, decoded. `name` is for the error. Raises BadRequest."""
+    assert request.rest is not None
+    return decoded(request.rest, f"path: {name}").decode()
+
+
 def refuse_conditions(request: Request) -> None:
     """Rejects conditional headers that the route would ignore, making the write unconditional."""
     headers = request.head.headers
@@ -473,9 +475,3 @@ def bounded(request: Request, name: str, limit_name: str) -> int:
     """Returns a query parameter, which defaults to its limit."""
     value: int = request.query.get(name, getattr(request.limits, limit_name))
     return value
-
-
-async def not_implemented(request: Request) -> Response:
-    raise NotImplementedHere(
-        f"{request.route.method} {request.route.template} is not implemented in this release"
-    )

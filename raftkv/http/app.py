@@ -65,11 +65,43 @@ class ApiServer:
     pipeline_class: type[Pipeline] = Pipeline
 
     __slots__ = (  # see docs/profile.md
-        "__dict__", "_flushes", "_last_at_once", "_operations", "_tasks", "_timeout_check", "admission",
-        "bytes_received", "bytes_sent", "closing", "connections", "connections_accepted", "followers", "grpc",
-        "hasher", "heads", "in_flight_elsewhere", "last_client", "limits", "listeners", "memory", "metrics",
-        "new_request_id", "ops_port", "ops_slots", "pipeline", "planned", "port", "presence", "requests",
-        "requests_in_flight", "response_heads", "security", "service", "slots", "transfer_memory", "workers",
+        "__dict__",
+        "_flushes",
+        "_last_at_once",
+        "_operations",
+        "_tasks",
+        "_timeout_check",
+        "admission",
+        "bytes_received",
+        "bytes_sent",
+        "closing",
+        "connections",
+        "connections_accepted",
+        "grpc",
+        "hasher",
+        "heads",
+        "in_flight_elsewhere",
+        "last_client",
+        "limits",
+        "listeners",
+        "memory",
+        "metrics",
+        "new_request_id",
+        "ops_port",
+        "ops_slots",
+        "pauses",
+        "pipeline",
+        "planned",
+        "port",
+        "requests",
+        "requests_in_flight",
+        "response_heads",
+        "security",
+        "service",
+        "slots",
+        "transfer_memory",
+        "watch_streams",
+        "workers",
     )  # fmt: skip
 
     def __init__(
@@ -108,12 +140,12 @@ class ApiServer:
 
         # State shared by all connections.
         self.connections: set[AnyConnection] = set()
-        self.followers: set[WatchStream] = set()
+        self.watch_streams: set[WatchStream] = set()
         self.slots = Budget(limits.connections_max)
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
         self.memory = Budget(limits.buffered_body_bytes_max)
         self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
-        self.presence = PauseDetector(away_s, self._returned)
+        self.pauses = PauseDetector(away_s, self._returned)
         self.response_heads = ResponseHeads(service)
         self.last_client: str | None = None  # the client of the last fast-path request, for the scheduler
         self.connections_accepted = self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
@@ -231,7 +263,7 @@ class ApiServer:
         self._stop_listening()
         for connection in list(self.connections):
             connection.close_if_idle()
-        await _until_none(lambda: len(self.connections) + len(self.followers), timeout_s)
+        await _until_none(lambda: len(self.connections) + len(self.watch_streams), timeout_s)
         self.abort()
         await self._end_tasks()
         await self.admission.close()
@@ -244,7 +276,7 @@ class ApiServer:
         self._stop_listening()
         for connection in list(self.connections):
             connection.abort()
-        for watch in list(self.followers):
+        for watch in list(self.watch_streams):
             watch.abort()
 
     def _stop_listening(self) -> None:
@@ -286,7 +318,7 @@ class ApiServer:
         if self._timeout_check is not None:
             self._timeout_check.cancel()
         now = time.monotonic()
-        self.presence.stay()
+        self.pauses.period()
         self._timeout_check = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self.check_timeouts)
         for connection in list(self.connections):
             connection.check_timeouts(now)

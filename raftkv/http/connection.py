@@ -54,7 +54,7 @@ class Server(BodyServer, Protocol):
     bytes_received: int
     bytes_sent: int
     closing: bool
-    presence: PauseDetector
+    pauses: PauseDetector
     heads: Heads
     planned: dict[tuple[bytes, bytes | None], Endpoint]
     new_request_id: Callable[[], str]

@@ -78,9 +78,9 @@ class Connection(ClientSocket):
         "_idle_seconds_max",
         "_needed_bytes",
         "_ops",
+        "_period",
         "_pipeline",
         "_planned",
-        "_stay",
         "_task",
         "_unparsed_since",
         "pending",
@@ -99,7 +99,7 @@ class Connection(ClientSocket):
         self._find_head = server.heads.find
         self._head_bytes_max = min(limits.request_line_bytes_max, limits.header_bytes_max)
         self._idle_seconds_max = limits.idle_seconds_max
-        self._stay = server.presence.stay()
+        self._period = server.pauses.period()
         self._unparsed_since = 0.0
         self._has_request = False  # a request has arrived
         self._flushing = False
@@ -121,7 +121,7 @@ class Connection(ClientSocket):
         self.certificate = certificate_of(transport)
         # A TLS 1.2 client can resume a session two hours later, which skips the expiry check.
         expired = self.certificate is not None and self.certificate.expires_s <= time()
-        if expired or server.presence.missed(waited_s(transport)):
+        if expired or server.pauses.missed(waited_s(transport)):
             self.drop()
             return
         if chosen_protocol(transport) == "h2":
@@ -243,7 +243,7 @@ class Connection(ClientSocket):
         # Not the loop's time, which uvloop keeps in whole milliseconds: most requests take less than one.
         now = monotonic()
         late = now - self._active_at > self._idle_seconds_max and self._is_idle_too_long(now)
-        if late or self.server.presence.stay() != self._stay:
+        if late or self.server.pauses.period() != self._period:
             self.drop()
             return
         self._active_at = now
@@ -465,7 +465,7 @@ class Connection(ClientSocket):
     def _resume(self) -> None:
         """Retries the buffered requests, unless they predate a process pause."""
         now = monotonic()
-        self.server.presence.stay()
+        self.server.pauses.period()
         if self.state is not WAITING or self._stalled is not None:
             return
         if len(self.pending) > PENDING_MAX // 2:

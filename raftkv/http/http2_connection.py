@@ -80,11 +80,45 @@ class Server(connection.Server, Protocol):
 
 class Http2Connection(asyncio.Protocol):
     __slots__ = (  # see docs/profile.md
-        "__dict__", "_block", "_block_bytes_max", "_block_since", "_block_stream", "_blocks", "_closed",
-        "_cut", "_ended", "_has_backlog", "_has_preface", "_leaving", "_newest", "_ops", "_out", "_owed",
-        "_ping_acks", "_ping_timer_runs", "_room", "_slot", "_slots", "_stalled", "_stay", "_streams",
-        "_taking", "_tasks", "_transport", "_unparsed", "_unparsed_since", "_waiting", "active_at",
-        "certificate", "control_credit", "first_window", "memory", "paused", "server", "who", "window",
+        "__dict__",
+        "_block",
+        "_block_bytes_max",
+        "_block_since",
+        "_block_stream",
+        "_blocks",
+        "_closed",
+        "_cut",
+        "_ended",
+        "_has_backlog",
+        "_has_preface",
+        "_leaving",
+        "_newest",
+        "_ops",
+        "_out",
+        "_owed",
+        "_period",
+        "_ping_acks",
+        "_ping_timer_runs",
+        "_room",
+        "_slot",
+        "_slots",
+        "_stalled",
+        "_streams",
+        "_taking",
+        "_tasks",
+        "_transport",
+        "_unparsed",
+        "_unparsed_since",
+        "_waiting",
+        "active_at",
+        "certificate",
+        "control_credit",
+        "first_window",
+        "memory",
+        "paused",
+        "server",
+        "who",
+        "window",
     )  # fmt: skip
 
     def __init__(self, server: Server, *, ops: bool = False) -> None:
@@ -100,7 +134,7 @@ class Http2Connection(asyncio.Protocol):
         self._slots = server.ops_slots if ops else server.slots
         self._slot: Part | None = None
         self._transport: asyncio.Transport
-        self._stay = server.presence.stay()
+        self._period = server.pauses.period()
         self._streams: dict[int, Stream] = {}
         self._newest = 0  # the last stream that the client has opened
         self._ended: deque[int] = deque(maxlen=ENDED_MAX)  # streams that both sides have ended
@@ -259,7 +293,7 @@ class Http2Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         now = monotonic()
         server = self.server
-        if server.presence.stay() != self._stay:
+        if server.pauses.period() != self._period:
             self.drop()
             return
         self.active_at = now
@@ -319,7 +353,7 @@ class Http2Connection(asyncio.Protocol):
 
     def _resume(self) -> None:
         """Handles the buffered frames, unless they predate a process pause."""
-        self.server.presence.stay()
+        self.server.pauses.period()
         if self._has_backlog and not self.paused and not self._closed:
             self._transport.resume_reading()
             unparsed, self._unparsed = self._unparsed, b""

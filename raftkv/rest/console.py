@@ -9,8 +9,8 @@ import hashlib
 from functools import cache
 from importlib import resources
 
-from raftkv.api.request import Request, no_body
-from raftkv.wire.parsing import decoded, quoted
+from raftkv.api.request import Request, no_body, path_parameter
+from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import NoSuchRoute
 from raftkv.wire.responses import Response
 
@@ -41,8 +41,7 @@ async def console(request: Request) -> Response:
 
 
 async def console_file(request: Request) -> Response:
-    assert request.rest is not None
-    return await _respond(request, decoded(request.rest, "path: name").decode())
+    return await _respond(request, path_parameter(request, "name"))
 
 
 async def _respond(request: Request, name: str) -> Response:

@@ -34,15 +34,8 @@ from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.past import record_at
 from raftkv.values.resolver import blank
 from raftkv.wire.byte_ranges import content_range
-from raftkv.wire.parsing import (
-    NO_READ_CONDITIONS,
-    WriteConditions,
-    quoted,
-    read_conditions,
-    stored_content_type,
-    value_too_large,
-    write_conditions,
-)
+from raftkv.wire.conditions import NO_READ_CONDITIONS, WriteConditions, read_conditions, write_conditions
+from raftkv.wire.parsing import quoted, stored_content_type, value_too_large
 from raftkv.wire.problems import KeyNotFound
 from raftkv.wire.responses import (
     Response,

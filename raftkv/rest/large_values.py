@@ -36,7 +36,8 @@ from raftkv.service.reservations import Reservation, across_elections, reserve
 from raftkv.values.objects import PART_BYTES
 from raftkv.values.store import ValueStore
 from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, read_range, write_object
-from raftkv.wire.parsing import WriteConditions, over_limit, value_too_large
+from raftkv.wire.conditions import WriteConditions
+from raftkv.wire.parsing import over_limit, value_too_large
 from raftkv.wire.problems import refusal
 from raftkv.wire.responses import Response, head_only
 

@@ -12,7 +12,7 @@ from msgspec import UNSET, UnsetType
 
 from raftkv.api.leases import lock_client, lock_turn
 from raftkv.api.reads import linearizable_read, read_barrier
-from raftkv.api.request import Request, no_body, read_body
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import permit_renewal, write
 from raftkv.errors import BadRequest, LockHeld, ValueNotInline
 from raftkv.kv import record
@@ -24,7 +24,7 @@ from raftkv.rest import schemas
 from raftkv.service.coordination import claim_of, claims, lock_prefix, was_released
 from raftkv.service.locks import LockRequest, acquire
 from raftkv.service.past import check_kept
-from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, parse_ttl_ms, parse_wait_s, quoted
+from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
 from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response
 
@@ -158,8 +158,7 @@ def _claim(item: Item) -> schemas.Claim:
 
 
 def _lock_prefix(request: Request) -> bytes:
-    assert request.rest is not None
-    name = decoded(request.rest, "path: name")
+    name = path_parameter(request, "name").encode()
     if name.endswith(b"/"):
         raise BadRequest(f"path: name: {quoted(name)} must not end with a slash")
     prefix = lock_prefix(check_key(name, "path: name", request.limits))

@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 import msgspec
 
-from raftkv.api.request import Request, no_body, read_body
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.errors import BadRequest
 from raftkv.model import Member
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
 from raftkv.raft.membership import Add, Change, Promote, Remove
 from raftkv.rest import schemas
-from raftkv.wire.parsing import decoded, quoted
+from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import Response, json_response
 
 
@@ -54,12 +54,12 @@ async def add_member(request: Request) -> Response:
 
 async def remove_member(request: Request) -> Response:
     await no_body(request)
-    return await _change(request, Remove(_name(request)))
+    return await _change(request, Remove(path_parameter(request, "name")))
 
 
 async def promote_member(request: Request) -> Response:
     await no_body(request)
-    return await _change(request, Promote(_name(request)))
+    return await _change(request, Promote(path_parameter(request, "name")))
 
 
 async def _change(request: Request, change: Change) -> Response:
@@ -75,8 +75,3 @@ def _parsed(field: str, parse: Callable[[str], str], text: str, allowed: str) ->
         return parse(text)
     except ValueError as error:
         raise BadRequest(f"body.{field}: {quoted(text)}: {error}; expected {allowed}") from None
-
-
-def _name(request: Request) -> str:
-    assert request.rest is not None
-    return decoded(request.rest, "path: name").decode()

@@ -10,7 +10,7 @@ import msgspec
 
 from raftkv.access.key_ranges import FIRST_KEY
 from raftkv.api.reads import linearizable_read
-from raftkv.api.request import Request, no_body, read_body
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import prefix_end
@@ -19,7 +19,7 @@ from raftkv.kv.operations.tokens import RoleChanged
 from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, PREFIX_ROLES, Grant, Permission, Role
 from raftkv.model import key_fields
 from raftkv.rest import schemas
-from raftkv.wire.parsing import decoded, quoted
+from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import Response, json_response
 
 NAME = re.compile(r"[a-z][a-z0-9_.-]{0,62}", re.ASCII)
@@ -45,7 +45,7 @@ async def list_roles(request: Request) -> Response:
 
 
 async def set_role(request: Request) -> Response:
-    name = _name(request)
+    name = path_parameter(request, "name")
     if name in BUILT_IN or not NAME.fullmatch(name):
         raise BadRequest(
             f"path: {quoted(name)} is not a valid role name; use 1 to 63 of a-z 0-9 _ . -, starting with a "
@@ -62,16 +62,11 @@ async def set_role(request: Request) -> Response:
 
 
 async def delete_role(request: Request) -> Response:
-    name = _name(request)
+    name = path_parameter(request, "name")
     await no_body(request)
     result = await write(request, DeleteRole(name))
     assert isinstance(result, RoleChanged)
     return json_response(200, schemas.RoleDeleted(revision=result.revision, deleted=name))
-
-
-def _name(request: Request) -> str:
-    assert request.rest is not None
-    return decoded(request.rest, "path: name").decode()
 
 
 def grants_of(bodies: Sequence[GrantBody], request: Request) -> tuple[Grant, ...]:

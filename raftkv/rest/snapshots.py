@@ -9,7 +9,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from raftkv.api.request import Request, Streamed, no_body
+from raftkv.api.request import Request, Streamed, no_body, path_parameter
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest import schemas
@@ -33,17 +33,17 @@ async def list_snapshots(request: Request) -> Response:
 
 
 async def get_snapshot(request: Request) -> Response:
-    manifest = await request.service.consensus.snapshots.manifest(_id(request))
+    manifest = await request.service.consensus.snapshots.manifest(path_parameter(request, "id"))
     return json_response(200, inspect_snapshot(manifest))
 
 
 async def get_manifest(request: Request) -> Response:
-    data = encode_manifest(await request.service.consensus.snapshots.manifest(_id(request)))
+    data = encode_manifest(await request.service.consensus.snapshots.manifest(path_parameter(request, "id")))
     return _octets(data, hashlib.sha256(data).hexdigest())
 
 
 async def delete_snapshot(request: Request) -> Response:
-    name = _id(request)
+    name = path_parameter(request, "id")
     await request.service.consensus.snapshots.delete(name)
     return json_response(200, schemas.SnapshotDeleted(deleted=name))
 
@@ -94,7 +94,7 @@ class Operations:
 
     async def verify_snapshot(self, request: Request) -> Response:
         await no_body(request)
-        name, snapshots = _id(request), request.service.consensus.snapshots
+        name, snapshots = path_parameter(request, "id"), request.service.consensus.snapshots
         await snapshots.manifest(name)  # Fail with 404 now, rather than start an operation that fails.
 
         async def verify() -> dict[str, Any]:
@@ -103,7 +103,7 @@ class Operations:
         return self._accept(f"verify-{name}", verify)
 
     async def get_operation(self, request: Request) -> Response:
-        name = _id(request)
+        name = path_parameter(request, "id")
         operation = self._by_id.get(name)
         if operation is None:
             raise NoSuchOperation(
@@ -148,11 +148,6 @@ class Operations:
             if operation["state"] == "running":
                 operation.update({"state": "failed", "detail": "internal error"})
             self._tasks.pop(operation["id"], None)
-
-
-def _id(request: Request) -> str:
-    assert request.rest is not None
-    return decoded(request.rest, "path: id").decode()
 
 
 def _chunk_address(request: Request) -> tuple[str, int]:

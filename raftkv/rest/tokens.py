@@ -18,7 +18,7 @@ import msgspec
 from raftkv.access.caller import NEVER
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
 from raftkv.api.reads import leader_read, linearizable_read
-from raftkv.api.request import Request, no_body, read_body
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
@@ -27,7 +27,7 @@ from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
 from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, User
 from raftkv.rest import schemas
 from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
-from raftkv.wire.parsing import decoded, quoted
+from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import refusal
 from raftkv.wire.responses import Response, json_response
 
@@ -159,8 +159,7 @@ async def get_own_token(request: Request) -> Response:
 
 
 async def revoke_token(request: Request) -> Response:
-    assert request.rest is not None
-    name = decoded(request.rest, "path: id").decode()
+    name = path_parameter(request, "id")
     await no_body(request)
     tokens = (await leader_read(request)).tokens
     token = tokens.get(name)

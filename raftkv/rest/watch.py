@@ -102,7 +102,7 @@ class Server(Protocol):
     slots: Budget
     memory: Budget
     bytes_sent: int
-    followers: set[WatchStream]
+    watch_streams: set[WatchStream]
 
 
 class WatchStream(asyncio.Protocol):
@@ -150,7 +150,7 @@ class WatchStream(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         server = self._server
         self._slot.resize(1)  # takes over the request's connection slot
-        server.followers.add(self)
+        server.watch_streams.add(self)
         self._feed = server.service.watches.follow(self, self.ranges, self.form)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -255,7 +255,7 @@ class WatchStream(asyncio.Protocol):
         server = self._server
         self._slot.release()
         self._memory.release()
-        server.followers.discard(self)
+        server.watch_streams.discard(self)
         server.service.watches.leave(self._feed, self)
 
 

@@ -44,18 +44,18 @@ class PauseDetector:
         self.seen_at = clock()
         self._on_return = on_return
         self._clock = clock
-        self._stay = 1
+        self._period = 1
         self._returned_at = -math.inf
 
-    def stay(self) -> int:
+    def period(self) -> int:
         """Returns the number of the current period. Call this on every event."""
         now = self._clock()
         away_s, self.seen_at = now - self.seen_at, now
         if away_s > self.away_s:
-            self._stay += 1
+            self._period += 1
             self._returned_at = now
             self._on_return(away_s)
-        return self._stay
+        return self._period
 
     def missed(self, waited_s: float) -> bool:
         """Returns whether a connection that has waited `waited_s` predates the end of the last pause, or is

@@ -22,21 +22,19 @@ from typing import TypeVar, cast
 from raftkv.access.caller import Caller
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
+from raftkv.wire.conditions import WriteConditions, read_conditions, write_conditions
 from raftkv.wire.origins import AllowedSites, may_be_from_browser
 from raftkv.wire.parsing import (
-    WriteConditions,
     check_expect,
     collect_headers,
     over_limit,
     parse_idempotency_key,
     parse_request_id,
     quoted,
-    read_conditions,
     route_of,
     split_target,
     stored_content_type,
     usable_request_id,
-    write_conditions,
 )
 from raftkv.wire.problems import (
     HeadersTooLarge,

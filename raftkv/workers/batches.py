@@ -75,7 +75,7 @@ class Link:
         self._server = server
         self._service = server.service
         self._transport = transport
-        self._stay = server.presence.stay()
+        self._period = server.pauses.period()
         self._leadership: Leadership | None = None  # as last sent to the worker
         self._tokens: tuple[object, int] = (None, 0)  # the token table and version last sent
         self._tokens_number = 0
@@ -99,7 +99,7 @@ class Link:
     # --- requests from the worker -------------------------------------------------------------------
 
     def take(self, payload: bytes) -> None:
-        if self._server.presence.stay() != self._stay:
+        if self._server.pauses.period() != self._period:
             self.drop()
             return
         match _decode(payload):

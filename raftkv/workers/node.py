@@ -58,8 +58,8 @@ ReadDone = Callable[[Record | RaftkvError | None], None]
 class Node(asyncio.Protocol):
     """The link. Each `on_*` callback handles one of the node's messages; `on_lost` handles a disconnect."""
 
-    def __init__(self, stay: Callable[[], int], who: Callable[[], str]) -> None:
-        """For `stay`, see `wire/pause_detector.py`. `who` returns the client of the last request."""
+    def __init__(self, period: Callable[[], int], who: Callable[[], str]) -> None:
+        """For `period`, see `wire/pause_detector.py`. `who` returns the client of the last request."""
         self.machine = Machine()  # with the node's revision and tokens, and without data
         self.leadership = Leadership("follower", 0, None, None)
         self.ready = asyncio.Event()  # set once the leadership and tokens have arrived
@@ -69,9 +69,9 @@ class Node(asyncio.Protocol):
         self.on_retire: Callable[[], None] = lambda: None
         self.on_close: Callable[[], None] = lambda: None
         self.on_lost: Callable[[], None] = lambda: None
-        self._stay = stay
+        self._period = period
         self._who = who
-        self._queued_in = 0  # the `stay` in which the unsent requests were queued
+        self._queued_in = 0  # the `period` in which the unsent requests were queued
         self.tokens = 0  # the number of the newest `Tokens`
         self.left_ms: int | None = None  # time left on the lease of the key just read
         self._last_write_number = 0
@@ -133,14 +133,14 @@ class Node(asyncio.Protocol):
 
     def _flush_soon(self) -> None:
         if not self._writes and not self._reads:
-            self._queued_in = self._stay()
+            self._queued_in = self._period()
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         """Sends the queued requests, unless the process was paused: their clients have retried elsewhere."""
         writes, reads = self._writes, self._reads
         self._writes, self._reads = [], []
-        if self._queued_in == self._stay():
+        if self._queued_in == self._period():
             self.send(Requests(self.tokens, self._who(), writes, reads))
 
     # --- messages from the node --------------------------------------------------------------------

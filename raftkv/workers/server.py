@@ -176,7 +176,7 @@ class WorkerConnection(Connection):
 
     def received(self, size: int) -> bool:
         self.server.bytes_received += size
-        self.server.presence.stay()
+        self.server.pauses.period()
         return self.state is LENT
 
     def returned(self, sent: int) -> None:
@@ -315,7 +315,7 @@ async def start_worker(
     Raises OSError if the node is already gone.
     """
     streams = NodeStreams(address)
-    node = Node(lambda: server.presence.stay(), lambda: server.last_client or "")
+    node = Node(lambda: server.pauses.period(), lambda: server.last_client or "")
     server = WorkerServer(node, name, streams, **options)
     node.on_lost = lambda: on_lost(server)
     await connected(address, lambda: node)

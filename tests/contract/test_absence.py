@@ -36,7 +36,7 @@ def test_a_gap_in_activity_counts_as_a_pause() -> None:
     pauses: list[float] = []
     times = iter((100.0, 101, 120, 140, 160.5, 161, 162, 162))
     detector = PauseDetector(20.0, pauses.append, lambda: next(times))
-    assert [detector.stay() for _ in range(5)] == [1, 1, 1, 2, 2]
+    assert [detector.period() for _ in range(5)] == [1, 1, 1, 2, 2]
     assert pauses == [20.5]
     assert [detector.missed(waited_s) for waited_s in (1, 2)] == [False, True]
 
@@ -45,7 +45,7 @@ def test_a_connection_opened_after_a_pause_is_not_stale() -> None:
     """The kernel's timestamps are coarse."""
     times = iter((0.0, 30.0, 30.001))
     detector = PauseDetector(20.0, lambda _: None, lambda: next(times))
-    detector.stay()
+    detector.period()
     assert not detector.missed(0.008)
 
 
@@ -69,7 +69,7 @@ async def node(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
 
 def simulate_pause(node: Node, seconds: float = 30.0) -> None:
     """Simulates a pause of the process."""
-    node.api.presence.seen_at -= seconds
+    node.api.pauses.seen_at -= seconds
 
 
 async def test_a_request_buffered_during_a_pause_is_dropped(node: Node) -> None:
@@ -127,7 +127,7 @@ async def test_a_request_deferred_before_a_pause_is_dropped(node: Node) -> None:
 
 async def test_a_connection_that_waited_long_to_be_accepted_is_reset(node: Node) -> None:
     """The kernel accepts connections and buffers their data while a process is paused."""
-    node.api.presence.away_s = 0.05
+    node.api.pauses.away_s = 0.05
     with closing(socket.create_connection(("127.0.0.1", node.api.port))) as client:
         client.sendall(WRITE)
         time.sleep(0.1)  # noqa: ASYNC251  # blocks the process on purpose
@@ -163,7 +163,7 @@ async def test_a_paused_worker_forwards_no_stale_request() -> None:
     async with node.http.connect() as connection:
         connection.send(write[:-1])
         await until(lambda: node.api.requests_in_flight)
-        node.worker.server.presence.seen_at -= 30
+        node.worker.server.pauses.seen_at -= 30
         connection.send(write[-1:])
         assert await connection.closed()
     assert node.consensus.proposed == []

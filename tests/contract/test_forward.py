@@ -208,7 +208,7 @@ async def test_a_request_forwarded_before_a_pause_is_not_retried(follower: Node)
         async with follower.http.connect() as connection:
             connection.send(request("PUT", "/v1/kv/a", [], b"v"))
             await until(lambda: len(paused.requests) == 1)
-            follower.api.presence.seen_at -= 30
+            follower.api.pauses.seen_at -= 30
             follower.api.check_timeouts()
             follower.consensus.follow("n3", leader.url)
             assert await connection.closed()
@@ -340,7 +340,7 @@ async def test_a_batch_ends_when_its_client_disconnects(
             if responds:
                 reset(connection.writer.transport)
             else:
-                follower.api.presence.seen_at -= 30
+                follower.api.pauses.seen_at -= 30
                 follower.api.check_timeouts()
         await until(lambda: follower.api.connections_open == 0)
         if responds:

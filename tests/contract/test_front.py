@@ -250,7 +250,7 @@ async def test_a_change_costs_one_message_for_any_number_of_watchers(
         streams = [
             await stack.enter_async_context(watching(node.http, "", LINES | headers)) for _ in range(WATCHERS)
         ]
-        await until(lambda: len(node.client_server.followers) == WATCHERS)
+        await until(lambda: len(node.client_server.watch_streams) == WATCHERS)
         metrics = (await node.http("GET", "/metrics", headers=headers)).body.decode()
         assert f"raftkv_watches {WATCHERS:.1f}\n" in metrics
         assert f"raftkv_http_connections {WATCHERS + 1:.1f}\n" in metrics

@@ -97,14 +97,14 @@ def request_headers(method: str, path: str, *extra: tuple[str, str]) -> Headers:
 async def test_a_watch_delivers_changes_alongside_other_streams(node: Node, client: Client) -> None:
     watch = client.open(request_headers("GET", "/v1/watch", ("accept", "application/x-ndjson")), ends=True)
     assert dict((await client.event(ResponseReceived, watch)).headers)[":status"] == "200"
-    assert len(node.api.followers) == 1
+    assert len(node.api.watch_streams) == 1
     for value in (b"1", b"2"):
         assert (await client.request(request_headers("PUT", "/v1/kv/a"), value)).status in (200, 201)
         message = json.loads((await client.event(DataReceived, watch)).data)
         assert message["changes"][0]["value"] == value.decode()
     client.h2.reset_stream(watch)
     client.flush()
-    await until(lambda: not node.api.followers)
+    await until(lambda: not node.api.watch_streams)
     assert (await client.request(request_headers("GET", "/v1/kv/a"))).body == b"2"
 
 
@@ -115,7 +115,7 @@ async def test_an_unread_watch_does_not_block_other_streams(node: Node, client: 
     client.h2.increment_flow_control_window(1 << 20)
     client.flush()
     written = [(await node.http("PUT", "/v1/kv/a", b"v" * 30_000)).json["revision"] for _ in range(5)]
-    await until(lambda: any(follower._paused for follower in node.api.followers))
+    await until(lambda: any(follower._paused for follower in node.api.watch_streams))
     assert (await client.request(request_headers("GET", "/v1/kv/absent"))).status == 404
     client.reads_bodies = True
     client.h2.increment_flow_control_window(1 << 20, watch)
@@ -377,7 +377,7 @@ async def test_an_endless_stream_is_notified_of_shutdown(node: Node, client: Cli
 
 async def test_requests_buffered_during_a_pause_are_dropped(node: Node, client: Client) -> None:
     assert (await client.request(request_headers("GET", "/v1/kv/a"))).status == 404
-    node.api.presence.seen_at -= 30
+    node.api.pauses.seen_at -= 30
     with pytest.raises(ConnectionError):
         await client.request(request_headers("PUT", "/v1/kv/a"), b"late")
     assert node.consensus.proposed == []

@@ -66,7 +66,7 @@ async def watching(http: Http, query: str, headers: dict[str, str] = LINES) -> A
 
 
 def watch_streams(node: Node) -> list[watch.WatchStream]:
-    return list(node.client_server.followers)
+    return list(node.client_server.watch_streams)
 
 
 async def progress(node: Node, stream: Stream) -> Any:
@@ -212,7 +212,7 @@ async def test_stalled_readers_share_the_response_memory_limit() -> None:
     limits = Limits(value_bytes_max=4 << 20, buffered_body_bytes_max=limit)
     node = await start_node(limits, away_s=math.inf)
     node.consensus.keep_history(1 << 30)
-    streams, memory = node.api.followers, node.api.memory
+    streams, memory = node.api.watch_streams, node.api.memory
     with ExitStack() as stack:
         for number in range(8):
             stalled = stack.enter_context(socket.socket())
@@ -257,7 +257,7 @@ async def test_a_disconnected_watcher_is_removed(node: Node) -> None:
     async with watching(node.http, "prefix="):
         await until(lambda: watches.count == 1)
     await until(lambda: not watches.count)
-    assert not len(node.client_server.followers)
+    assert not len(node.client_server.watch_streams)
 
 
 async def test_progress_never_regresses_on_a_lagging_node(node: Node) -> None:

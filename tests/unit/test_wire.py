@@ -19,16 +19,14 @@ from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Condition, Put
 from raftkv.rest.batch import TooLongLine, cut, lines_of
 from raftkv.rest.bodies import Line, parse_line, parse_lines, parse_transaction
+from raftkv.wire.conditions import entity_tags, read_conditions, write_conditions
 from raftkv.wire.parsing import (
     Parameter,
     collect_headers,
     decoded,
-    entity_tags,
     parse_query,
-    read_conditions,
     split_target,
     stored_content_type,
-    write_conditions,
 )
 from raftkv.wire.responses import Response, fields_of
 

@@ -204,11 +204,11 @@ MUTANTS: tuple[Mutant, ...] = (
         "absence-unnoticed",
         "a node that was paused for minutes executes the stale requests in its sockets",
         (
-            Edit(pause_detector.PauseDetector, "stay", "away_s > self.away_s", "False"),
+            Edit(pause_detector.PauseDetector, "period", "away_s > self.away_s", "False"),
             Edit(
                 http1_connection.Connection,
                 "connection_made",
-                "server.presence.missed(waited_s(transport))",
+                "server.pauses.missed(waited_s(transport))",
                 "False",
             ),
             Edit(http1_connection.Connection, "data_received", "late or ", ""),

@@ -1,0 +1,136 @@
+"""Parses conditional requests: entity tags, If-Match and If-None-Match (RFC 9110 §8.8.3 and §13). PURE."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raftkv.errors import BadRequest
+from raftkv.kv.operations.operation import Condition
+from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.wire.byte_ranges import ByteRange, parse_range
+from raftkv.wire.parsing import quoted
+from raftkv.wire.problems import ConditionFailed
+
+_ENTITY_TAG = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
+_ENTITY_TAGS = re.compile(rf"{_ENTITY_TAG.pattern}(?:[ \t]*,[ \t]*{_ENTITY_TAG.pattern})*")
+_REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
+ENTITY_TAGS_MAX = 64
+
+
+@dataclass(frozen=True, slots=True)
+class WriteConditions:
+    """`condition` goes into the command. `revisions` is set if If-Match lists several revisions: the
+    key's mod_revision must be one of them."""
+
+    condition: Condition | None
+    revisions: tuple[int, ...] = ()
+
+    @property
+    def fingerprint(self) -> bytes:
+        """The part of the conditions that is not in the command, for the idempotency key."""
+        return repr(self.revisions).encode() if self.revisions else b""
+
+
+NO_CONDITIONS = WriteConditions(None)
+
+
+def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> WriteConditions:
+    """Parses If-Match, If-None-Match and `if_revision`. All given conditions must hold."""
+    if_match, if_none_match = headers.get("If-Match"), headers.get("If-None-Match")
+    revision: int | None = query.get("if_revision")
+    if if_match is None and if_none_match is None and revision is None:
+        return NO_CONDITIONS
+    exists: bool | None = None
+    revisions: tuple[int, ...] = ()
+    if if_none_match is not None:
+        if if_none_match != "*":
+            raise BadRequest(
+                f"header If-None-Match: must be * (only if absent) on a write, not {quoted(if_none_match)}; "
+                'to overwrite a specific revision, use If-Match: "57" or ?if_revision=57'
+            )
+        exists = False
+    if if_match is not None:
+        if exists is False:
+            raise BadRequest(
+                "headers If-Match and If-None-Match: cannot be combined, because they never both hold"
+            )
+        if if_match == "*":
+            exists = True
+        else:
+            revisions = _if_match_revisions(if_match)
+    if revision is not None and revisions:
+        if revisions != (revision,):
+            raise BadRequest(
+                f"query parameter if_revision: {revision} and header If-Match: {quoted(if_match or '')} "
+                "differ; send only one of them"
+            )
+        revisions = ()
+    if len(revisions) == 1:
+        revision, revisions = revisions[0], ()
+    return WriteConditions(Condition(revision, exists), revisions)
+
+
+def _if_match_revisions(if_match: str) -> tuple[int, ...]:
+    """Returns the revisions in If-Match. Rejects weak tags, which never match (RFC 9110 §13.1.1), and tags
+    that are not revisions."""
+    revisions: list[int] = []
+    for weak, tag in entity_tags("If-Match", if_match):
+        if weak or not _REVISION.fullmatch(tag) or int(tag) > INTEGER_MAX:
+            raise BadRequest(
+                f'header If-Match: must be * or unmodified ETags, such as "57", not {quoted(if_match)} (a '
+                "weak ETag, W/…, was changed by a proxy: use ?if_revision=57 instead)"
+            )
+        revisions.append(int(tag))
+    return tuple(dict.fromkeys(revisions))
+
+
+def entity_tags(name: str, value: str) -> Sequence[tuple[bool, str]]:
+    """Returns `(weak, tag)` for each entity tag in a list."""
+    if not _ENTITY_TAGS.fullmatch(value):
+        raise BadRequest(
+            f"header {name}: {quoted(value)} is not a list of entity tags; expected * or quoted tags, such "
+            'as "57"'
+        )
+    tags = [(bool(weak), tag) for weak, tag in _ENTITY_TAG.findall(value)]
+    if len(tags) > ENTITY_TAGS_MAX:
+        raise BadRequest(f"header {name}: has {len(tags)} entity tags; the limit is {ENTITY_TAGS_MAX}")
+    return tags
+
+
+@dataclass(frozen=True, slots=True)
+class ReadConditions:
+    """`match` is None if If-Match is absent or `*`. `none_match_any` is set if If-None-Match is `*`."""
+
+    match: tuple[int, ...] | None = None
+    none_match: tuple[str, ...] = ()
+    none_match_any: bool = False
+    byte_range: ByteRange | None = None
+
+    def is_not_modified(self, mod_revision: int) -> bool:
+        """Returns whether a read of a key at this revision gets a 304 (weak comparison). Raises
+        ConditionFailed if If-Match does not hold."""
+        if self.match is not None and mod_revision not in self.match:
+            raise ConditionFailed(
+                f"the key's mod_revision is {mod_revision}, which If-Match does not name",
+                current=mod_revision,
+            )
+        return self.none_match_any or str(mod_revision) in self.none_match
+
+
+NO_READ_CONDITIONS = ReadConditions()
+
+
+def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
+    """Parses the conditions of a read. In If-None-Match, a tag that is not a revision never matches."""
+    if_match, if_none_match = headers.get("If-Match"), headers.get("If-None-Match")
+    byte_range = parse_range(headers) if "Range" in headers else None
+    if if_match is None and if_none_match is None and byte_range is None:
+        return NO_READ_CONDITIONS
+    match = None if if_match in (None, "*") else _if_match_revisions(if_match)
+    if if_none_match is None or if_none_match == "*":
+        return ReadConditions(match, (), if_none_match is not None, byte_range)
+    none_match = tuple(tag for _, tag in entity_tags("If-None-Match", if_none_match))
+    return ReadConditions(match, none_match, byte_range=byte_range)
