@@ -108,8 +108,9 @@ def _arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -
     arguments: dict[str, Any] = {}
     for param in takes:
         if param.kind == "value":
-            value_fields = (body.value, body.base64, body.json, body.content_type)
-            arguments["value"], arguments["content_type"] = _value(*value_fields, at, limits)
+            arguments["value"], arguments["content_type"] = _value(
+                body.value, body.base64, body.json, body.content_type, at, limits
+            )
             continue
         argument = getattr(body, param.name)
         if argument is UNSET:
@@ -140,7 +141,7 @@ def _value(
     if (value is UNSET) + (encoded is UNSET) + (document is UNSET) != 2:
         what = "missing" if value is encoded is document else "given twice"
         raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")
-    if not isinstance(value, UnsetType):
+    if isinstance(value, str):
         location = f"{at}.value"
         data = value.encode()
     elif not isinstance(encoded, UnsetType):
@@ -254,9 +255,10 @@ def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool
 
 
 def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[Step, ...]:
-    return tuple(
-        [_operation(operation, f"{at}[{number}]", limits) for number, operation in enumerate(operations)]
-    )
+    steps: list[Step] = []
+    for operation in operations:
+        steps.append(_operation(operation, f"{at}[{len(steps)}]", limits))
+    return tuple(steps)
 
 
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:

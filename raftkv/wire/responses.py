@@ -57,10 +57,10 @@ def result_body(result: Result, *, prev: bool = False, keys_only: bool = False) 
     """Returns the response body for one operation, or None for a `get` of an absent key. `prev` and
     `keys_only` come from the request."""
     match result:
-        case Written(revision=revision, previous=previous):
-            body: dict[str, Any] = {"revision": revision}
+        case Written():  # A pattern with attributes would be slower.
+            body: dict[str, Any] = {"revision": result.revision}
             if prev:
-                body["prev"] = None if previous is None else envelope(previous)
+                body["prev"] = None if result.previous is None else envelope(result.previous)
             return body
         case Deleted(revision=revision, deleted=deleted, previous=previous):
             body = {"revision": revision, "deleted": deleted}
@@ -84,7 +84,7 @@ def transaction_body(done: TransactionDone, command: Transaction) -> dict[str, A
     operations = command.success if done.succeeded else command.failure
     responses = [
         transaction_body(response, operation)
-        if isinstance(response, TransactionDone) and isinstance(operation, Transaction)
+        if type(response) is TransactionDone and isinstance(operation, Transaction)
         else result_body(
             response,
             prev=getattr(operation, "return_previous", False),

@@ -67,8 +67,9 @@ class Sizes(dict[Key, int | None]):
 class Incoming(dict[Key, int]):
     """The bytes that a transaction's operations may write to each key, whether or not they are applied."""
 
+    __slots__ = ("_range_keys", "machine")
+
     def __init__(self, machine: Machine) -> None:
-        super().__init__()
         self.machine = machine
         self._range_keys = 0
 

@@ -6,7 +6,7 @@ OpenAPI document all derive from that list.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 INTEGER_MIN: Final = -(1 << 63)
@@ -32,13 +32,13 @@ class Parameter:
     limit: str = ""
     unbounded: bool = False
     repeated: bool = False  # it may occur several times, and its value is a tuple
+    missing: Any = field(init=False)  # the value to use if the request omits the parameter
 
-    @property
-    def missing(self) -> Any:
-        """The value to use if the request omits the parameter."""
+    def __post_init__(self) -> None:
+        missing = _MISSING.get(self.kind, self.default)
         if self.kind == "integer":
-            return INTEGER_MAX if self.unbounded else int(self.default or 0)
-        return _MISSING.get(self.kind, self.default)
+            missing = INTEGER_MAX if self.unbounded else int(self.default or 0)
+        object.__setattr__(self, "missing", missing)
 
 
 VALUE = Parameter("value", "value", "The body, which is kept with its Content-Type.")

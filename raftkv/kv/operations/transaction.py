@@ -91,15 +91,16 @@ class Transaction(Operation, frozen=True, tag="t"):
 
     def apply(self, machine: Machine, revision: int) -> Result:
         """Chooses every branch, including nested ones, before applying any operation."""
-        if not machine.level and self.searched(machine) > RANGE_KEYS_MAX:
+        level = machine.level
+        if not level and self.searched(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
         succeeded = self.holds(machine)
         branch = self.success if succeeded else self.failure
         # An operation on one key is atomic by itself, so it needs no undo log. Below level 5 it gets one all
         # the same: that changes the order in which a lease's changes enter the state hash.
-        if len(branch) == 1 and isinstance(branch[0], KeyOperation) and machine.level:
+        if len(branch) == 1 and isinstance(branch[0], KeyOperation) and level:
             result = branch[0].apply(machine, revision)
-            if isinstance(result, Refused):
+            if result.failed:
                 return result
             return TransactionDone(succeeded, machine.revision, (result,))
         plan = succeeded, _planned(branch, machine)
