@@ -115,6 +115,7 @@ class ConstantService:
         )
         self.values = None
         self.resolver = Resolver(None)
+        self.reads = SimpleNamespace(in_flight=0)
         self.writes = SimpleNamespace()
         self.consensus = self
         self._applied = Applied(REVISION, Written(REVISION, False))
@@ -127,6 +128,9 @@ class ConstantService:
     def write_soon(self, commands: Sequence[Command], done: Done, **options: object) -> int:
         done((self._applied,))
         return 1
+
+    def retire(self) -> None:
+        """The server calls this when it closes."""
 
 
 async def serve(kind: str, port: int, value_bytes: int) -> None:
