@@ -235,7 +235,7 @@ valid_steps = st.one_of(
     ),
     st.tuples(st.just("body"), st.integers(0, 9), st.sampled_from([0, 1, 3000]), st.booleans()),
     st.tuples(st.just("reset"), st.integers(0, 9)),
-    st.tuples(st.just("widen"), st.integers(0, 3), st.sampled_from([1, 5000, 100_000])),
+    st.tuples(st.just("grow_window"), st.integers(0, 3), st.sampled_from([1, 5000, 100_000])),
     events,
 )
 
