@@ -247,7 +247,7 @@ class Pipeline:
             else:  # The response must have the key as it is at the revision that it reports.
                 self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
 
-        when_read(read, fetched, request.timeout_s)
+        when_read(read, fetched, request.remaining_s)
 
     def _found(self, request: Request, record: Record | None) -> None:
         try:

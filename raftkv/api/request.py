@@ -7,6 +7,7 @@ from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from time import monotonic
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -306,6 +307,12 @@ class Request(msgspec.Struct, eq=False, gc=False):
         assert self.endpoint.handler is not None
         self.sent_on = False
         return self.endpoint.handler(self)
+
+    @property
+    def remaining_s(self) -> float:
+        """The timeout of the next step, so that a request with several steps keeps its deadline. It is at
+        least a tenth of the whole, so that a long scan does not fail on its last short read."""
+        return max(self.began + self.timeout_s - monotonic(), self.timeout_s / 10)
 
     def waited(self, seconds: float) -> None:
         """Excludes time that the client chose to wait from the request's measured duration."""

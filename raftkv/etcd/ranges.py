@@ -85,12 +85,13 @@ async def read_range(context: Request, request: RangeRequest) -> bytes | LargeMe
     summary, parts, holds = await _read(context, request)
     first = summary.SerializeToString()
     if len(parts) <= BUFFERED_PARTS_MAX:
-        return b"".join(chain([first], *[await part.encode() for part in parts]))
+        return b"".join(chain([first], *[await part.encode(context.remaining_s) for part in parts]))
     size_bytes = len(first)
     for part in parts:  # gRPC sends a message's length first
         await context.next_turn()
         size_bytes += part.size_bytes()
-    head = b"".join(await parts[0].encode())  # If the store is down, fail before the response begins.
+    # If the store is down, fail before the response begins.
+    head = b"".join(await parts[0].encode(context.remaining_s))
 
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
@@ -102,7 +103,7 @@ async def read_range(context: Request, request: RangeRequest) -> bytes | LargeMe
             for part in parts[1:]:
                 await context.next_turn()
                 context.admission.recheck_token(context.caller)
-                yield b"".join(await part.encode())
+                yield b"".join(await part.encode(context.timeout_s))
 
     return LargeMessage(size_bytes, chunks(), holds)
 
@@ -117,10 +118,10 @@ async def range_stream(context: Request, request: RangeRequest) -> AsyncGenerato
     with context.service.holds.reading():
         summary, parts, _ = await _read(context, request)
         for part in parts[:-1]:
-            yield range_stream_response(b"".join(await part.encode()))
+            yield range_stream_response(b"".join(await part.encode(context.timeout_s)))
             await context.next_turn()
             context.admission.recheck_token(context.caller)
-        last = await parts[-1].encode() if parts else []
+        last = await parts[-1].encode(context.timeout_s) if parts else []
     yield range_stream_response(b"".join([summary.SerializeToString(), *last]))
 
 
@@ -136,13 +137,11 @@ class _Part(NamedTuple):
         records = self.selection.records[self.rows]
         return sum(map(len, self._encode(map(blank, records) if self._has_references else records)))
 
-    async def encode(self) -> list[Piece]:
+    async def encode(self, timeout_s: float) -> list[Piece]:
         records = self.selection.records[self.rows]
         if self._has_references:
             is_short = len(records) == len(self.selection.records)
-            records = await self.request.service.resolver.records(
-                records, self.request.timeout_s, keep=is_short
-            )
+            records = await self.request.service.resolver.records(records, timeout_s, keep=is_short)
         return self._encode(records)
 
     @property

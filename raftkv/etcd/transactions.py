@@ -113,7 +113,7 @@ async def _read_past(request: Request, reads: Sequence[RangeRequest], *, stale: 
         if size_bytes > bytes_max:
             raise response_too_large(bytes_max)
         if not read.keys_only:
-            selection = await selection.resolved(request.service.resolver, request.timeout_s)
+            selection = await selection.resolved(request.service.resolver, request.remaining_s)
         items = partial(tuple[Item, ...], selection.items(keys_only=read.keys_only))
         values = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
         past[read.SerializeToString()] = GotRange(values, count)

@@ -123,7 +123,7 @@ def _encode_item(
 
 
 async def _encode_cold(request: Request, key: bytes, stored: record.Record, revision: int | None) -> Response:
-    (stored,) = await request.service.resolver.records([stored], request.timeout_s)
+    (stored,) = await request.service.resolver.records([stored], request.remaining_s)
     request.admission.recheck_token(request.caller)
     response = _encode_item(request, key, stored, revision)
     assert isinstance(response, Response)

@@ -6,7 +6,8 @@ Any node serves a transfer itself, so the bytes never pass between members. An u
 2. The node reserves an object through the log, and writes the body into it.
 3. It commits a reference to the object, with the client's condition and idempotency key.
 
-Only the last step changes the key, so after any earlier failure the outcome is `not_applied`.
+Only the last step changes the key, so after any earlier failure the outcome is `not_applied`. The request's
+timeout covers everything before the transfer, and starts again for the commit.
 
 A download sends its head once the store has delivered the first bytes. If the store fails later, the response
 is cut off before its Content-Length, or its HTTP/2 stream is reset.
@@ -79,7 +80,7 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> tup
 async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tuple[Result, Reference]:
     service, length = request.service, request.body.length
     request.check_writable(keyed="Idempotency-Key" in request.headers)
-    await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    await service.read_barrier(LINEARIZABLE, timeout_s=request.remaining_s)
     writes.permitted(request, put)
     earlier = _EarlierAttempt(request, put)
     with _transferring(request, min(UPLOAD_BYTES, length or UPLOAD_BYTES)):
@@ -91,8 +92,9 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tu
             return earlier.replay(PutReference.of_put(put, reference), conditions), reference
         values = _store(request)
         _check_preconditions(request, put)
-        await values.transfers.submit(values.check_identity)
-        async with reserve(service, length or FIRST_RESERVED_BYTES, timeout_s=request.timeout_s) as reserved:
+        await values.transfers.submit(values.check_identity, timeout_s=request.remaining_s)
+        size = length or FIRST_RESERVED_BYTES
+        async with reserve(service, size, timeout_s=request.remaining_s) as reserved:
             parts = Parts(_pieces(request, earlier, reserved))
             await write_object(values.transfers, reserved.object, parts)
             reference = Reference(reserved.object, 0, parts.length, parts.digest)
@@ -148,7 +150,7 @@ async def _pieces(
             raise _too_large(request, None)
         earlier.has_outcome()
         if reservation is not None:
-            await reservation.cover(size)
+            await reservation.cover(size, request.timeout_s)
         yield piece
 
 

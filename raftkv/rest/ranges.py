@@ -59,7 +59,7 @@ async def list_keys(request: Request) -> Response | Streamed:
     cursor = None if page.following is None else key_range.cursor(page.following)
     keys_only = query.get("keys_only", False)
     if not keys_only:  # before the status is sent, so that a store that is down gives 503
-        page = await page.resolved(service.resolver, request.timeout_s)
+        page = await page.resolved(service.resolver, request.remaining_s)
     if wants_ndjson(request.headers):
         headers = () if cursor is None else (("Raftkv-Next-Cursor", cursor),)
         head, parts = (

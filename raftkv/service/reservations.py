@@ -26,21 +26,20 @@ RETRY_S: Final = 0.05
 
 
 class Reservation:
-    def __init__(self, service: KVService, timeout_s: float) -> None:
+    def __init__(self, service: KVService) -> None:
         self.object = 0
         self.size = 0
         self._service = service
-        self._timeout_s = timeout_s
         self._renew_at = 0.0
 
-    async def cover(self, size: int) -> None:
+    async def cover(self, size: int, timeout_s: float) -> None:
         """Returns once the first `size` bytes may be written. Raises NotReady or NoLeader."""
         now = asyncio.get_running_loop().time()
         if size <= self.size and now < self._renew_at:
             return
         size, ttl_ms = self.size if size <= self.size else max(size, 2 * self.size), RESERVATION_S * 1000
         command = ExtendReservation(self.object, size, ttl_ms) if self.object else ReserveObject(size, ttl_ms)
-        self.object = await across_elections(partial(self._write, command), self._timeout_s)
+        self.object = await across_elections(partial(self._write, command), timeout_s)
         self.size, self._renew_at = size, now + RENEW_S
 
     async def _write(self, command: Command, timeout_s: float) -> int:
@@ -58,8 +57,8 @@ class Reservation:
 @asynccontextmanager
 async def reserve(service: KVService, size: int, *, timeout_s: float) -> AsyncIterator[Reservation]:
     """Reserves an object, and abandons it at the end unless a key refers to it by then."""
-    reservation = Reservation(service, timeout_s)
-    await reservation.cover(size)
+    reservation = Reservation(service)
+    await reservation.cover(size, timeout_s)
     try:
         yield reservation
     finally:

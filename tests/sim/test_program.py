@@ -43,6 +43,10 @@ EXPECTED_VIOLATIONS = {
     "garbage-ignores-backups": "dangling reference",
     "move-overwrites-a-newer-value": "response|write|watch",
 }
+REGRESSION_SEEDS = {
+    "a joining member forwards a write": 40232,
+    "each step of an upload waits for the whole timeout": 134212,
+}
 
 
 def first_seed(wanted: Callable[[Shape], object]) -> int:
@@ -60,8 +64,15 @@ def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if name not in ("faults", "members")])
-def test_rare_story_breaks_no_guarantee(name: str) -> None:
+def test_rare_scenario_breaks_no_guarantee(name: str) -> None:
     result = simulate("--program", "--seed", str(first_seed(scenario(name))))
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS.values(), ids=REGRESSION_SEEDS)
+def test_a_seed_that_found_a_bug_passes(seed: int) -> None:
+    result = simulate("--program", "--seed", str(seed))
 
     assert result.returncode == 0, result.stdout + result.stderr
 
