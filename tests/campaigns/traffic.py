@@ -56,6 +56,9 @@ class Traffic:
     def may_be_late(self, client: str, node: str, since: float) -> bool:
         return True
 
+    def store_was_slow(self, since: float) -> bool:
+        return True
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """The clients run during the block, which must leave the cluster without faults.

@@ -17,7 +17,7 @@ from tests.model.etcd import Gateway, Grpc
 from tests.model.history import Call, Failure, Response, Violation
 from tests.model.protocol import Attempt, Cluster, Protocol
 from tests.model.rest import Rest
-from tests.model.store import Append, Get, KeepAlive, ListChanges, Lock, Operation, Put
+from tests.model.store import LARGE_KEYS, Append, Get, KeepAlive, ListChanges, Lock, Operation, Put
 
 TIMEOUTS_S = (0.3, 1.0, 3.0)
 SLACK_S = 0.5  # How long after its deadline a response may arrive.
@@ -81,6 +81,8 @@ class Client:
         due_s = timeout_s + SLACK_S
         if isinstance(operation, Lock) and protocol is self.rest:
             due_s += timeout_s  # It may wait that long as well.
+        elif isinstance(operation, Put) and operation.key in LARGE_KEYS:
+            due_s += timeout_s  # An upload's timeout starts again after the transfer.
         # etcd's Lock waits without limit, and a stream of keepalives has no deadline.
         has_deadline = protocol is self.rest or not isinstance(operation, Lock | KeepAlive)
 
@@ -128,6 +130,8 @@ class Client:
         except NoResponse as error:
             cluster.log(self.name, "got no response:", error)
             timed_out = has_deadline and isinstance(error.__cause__, TimeoutError)
+            if timed_out and _is_streamed(calls[0].operation) and cluster.store_was_slow(sent):
+                return  # A timeout does not limit the time of a transfer.
             if timed_out and not cluster.may_be_late(self.name, attempt.node, sent):
                 raise Violation("deadline", f"no response to {label} {attempt} of {calls[0]}") from None
             return
@@ -150,3 +154,10 @@ class Client:
 
     def _draw_timeout_s(self) -> float:
         return max(self.rng.choice(TIMEOUTS_S), self.cluster.timeout_s_min)
+
+
+def _is_streamed(operation: Operation) -> bool:
+    """Returns whether the node may stream the operation's values to or from the store."""
+    if isinstance(operation, Get):
+        return not operation.keys.is_key or operation.keys.start in LARGE_KEYS
+    return isinstance(operation, Put) and operation.key in LARGE_KEYS

@@ -19,6 +19,7 @@ import h2.settings
 
 from tests.campaigns.plain_http import Address
 
+CONNECTION_WINDOW_BYTES = 65_535
 PREFIX_BYTES = 5  # Each message has a flag byte and its length before it.
 
 
@@ -94,6 +95,9 @@ class Channel(asyncio.Protocol):
                 stream.events.put_nowait(event)
                 if isinstance(event, h2.events.StreamEnded | h2.events.StreamReset):
                     del self._streams[stream.id]
+        if not self.closed and self.http2.inbound_flow_control_window == 0:
+            # As in gRPC's own clients, streams that nobody reads must not block the connection.
+            self.http2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
         self.flush()
 
 

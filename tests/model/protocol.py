@@ -36,6 +36,9 @@ class Cluster(typing.Protocol):
     def may_be_late(self, client: str, node: str, since: float) -> bool:
         """Returns whether a fault may have delayed or lost the node's messages to the client since then."""
 
+    def store_was_slow(self, since: float) -> bool:
+        """Returns whether a fault may have slowed down the store since then."""
+
 
 @dataclass(slots=True)
 class Attempt:

@@ -51,6 +51,7 @@ class Range:
 
 
 EVERYTHING = Range("!", "~")
+LARGE_KEYS = ["~large/0", "~large/1"]  # They are outside of every range that clients list or watch.
 
 
 # --- Operations that happen at one revision ---------------------------------------------------------------

@@ -16,6 +16,7 @@ from tests.model.client import TIMEOUTS_S
 from tests.sim.faults import Fault
 from tests.sim.program.clients import Burst, ImpatientWriter, PinnedWatcher
 from tests.sim.program.network import RETRANSMIT_S
+from tests.sim.program.process import JOB_MS
 from tests.sim.program.shape import WITHOUT_FAULTS, Shape
 
 if TYPE_CHECKING:
@@ -268,6 +269,9 @@ class Faults:
 
     def _slow_store(self, rng: random.Random, lasts_s: float) -> None:
         slowness = rng.choice((10.0, 100.0))
+        # A job that begins during the fault stays slow, for up to `slowness` times its longest usual time.
+        until = self._scheduler.now + lasts_s + JOB_MS["raftkv-values"][1] * slowness / 1000
+        self._world.store_slow_until = max(self._world.store_slow_until, until)
         for node in self._world.nodes.values():
             node.host.store_slowness = slowness
             self._scheduler.after(lasts_s, None, setattr, node.host, "store_slowness", 1.0)

@@ -33,7 +33,7 @@ from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.history import Failure, Violation
 from tests.model.protocol import Attempt
 from tests.model.rest import Json, Rest
-from tests.model.store import Delete, Get, Operation, Put, Range
+from tests.model.store import LARGE_KEYS, Delete, Get, Operation, Put, Range
 from tests.model.workload import Role, Writer
 from tests.sim.program import thresholds
 
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from tests.sim.program.world import World
 
 VALUE_BYTES_MAX = 48 << 10  # Appends stay well below this.
-LARGE_KEYS = ["~large/0", "~large/1"]  # They are outside of every range that clients list or watch.
 STORE_ERRORS = ("store_unavailable", "value_lost")
 
 

@@ -109,6 +109,7 @@ class World:
         # (client, node) pairs with a silently dropped connection.
         self.forgotten: set[tuple[str, str]] = set()
         self._disrupted_at: dict[str, float] = {}
+        self.store_slow_until = -1.0
 
     def _begin_history(self) -> None:
         self.history = History(lambda: self.scheduler.now, self.shape.limits.history_changes_max)
@@ -384,6 +385,9 @@ class World:
         partitioned = self.network.cut_since(self.clients[client].host, host) is not None
         disrupted = self._disrupted_at.get(host.name, -1.0) >= since
         return partitioned or disrupted or (client, host.name) in self.forgotten
+
+    def store_was_slow(self, since: float) -> bool:
+        return self.store_slow_until >= since
 
     # --- lost disks -----------------------------------------------------------------------------------------
 
