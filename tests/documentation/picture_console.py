@@ -44,7 +44,7 @@ def take_screenshot(url: str, path: Path) -> None:
     with chromium() as browser:
         page = browser.new_page(viewport=SIZE, device_scale_factor=1.5)  # type: ignore[arg-type]
         page.goto(f"{url}/#/keys/{SELECTED_KEY.replace('/', '%2F')}")
-        page.get_by_text("members answer").wait_for()
+        page.get_by_text("members reachable").wait_for()
         page.get_by_role("treeitem", name="limits").wait_for()
         page.locator("summary").nth(2).wait_for()
         page.screenshot(path=path)

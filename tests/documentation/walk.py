@@ -200,7 +200,7 @@ def run_first_steps(walk: Walk, start: str, echo: Callable[[str], None]) -> int:
     with chromium() as browser:
         tab = browser.new_page()
         tab.goto(page[1])
-        tab.get_by_text("3 of 3 members answer").wait_for()
+        tab.get_by_text("3 of 3 members reachable").wait_for()
         tab.get_by_text("revision 3").first.wait_for()
     return count
 
