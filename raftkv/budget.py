@@ -49,7 +49,7 @@ class Part:
         """Returns False if there is no room to grow."""
         growth = size - self.size
         budget = self._budget
-        if growth > 0 and budget.taken + growth > budget.most and not budget.make_room(self, growth):
+        if growth > 0 and budget.taken + growth > budget.capacity and not budget.make_room(self, growth):
             return False
         budget.change(self, growth)
         return True
@@ -66,10 +66,10 @@ class Part:
 
 
 class Budget:
-    """A shared resource with capacity `most`, of which `taken` is in use."""
+    """A shared resource with capacity `maximum`, of which `taken` is in use."""
 
     def __init__(self, capacity: int) -> None:
-        self.most = capacity
+        self.capacity = capacity
         self.taken = 0
         self._held: dict[str, int] = {}
         self._parts: dict[str, dict[Part, None]] = {}  # by caller, oldest first
@@ -86,7 +86,7 @@ class Budget:
 
     def is_filled_by(self, caller: str) -> bool:
         """Whether the budget is nearly full and this caller holds most of what is in use."""
-        return 4 * self.taken > 3 * self.most and 2 * self.held_by(caller) > self.taken
+        return 4 * self.taken > 3 * self.capacity and 2 * self.held_by(caller) > self.taken
 
     def held_by(self, caller: str) -> int:
         return self._held.get(caller, 0)
@@ -108,10 +108,10 @@ class Budget:
 
     def make_room(self, part: Part, growth: int) -> bool:
         """Evicts holders until `part` can grow by `growth`. Returns False if that fails."""
-        if growth > self.most:
+        if growth > self.capacity:
             return False
         needed = self.held_by(part.caller) + growth
-        while self.taken + growth > self.most:
+        while self.taken + growth > self.capacity:
             largest = max(self._held, key=self._held.__getitem__)
             if needed > self._held[largest]:
                 largest = part.caller

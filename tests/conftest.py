@@ -90,7 +90,7 @@ LONG_FILES = [
     "cluster/test_postman.py",
     "contract/test_published_snapshots.py",
     "cluster/test_members.py",
-    "cluster/test_seeing.py",
+    "cluster/test_diagnosis.py",
     "etcd/test_kubernetes.py",
 ]
 

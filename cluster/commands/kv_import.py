@@ -37,7 +37,7 @@ from cluster.formats.records import Damaged, FormatError, Record, is_claim
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
 from raftkv.config.limits import LIMIT_BY_NAME
 
-INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].most  # a longer file that is rejected ends the import
+INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum  # a longer file that is rejected ends the import
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 
 

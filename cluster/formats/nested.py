@@ -28,7 +28,7 @@ class Unquoted(str):
 Tree: TypeAlias = "dict[str, Tree] | list[Tree] | str | bytes | None"
 
 # Checking this early stops a long name from being copied into many keys.
-KEY_LENGTH_MAX = LIMIT_BY_NAME["key_bytes_max"].most
+KEY_LENGTH_MAX = LIMIT_BY_NAME["key_bytes_max"].maximum
 DEPTH_MAX = 16  # Deeper keys keep their remaining slashes, because parsers limit nesting.
 BINARY = "$base64"  # JSON has no bytes, so they are written as {"$base64": "…"}.
 

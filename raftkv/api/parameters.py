@@ -28,10 +28,15 @@ FORMAT = Parameter(
     choices=("raw", "json"),
 )
 LIMIT = Parameter(
-    "limit", "integer", "Maximum number of items per page.", least=1, default="1000", limit="list_items_max"
+    "limit", "integer", "Maximum number of items per page.", minimum=1, default="1000", limit="list_items_max"
 )
 DELETE_LIMIT = Parameter(
-    "limit", "integer", "Maximum number of keys to delete.", least=1, default="10000", limit="delete_keys_max"
+    "limit",
+    "integer",
+    "Maximum number of keys to delete.",
+    minimum=1,
+    default="10000",
+    limit="delete_keys_max",
 )
 PREFIX = Parameter("prefix", "bytes", "Only keys with this prefix.")
 EXCLUDE = Parameter(

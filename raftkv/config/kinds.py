@@ -60,31 +60,31 @@ def choice(*choices: str) -> Kind:
 # --- numbers ---------------------------------------------------------------------------------------------
 
 
-def _bounds(number: str, least: float, most: float, pattern: str) -> dict[str, Any]:
-    return {"type": [number, "string"], "minimum": least, "maximum": most, "pattern": pattern}
+def _bounds(number: str, minimum: float, maximum: float, pattern: str) -> dict[str, Any]:
+    return {"type": [number, "string"], "minimum": minimum, "maximum": maximum, "pattern": pattern}
 
 
-def integer(least: int, most: int) -> Kind:
+def integer(minimum: int, maximum: int) -> Kind:
     def parse(text: str) -> int:
-        _require(re.fullmatch(r"\d{1,18}", text) and least <= int(text) <= most)
+        _require(re.fullmatch(r"\d{1,18}", text) and minimum <= int(text) <= maximum)
         return int(text)
 
-    schema = _bounds("integer", least, most, "^[0-9]+$")
-    return Kind("N", f"an integer from {least} to {most}", str(least), parse, schema=schema)
+    schema = _bounds("integer", minimum, maximum, "^[0-9]+$")
+    return Kind("N", f"an integer from {minimum} to {maximum}", str(minimum), parse, schema=schema)
 
 
-def size(least: int, most: int) -> Kind:
+def size(minimum: int, maximum: int) -> Kind:
     """A size in bytes, such as 1048576, 1024KiB or 1MiB."""
 
     def parse(text: str) -> int:
         match = _SIZE.fullmatch(text)
         value = int(match[1]) * _SIZE_UNITS.get(match[2], 1) if match else -1
-        _require(least <= value <= most)
+        _require(minimum <= value <= maximum)
         return value
 
-    expected = f"a size from {format_size(least)} to {format_size(most)}"
-    schema = _bounds("integer", least, most, "^[0-9]+ *(B|KiB|MiB|GiB)?$")
-    return Kind("SIZE", expected, format_size(least), parse, format_size, schema)
+    expected = f"a size from {format_size(minimum)} to {format_size(maximum)}"
+    schema = _bounds("integer", minimum, maximum, "^[0-9]+ *(B|KiB|MiB|GiB)?$")
+    return Kind("SIZE", expected, format_size(minimum), parse, format_size, schema)
 
 
 def format_size(value: int) -> str:
@@ -92,7 +92,7 @@ def format_size(value: int) -> str:
     return next(exact, str(value))
 
 
-def duration(least: float, most: float, unit: Unit = "s", *, or_zero: bool = False) -> Kind:
+def duration(minimum: float, maximum: float, unit: Unit = "s", *, or_zero: bool = False) -> Kind:
     """A duration in `unit`, which is also the unit of a plain number. `or_zero` also accepts 0."""
 
     def parse(text: str) -> float:
@@ -100,27 +100,27 @@ def duration(least: float, most: float, unit: Unit = "s", *, or_zero: bool = Fal
             value = parse_duration(text, unit)
         except ValueError:
             raise ValueError("the units are ms, s, m, h and d") from None
-        _require(least <= value <= most or (or_zero and value == 0))
+        _require(minimum <= value <= maximum or (or_zero and value == 0))
         return value
 
     def format(value: float) -> str:
         return format_duration(value, unit)
 
-    expected = f"{'0 or ' if or_zero else ''}a duration from {format(least)} to {format(most)}"
-    schema = _bounds("number", 0, most, _DURATION_PATTERN)
-    return Kind("DURATION", expected, format(least), parse, format, schema)
+    expected = f"{'0 or ' if or_zero else ''}a duration from {format(minimum)} to {format(maximum)}"
+    schema = _bounds("number", 0, maximum, _DURATION_PATTERN)
+    return Kind("DURATION", expected, format(minimum), parse, format, schema)
 
 
-def whole_duration(least: int, most: int, unit: Unit = "s") -> Kind:
+def whole_duration(minimum: int, maximum: int, unit: Unit = "s") -> Kind:
     """A duration that is a whole number of `unit`."""
-    kind = duration(least, most, unit)
+    kind = duration(minimum, maximum, unit)
 
     def parse(text: str) -> int:
         value = kind.parse(text)
         _require(value.is_integer(), f"not a whole number of {'milliseconds' if unit == 'ms' else 'seconds'}")
         return int(value)
 
-    return replace(kind, parse=parse, schema=_bounds("integer", least, most, _DURATION_PATTERN))
+    return replace(kind, parse=parse, schema=_bounds("integer", minimum, maximum, _DURATION_PATTERN))
 
 
 # --- addresses and URLs ----------------------------------------------------------------------------------

@@ -15,8 +15,8 @@ Unit = Literal["bytes", "seconds", "bytes_per_second", "count"]
 class Limit:
     name: str
     default: int
-    least: int
-    most: int
+    minimum: int
+    maximum: int
     unit: Unit
     help: str
 
@@ -205,8 +205,8 @@ def with_lasting_history(limits: Limits, workers: int, machine_bytes: int) -> Li
     memory_bytes = without_workers(limits.memory_bytes_max, workers)
     share = within_memory(memory_bytes or machine_bytes)["history_bytes_max"]
     raised = {
-        "history_changes_max": LIMIT_BY_NAME["history_changes_max"].most,
-        "history_seconds_max": LIMIT_BY_NAME["history_seconds_max"].most,
+        "history_changes_max": LIMIT_BY_NAME["history_changes_max"].maximum,
+        "history_seconds_max": LIMIT_BY_NAME["history_seconds_max"].maximum,
         "history_bytes_max": max(limits.history_bytes_max, min(share, LASTING_HISTORY_BYTES_MAX)),
     }
     unset = {

@@ -133,7 +133,7 @@ class Connection(ClientSocket):
         if self._slot is None:
             self._refuse(
                 Overloaded(
-                    f"{slots.most} connections are open already, most of them from this address "
+                    f"{slots.capacity} connections are open already, most of them from this address "
                     f"({server.limits.flag('connections_max')}); try again, or try another node"
                 )
             )

@@ -177,7 +177,7 @@ class Http2Connection(asyncio.Protocol):
         }
         self.send(frames.settings(settings) + frames.window_update(0, CLIENT_ROOM_BYTES - FIRST_WINDOW))
         if self._slot is None:
-            self._fail(Broken(ENHANCE_YOUR_CALM, f"{self._slots.most} connections are open already"))
+            self._fail(Broken(ENHANCE_YOUR_CALM, f"{self._slots.capacity} connections are open already"))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end()

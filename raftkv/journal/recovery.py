@@ -56,7 +56,7 @@ _ZEROS = bytes(4096)
 _ENTRY_OVERHEAD_BYTES = 128  # the memory that an entry takes beyond its payload
 
 
-class What(Enum):
+class Found(Enum):
     """What is found where the next frame should begin."""
 
     FRAME = "an intact frame with the expected sequence"
@@ -66,7 +66,7 @@ class What(Enum):
     DAMAGE = "bytes that no interrupted write leaves behind"
 
 
-class Where(Enum):
+class Region(Enum):
     SETTLED = "among the frames that were on disk before the segment got its name"
     SEALED = "after those, in a segment that has a successor"
     TAIL = "after those, in the last segment"
@@ -79,22 +79,22 @@ class Action(Enum):
     REFUSE = "stop: something that may have been acknowledged can't be read"
 
 
-DECISIONS: dict[tuple[What, Where], Action] = {
-    (What.FRAME, Where.SETTLED): Action.TAKE,
-    (What.FRAME, Where.SEALED): Action.TAKE,
-    (What.FRAME, Where.TAIL): Action.TAKE,
-    (What.JUMP, Where.SETTLED): Action.REFUSE,
-    (What.JUMP, Where.SEALED): Action.REFUSE,
-    (What.JUMP, Where.TAIL): Action.REFUSE,
-    (What.NOTHING, Where.SETTLED): Action.REFUSE,
-    (What.NOTHING, Where.SEALED): Action.END,  # the next segment's first sequence reveals a gap
-    (What.NOTHING, Where.TAIL): Action.END,
-    (What.TORN, Where.SETTLED): Action.REFUSE,
-    (What.TORN, Where.SEALED): Action.REFUSE,
-    (What.TORN, Where.TAIL): Action.CUT,
-    (What.DAMAGE, Where.SETTLED): Action.REFUSE,
-    (What.DAMAGE, Where.SEALED): Action.REFUSE,
-    (What.DAMAGE, Where.TAIL): Action.REFUSE,
+DECISIONS: dict[tuple[Found, Region], Action] = {
+    (Found.FRAME, Region.SETTLED): Action.TAKE,
+    (Found.FRAME, Region.SEALED): Action.TAKE,
+    (Found.FRAME, Region.TAIL): Action.TAKE,
+    (Found.JUMP, Region.SETTLED): Action.REFUSE,
+    (Found.JUMP, Region.SEALED): Action.REFUSE,
+    (Found.JUMP, Region.TAIL): Action.REFUSE,
+    (Found.NOTHING, Region.SETTLED): Action.REFUSE,
+    (Found.NOTHING, Region.SEALED): Action.END,  # the next segment's first sequence reveals a gap
+    (Found.NOTHING, Region.TAIL): Action.END,
+    (Found.TORN, Region.SETTLED): Action.REFUSE,
+    (Found.TORN, Region.SEALED): Action.REFUSE,
+    (Found.TORN, Region.TAIL): Action.CUT,
+    (Found.DAMAGE, Region.SETTLED): Action.REFUSE,
+    (Found.DAMAGE, Region.SEALED): Action.REFUSE,
+    (Found.DAMAGE, Region.TAIL): Action.REFUSE,
 }
 
 
@@ -291,16 +291,16 @@ class _Scan:
                 case Action.REFUSE:
                     raise damaged(self.name, at, f"{reason}, {self._region().value}")
 
-    def _classify(self, at: int) -> tuple[What, str, FrameHead | None]:
+    def _classify(self, at: int) -> tuple[Found, str, FrameHead | None]:
         try:
             return classify(self._data, at, self._used, self.header.seed, self.sequence)
         except Unreadable as error:
             raise damaged(self.name, at, str(error), newer=error.newer) from error
 
-    def _region(self) -> Where:
+    def _region(self) -> Region:
         if self.sequence <= self.header.settled_sequence:
-            return Where.SETTLED
-        return Where.TAIL if self._last else Where.SEALED
+            return Region.SETTLED
+        return Region.TAIL if self._last else Region.SEALED
 
     def _decode_frame(self, at: int, head: FrameHead) -> FrameFound:
         body = body_of(self._data, at, head)
@@ -321,35 +321,37 @@ def _used_bytes(data: bytes) -> int:
     return begin + len(data[begin:end].rstrip(b"\0"))
 
 
-def classify(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple[What, str, FrameHead | None]:
+def classify(
+    data: bytes, at: int, used: int, seed: int, expected: int
+) -> tuple[Found, str, FrameHead | None]:
     """Returns what is at `at`, a reason for error messages, and the frame's head if that is intact. From
     `used` on, all bytes are zero. Raises Unreadable for an intact frame of another version."""
     if used <= at:
-        return What.NOTHING, "only zeros follow", None
+        return Found.NOTHING, "only zeros follow", None
     head = decode_frame_head(data, at, seed)
     if head is None:
         return *_classify_without_head(data, at, used, seed), None
     end = at + head.frame_bytes
     if head.sequence != expected:
-        return What.JUMP, f"frame {head.sequence} is where frame {expected} must be", head
+        return Found.JUMP, f"frame {head.sequence} is where frame {expected} must be", head
     if is_whole(data, at, head):
-        return What.FRAME, "", head
+        return Found.FRAME, "", head
     if used > end:
-        return What.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
+        return Found.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
     if end > len(data) or used < end or _has_blank_sector(data, at, end):
-        return What.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head
-    return What.DAMAGE, f"frame {expected} is complete, but does not match its checksum", head
+        return Found.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head
+    return Found.DAMAGE, f"frame {expected} is complete, but does not match its checksum", head
 
 
-def _classify_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[What, str]:
+def _classify_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[Found, str]:
     end = at + FRAME_HEAD_BYTES
     sectors_end = min(used, end + -end % SECTOR_BYTES)  # end of the last sector that the head touches
     blank = data.count(0, at, end) == FRAME_HEAD_BYTES
     if used > end and not blank and not _has_blank_sector(data, at, sectors_end):
-        return What.DAMAGE, "a frame's head does not match its checksum"
+        return Found.DAMAGE, "a frame's head does not match its checksum"
     if (behind := _find_frame(data, at + 1, seed)) is not None:
-        return What.DAMAGE, f"a frame's head is missing, yet a whole frame follows at byte {behind}"
-    return What.TORN, "a frame's head was not written"
+        return Found.DAMAGE, f"a frame's head is missing, yet a whole frame follows at byte {behind}"
+    return Found.TORN, "a frame's head was not written"
 
 
 def _has_blank_sector(data: bytes, start: int, end: int) -> bool:

@@ -120,10 +120,10 @@ def _arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -
         elif param.kind == "lease":
             argument = lease_of(argument, f"{at}.{param.name}")
         elif param.kind == "integer":
-            most = getattr(limits, param.limit) if param.limit else param.most
-            if not param.least <= argument <= most:
+            maximum = getattr(limits, param.limit) if param.limit else param.maximum
+            if not param.minimum <= argument <= maximum:
                 raise BadRequest(
-                    f"{at}.{param.name}: must be an integer from {param.least} to {most}, not {argument}"
+                    f"{at}.{param.name}: must be an integer from {param.minimum} to {maximum}, not {argument}"
                 )
         arguments[param.name] = argument
     return arguments

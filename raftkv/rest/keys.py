@@ -158,10 +158,10 @@ async def _receive_write(request: Request) -> bytes:
         await no_body(request, posted if request.method == "POST" else "send an empty body")
         return b""
     refuse_encoding(request)
-    most, too_large = request.limits.value_bytes_max, partial(value_too_large, request.limits)
-    request.body.check_length(most, too_large)
+    maximum, too_large = request.limits.value_bytes_max, partial(value_too_large, request.limits)
+    request.body.check_length(maximum, too_large)
     request.check_writable(keyed="Idempotency-Key" in request.headers)
-    value = await request.body.read(most, too_large)
+    value = await request.body.read(maximum, too_large)
     if len(value) > LONG_BYTES:
         await request.write_turn()
     return value

@@ -231,7 +231,7 @@ def _transferring(request: Request, size: int) -> Iterator[None]:
     transfer, began = _Transfer(connection), monotonic()
     parts = [Part(budget, connection.who, transfer) for budget in (share, memory)]
     try:
-        if not all(part.resize(min(size, share.most)) for part in parts):
+        if not all(part.resize(min(size, share.capacity)) for part in parts):
             raise Overloaded(
                 f"transfers of large values use {share.taken} bytes, and may use half of "
                 f"{request.limits.flag('buffered_body_bytes_max')}; try again shortly, or try another node"

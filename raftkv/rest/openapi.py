@@ -213,9 +213,9 @@ def _query_parameters(parameter: Parameter) -> Iterator[dict[str, Any]]:
 def _schema(parameter: Parameter) -> dict[str, Any]:
     match parameter.kind:
         case "integer":
-            schema: dict[str, Any] = {"type": "integer", "format": "int64", "minimum": parameter.least}
-            if parameter.most != INTEGER_MAX:
-                schema["maximum"] = parameter.most
+            schema: dict[str, Any] = {"type": "integer", "format": "int64", "minimum": parameter.minimum}
+            if parameter.maximum != INTEGER_MAX:
+                schema["maximum"] = parameter.maximum
             if parameter.default is not None:
                 schema["default"] = int(parameter.default)
             return schema

@@ -90,12 +90,12 @@ def _token(body: CreateBody, name: str, request: Request) -> Token:
             "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
             f"{quoted(body.name)}"
         )
-    for field, value, most in (
+    for field, value, maximum in (
         ("rate", body.rate, RATE_MAX),
         ("expires_in_seconds", body.expires_in_seconds, EXPIRES_SECONDS_MAX),
     ):
-        if not 0 <= value <= most:
-            raise BadRequest(f"body.{field}: must be an integer from 0 to {most}, not {value}")
+        if not 0 <= value <= maximum:
+            raise BadRequest(f"body.{field}: must be an integer from 0 to {maximum}, not {value}")
     now_ms = int(time.time() * 1000)
     caller = request.caller
     expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0

@@ -16,12 +16,12 @@ from raftkv.wire.responses import JSON, Response, encode_json, transaction_body
 
 async def _receive(request: Request) -> bytes:
     refuse_media_type(request, JSON)
-    most, too_large = request.limits.body_bytes_max, partial(body_too_large, request.limits)
-    request.body.check_length(most, too_large)
+    maximum, too_large = request.limits.body_bytes_max, partial(body_too_large, request.limits)
+    request.body.check_length(maximum, too_large)
     if request.service.leads or request.routing != "forward":
         # Fail before the client sends the body.
         request.service.check_leads(keyed="Idempotency-Key" in request.headers)
-    body = await request.body.read(most, too_large)
+    body = await request.body.read(maximum, too_large)
     if len(body) > LONG_BYTES:
         await request.turn()
     return body

@@ -169,7 +169,7 @@ class WatchStream(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._paused = True
         # One large message must get through, even when the memory limit is low.
-        size = min(self._written_bytes, self._server.memory.most // 2)
+        size = min(self._written_bytes, self._server.memory.capacity // 2)
         if not self._ended and not self._memory.resize(size):
             asyncio.get_running_loop().call_soon(self.abort)
 

@@ -37,7 +37,7 @@ class Exports:
         part = self._slots.take(caller, holder)
         if part is None:
             raise Overloaded(
-                f"{self.count} exports are already in progress (--exports-max {self._slots.most}); try "
+                f"{self.count} exports are already in progress (--exports-max {self._slots.capacity}); try "
                 "again when one has ended"
             )
         return part

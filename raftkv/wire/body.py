@@ -106,7 +106,7 @@ def no_room(server: BodyServer) -> Overloaded:
     """Returns the error for a client that is evicted, or for which there is no memory."""
     memory, limits = server.memory, server.limits
     return Overloaded(
-        f"unfinished requests and unread responses take up {memory.taken} of {memory.most} bytes "
+        f"unfinished requests and unread responses take up {memory.taken} of {memory.capacity} bytes "
         f"({limits.flag('buffered_body_bytes_max')}), or {limits.connections_max} connections are open "
         f"({limits.flag('connections_max')}), and this client has most of them; try again shortly"
     )
@@ -343,15 +343,15 @@ class Body:
             else:
                 self._waiter = loop.create_future()
                 self.waits_since = monotonic()
-                least, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
-                remaining_s = deadline + self._consumed_bytes / least - loop.time()
+                minimum, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
+                remaining_s = deadline + self._consumed_bytes / minimum - loop.time()
                 try:
                     async with asyncio.timeout(min(remaining_s, stall_s)):
                         await self._waiter
                 except TimeoutError:
                     reason = f"then none for {stall_s:g} s"
                     if remaining_s < stall_s:
-                        reason = f"at less than {least} per second ({flag})"
+                        reason = f"at less than {minimum} per second ({flag})"
                     self.fail(RequestTimeout(f"body: {self._consumed_bytes} bytes arrived, {reason}"))
 
     def _take(self) -> bytes:

@@ -102,9 +102,11 @@ def over_limit(
     kind: type[LimitError], what: str, size: int | None, limits: Limits, name: str, unit: str = "bytes"
 ) -> LimitError:
     """Returns the error for exceeding the limit `name`. `size` is None if the full size is unknown."""
-    most, flag = getattr(limits, name), limits.flag(name)
-    has = f"more than {most}" if size is None else size
-    return kind(f"{what} {has} {unit}; at most {most} are allowed ({flag})", limit=most, size=size, flag=flag)
+    maximum, flag = getattr(limits, name), limits.flag(name)
+    has = f"more than {maximum}" if size is None else size
+    return kind(
+        f"{what} {has} {unit}; at most {maximum} are allowed ({flag})", limit=maximum, size=size, flag=flag
+    )
 
 
 def quoted(value: bytes | str) -> str:
@@ -174,7 +176,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
     match parameter.kind:
         case "integer":
             parsed = int(text) if _INTEGER.fullmatch(text) else None
-            if parsed is not None and not parameter.least <= parsed <= _most(parameter, limits):
+            if parsed is not None and not parameter.minimum <= parsed <= _maximum(parameter, limits):
                 parsed = None
         case "boolean":
             parsed = _BOOLEANS.get(text)
@@ -200,9 +202,9 @@ def parse_timeout(query: bytes | None, limits: Limits) -> float:
     return limits.timeout_seconds
 
 
-def _parse_seconds(text: str, most: int) -> float | None:
+def _parse_seconds(text: str, maximum: int) -> float | None:
     seconds = _to_seconds(text)
-    return seconds if 0 < seconds <= most else None
+    return seconds if 0 < seconds <= maximum else None
 
 
 def _to_seconds(text: str) -> float:
@@ -211,15 +213,15 @@ def _to_seconds(text: str) -> float:
     return -1.0 if match is None else float(match[1]) / (1000 if match[2] == "ms" else 1)
 
 
-def _most(parameter: Parameter, limits: Limits) -> int:
-    return getattr(limits, parameter.limit) if parameter.limit else parameter.most
+def _maximum(parameter: Parameter, limits: Limits) -> int:
+    return getattr(limits, parameter.limit) if parameter.limit else parameter.maximum
 
 
 def _allowed(parameter: Parameter, limits: Limits) -> str:
     match parameter.kind:
         case "integer":
             flag = f" ({limits.flag(parameter.limit)})" if parameter.limit else ""
-            return f"an integer from {parameter.least} to {_most(parameter, limits)}{flag}"
+            return f"an integer from {parameter.minimum} to {_maximum(parameter, limits)}{flag}"
         case "boolean":
             return "true or false"
         case "choice":
@@ -259,11 +261,11 @@ def parse_ttl_ms(ttl: str | float, what: str) -> int:
 
 def parse_wait_s(wait: str | float, what: str, limits: Limits) -> float:
     """Parses the longest time to wait into seconds. Zero means not to wait."""
-    most = limits.timeout_seconds_max
+    maximum = limits.timeout_seconds_max
     seconds = _to_seconds(_duration_text(wait))
-    if not 0 <= seconds <= most:
+    if not 0 <= seconds <= maximum:
         text = quoted(str(wait))
-        raise BadRequest(f"{what}: must be a duration from 0 to {most}s, such as 30s, not {text}")
+        raise BadRequest(f"{what}: must be a duration from 0 to {maximum}s, such as 30s, not {text}")
     return seconds
 
 

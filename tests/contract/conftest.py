@@ -22,10 +22,10 @@ from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
 from raftkv.service.kv_service import KVService
 from raftkv.values.store import ValueStore
-from tests.contract.front import InProcessWorker
+from tests.contract.backends import backend
 from tests.contract.local import LocalConsensus
-from tests.contract.places import backend
 from tests.contract.plain import Http
+from tests.contract.worker_node import InProcessWorker
 
 __all__ = ["backend"]
 

@@ -11,7 +11,7 @@ import pytest
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.errors import SnapshotMissing, StoreUnavailable
-from tests.contract.places import Backend
+from tests.contract.backends import Backend
 
 
 def test_a_name_is_created_once(backend: Backend) -> None:

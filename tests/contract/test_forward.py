@@ -245,7 +245,7 @@ async def test_forwarded_requests_share_few_connections(
 
 async def test_lock_waiters_do_not_block_other_requests(follower: Node) -> None:
     """The blocked request could be the holder's keepalive."""
-    follower.api.pipeline.forwarder._connections._slots.most = 1
+    follower.api.pipeline.forwarder._connections._slots.capacity = 1
     follower.consensus.keep_history()
 
     def respond(request: Request) -> Silence | Reply:
@@ -279,7 +279,7 @@ async def test_a_request_with_large_headers_gets_its_own_connection(follower: No
 async def test_concurrent_forwarded_batches_are_bounded(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    follower.api.pipeline.forwarder._connections._stream_slots.most = 1
+    follower.api.pipeline.forwarder._connections._stream_slots.capacity = 1
     monkeypatch.setattr(
         connections, "EVICTION_GRACE_S", math.inf
     )  # otherwise an idle batch is evicted for the next one

@@ -26,7 +26,7 @@ from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, load_machine, verify
 from tests.ceph import Ceph
-from tests.contract.places import Backend, DirectoryBackend, RadosBackend, S3Backend
+from tests.contract.backends import Backend, DirectoryBackend, RadosBackend, S3Backend
 from tests.unit.backup_samples import manifests, open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, dump, publish, random_machine
 

@@ -112,6 +112,6 @@ def test_total_is_accurate_and_never_exceeds_the_limit(steps: list[tuple[str, in
         parts += [part] if part is not None else []
         if releases and parts:
             parts.pop(0).release()
-        assert budget.taken == sum(part.size for part in parts) <= budget.most
+        assert budget.taken == sum(part.size for part in parts) <= budget.capacity
         for name in "abc":
             assert budget.held_by(name) == sum(part.size for part in parts if part.caller == name)

@@ -431,7 +431,7 @@ async def test_waiters_and_caches_are_bounded(harness: Harness, monkeypatch: pyt
     assert len(harness.guard._invalid) == 10
     assert harness.guard.caller(bearer(token))
 
-    harness.hasher._slots.most = 5
+    harness.hasher._slots.capacity = 5
     outcomes = await asyncio.gather(
         *(harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:041d}", timeout_s=60) for n in range(20)),
         return_exceptions=True,

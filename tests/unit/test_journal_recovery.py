@@ -39,7 +39,7 @@ from raftkv.journal.record import (
     encode_header,
     segment_name,
 )
-from raftkv.journal.recovery import DECISIONS, FrameFound, Recovered, What, Where, recover
+from raftkv.journal.recovery import DECISIONS, Found, FrameFound, Recovered, Region, recover
 from raftkv.journal.wal import Wal
 from tests.sim.disk import MemoryDisk
 
@@ -127,13 +127,13 @@ def outcome(files: Files) -> tuple[object, ...] | None:
 
 
 def test_the_decision_table_is_complete() -> None:
-    assert set(DECISIONS) == set(itertools.product(What, Where))
+    assert set(DECISIONS) == set(itertools.product(Found, Region))
 
 
 def test_the_decision_table_truncates_only_a_torn_tail_and_rejects_all_damage() -> None:
     decided = {
-        what.name: [DECISIONS[what, where].name for where in (Where.SETTLED, Where.SEALED, Where.TAIL)]
-        for what in What
+        what.name: [DECISIONS[what, where].name for where in (Region.SETTLED, Region.SEALED, Region.TAIL)]
+        for what in Found
     }
     assert decided == {
         "FRAME": ["TAKE", "TAKE", "TAKE"],

@@ -247,7 +247,7 @@ def test_plain_puts_are_decoded_in_one_call(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_the_limits_table_and_the_defaults_agree() -> None:
     assert all(getattr(Limits(), limit.name) == limit.default for limit in LIMITS)
-    assert all(limit.least <= limit.default <= limit.most for limit in LIMITS)
+    assert all(limit.minimum <= limit.default <= limit.maximum for limit in LIMITS)
 
 
 def test_route_names_and_paths_are_unique() -> None:

@@ -101,7 +101,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
             "limit",
             "integer",
             "Maximum number of keys to delete. Without it, the whole range is deleted.",
-            least=1,
+            minimum=1,
             limit="delete_keys_max",
             unbounded=True,
         ),

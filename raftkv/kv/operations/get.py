@@ -78,7 +78,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     name: ClassVar[str] = "get"
     takes: ClassVar[tuple[Parameter, ...]] = (
-        Parameter("limit", "integer", "Maximum number of items to read.", least=1, limit="list_items_max"),
+        Parameter("limit", "integer", "Maximum number of items to read.", minimum=1, limit="list_items_max"),
         Parameter("order", "choice", "The field to sort by.", choices=get_args(Order), default="key"),
         Parameter("descending", "boolean", "The highest first."),
         Parameter("keys_only", "boolean", "Omit the values."),

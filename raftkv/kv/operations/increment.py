@@ -33,7 +33,7 @@ class Increment(KeyWrite, frozen=True, tag="i"):
     name: ClassVar[str] = "incr"
     does: ClassVar[str] = "adds `by` to the number"
     takes: ClassVar[tuple[Parameter, ...]] = (
-        Parameter("by", "integer", "Number to add.", least=INTEGER_MIN, default="1"),
+        Parameter("by", "integer", "Number to add.", minimum=INTEGER_MIN, default="1"),
     )
     result_type: ClassVar[type[Result]] = Incremented
     reveals_value: ClassVar[bool] = True

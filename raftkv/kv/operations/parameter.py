@@ -25,8 +25,8 @@ class Parameter:
     name: str
     kind: Kind
     help: str
-    least: int = 0
-    most: int = INTEGER_MAX
+    minimum: int = 0
+    maximum: int = INTEGER_MAX
     choices: tuple[str, ...] = ()
     default: str | None = None
     limit: str = ""

@@ -65,8 +65,8 @@ class Table:
                 elif first & 0xE0 == 0x20:  # 001xxxxx: a new size of the table
                     if decoded:
                         raise _broken("the table changes its size within a block")
-                    most, at = _integer(block, at, 0x1F)
-                    self._resize(most)
+                    maximum, at = _integer(block, at, 0x1F)
+                    self._resize(maximum)
                     continue
                 else:
                     field, at = self._take(block, at, first)
@@ -103,11 +103,11 @@ class Table:
             self._shrink()
         return field, at
 
-    def _resize(self, most: int) -> None:
-        if most > TABLE_BYTES_MAX:
+    def _resize(self, maximum: int) -> None:
+        if maximum > TABLE_BYTES_MAX:
             raise _broken(f"the table may have at most {TABLE_BYTES_MAX} bytes")
         self.changes += 1
-        self._bytes_max = most
+        self._bytes_max = maximum
         self._shrink()
 
     def _shrink(self) -> None:
@@ -115,11 +115,11 @@ class Table:
             self._bytes -= self._fields.pop()[2]
 
 
-def _integer(block: bytes, at: int, most: int) -> tuple[int, int]:
-    """Returns the integer at `at` and its end offset (§5.1). `most` is the mask of its prefix."""
-    value = block[at] & most
+def _integer(block: bytes, at: int, maximum: int) -> tuple[int, int]:
+    """Returns the integer at `at` and its end offset (§5.1). `maximum` is the mask of its prefix."""
+    value = block[at] & maximum
     at += 1
-    if value < most:
+    if value < maximum:
         return value, at
     for shift in range(0, 7 * INTEGER_BYTES_MAX, 7):
         byte = block[at]

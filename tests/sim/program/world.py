@@ -202,7 +202,7 @@ class World:
         self._until(self.scheduler.now + 0.1 * self.pace)
         for process, budget in self.budgets:
             if process.alive and budget.taken:
-                raise Violation("conservation", f"{process.name} holds {budget.taken} of {budget.most}")
+                raise Violation("conservation", f"{process.name} holds {budget.taken} of {budget.capacity}")
 
     def _heal(self) -> None:
         self.log("heal")
