@@ -54,6 +54,7 @@ class IdempotencyKeys:
         self.outcomes_max = outcomes_max
         self._shares = Shares(lambda: consensus.machine.log_time_ms)
         self._in_flight: dict[bytes, bytes] = {}  # key to fingerprint
+        self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # by key in flight
         # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
         # decided once that index is applied, so there are never more of these keys than commands in the log.
         self._in_doubt: dict[bytes, int] = {}
@@ -93,6 +94,20 @@ class IdempotencyKeys:
     def end(self, keys: Sequence[Idempotency]) -> None:
         for keyed in keys:
             del self._in_flight[keyed.key]
+
+    def wait(self, keyed: Idempotency, resume: Callable[[], None]) -> bool:
+        """Returns whether a write is in flight under this key. If so, `resume` is called after it ends."""
+        if keyed.key not in self._in_flight:
+            return False
+        self._waiters.setdefault(keyed.key, []).append(resume)
+        return True
+
+    def wake(self, keys: Sequence[Idempotency]) -> None:
+        """Resumes the writes that wait for these keys."""
+        if self._waiters:
+            for keyed in keys:
+                for resume in self._waiters.pop(keyed.key, ()):
+                    resume()
 
     # --- doubt --------------------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from raftkv.errors import (
     BadRequest,
     CommitTimeout,
     Draining,
+    InFlight,
     InternalErrorOnWrite,
     LeaderChanged,
     NoLeader,
@@ -30,6 +31,7 @@ from raftkv.errors import (
 from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RangeTransaction, RenewLeases
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
+from raftkv.kv.operations.values import WithValues
 from raftkv.model import Applied
 from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.proposals import Done
@@ -246,8 +248,11 @@ class Writes:
 
         def done(offset: int, count: int, outcome: Outcome) -> None:
             """Commands that may be in the log are not rejected: the follower learns their fate from there."""
-            if isinstance(outcome, RaftkvError) and not isinstance(outcome, CommitTimeout | LeaderChanged):
-                writes.reject(first + offset, count, outcome)
+            if not isinstance(outcome, RaftkvError) or isinstance(outcome, CommitTimeout | LeaderChanged):
+                return
+            if count == 1 and isinstance(outcome, InFlight) and self._defer_retry(writes, start + offset):
+                return
+            writes.reject(first + offset, count, outcome)
 
         self.write_all(
             writes.commands[start:end],
@@ -257,6 +262,19 @@ class Writes:
             owner=writes.owner,
             origin=(writes.session, first),
         )
+
+    def _defer_retry(self, writes: ForwardedWrites, at: int) -> bool:
+        """Defers the retry of a `Cold` command while its key is in flight, and returns whether it did.
+
+        A follower can apply the first attempt before the leader does, so its retry is not a duplicate."""
+        command, term = writes.commands[at], self._consensus.leadership.term
+
+        def resume() -> None:
+            if self._consensus.leadership.term == term:  # Otherwise the follower sends it again.
+                self._write_forwarded(writes, at, at + 1)
+
+        keyed = command.idempotency
+        return type(command) is WithValues and keyed is not None and self.keys.wait(keyed, resume)
 
     def _propose(
         self,
@@ -438,6 +456,8 @@ class _Pending(msgspec.Struct, eq=False):
                 self.writes.keys.note_doubt(self.keys)
             outcome = self.writes.keys.truthful(outcome, self.keys)
         self.done(outcome)
+        if self.keys:
+            self.writes.keys.wake(self.keys)
 
     def end(self) -> None:
         writes = self.writes

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
-from raftkv.errors import CommitTimeout, Forbidden, LeaderChanged, NoLeader, QuotaExceeded
+from raftkv.errors import CommitTimeout, Forbidden, InFlight, LeaderChanged, NoLeader, QuotaExceeded
 from raftkv.kv.command import encode
-from raftkv.kv.operations import Append, Command, Put
+from raftkv.kv.operations import Append, Command, DeletePrefix, Put
 from raftkv.kv.operations.put import Written
+from raftkv.kv.operations.values import Move, MoveValues, ReserveObject, SetValueMode, TrimHistory, WithValues
+from raftkv.model import Cold
+from raftkv.raft import long_entries
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import Forward, ForwardRejected
@@ -255,3 +259,63 @@ def test_an_idempotency_key_that_the_leader_knows_is_replayed(cluster: Cluster, 
     assert applied(second).replayed
     assert applied(second).result == applied(first).result
     assert cluster.log == b"a"
+
+
+@pytest.fixture
+def cold_retry(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> WithValues:
+    """The retry of an append that the follower has applied as `Cold`, and the leader has not applied yet."""
+
+    def commit(command: Command) -> Any:
+        outcome: list[Any] = []
+        cluster.leader.engine.propose([encode(command)], outcome.append)
+        cluster.settle()
+        return outcome and applied(outcome).result
+
+    digest = hashlib.sha256(b"old").digest()
+    commit(SetValueMode("on"))
+    move = Move(b"log", commit(Put(b"log", b"old")).revision, 0, 3, digest)
+    commit(TrimHistory(move.revision))
+    commit(MoveValues(commit(ReserveObject(3, 1000)).object, 3, (move,)))
+    commit(Put(b"many", b""))
+    monkeypatch.setattr(long_entries, "LONG_ENTRY_KEYS", 0)
+    cluster.leader.held_lanes = {"snapshot"}
+    commit(DeletePrefix(b"many", 10))
+    append = keyed(Append(b"log", b"!", 1000), b"once")
+    first: list[Any] = []
+    cluster.follower.engine.forward(encode(append), "", first.append, 30)
+    cluster.settle()
+    assert applied(first).result == Cold()
+    assert cluster.services[cluster.leader].writes.in_flight == 1
+    return WithValues(append, ((digest, b"old"),), append.idempotency)
+
+
+def test_a_cold_retry_waits_for_a_leader_that_applies_late(cluster: Cluster, cold_retry: WithValues) -> None:
+    retry: list[Any] = []
+    cluster.follower.engine.forward(encode(cold_retry), "", retry.append, 30)
+    duplicate: list[Any] = []
+    cluster.third.engine.forward(encode(cold_retry.command), "", duplicate.append, 30)
+    cluster.settle()
+    assert [type(error) for error in duplicate] == [InFlight]
+    cluster.leader.held_lanes = set()
+    cluster.wait(0.2)
+    assert not applied(retry).replayed
+    assert cluster.log == b"old!"
+
+
+def test_a_cold_retry_that_waits_is_not_proposed_in_a_later_term(
+    cluster: Cluster, cold_retry: WithValues
+) -> None:
+    retry: list[Any] = []
+    cluster.follower.engine.forward(encode(cold_retry), "", retry.append, 1)
+    cluster.settle()
+    cluster.cut = {cluster.follower.name}
+    for leader, successor in ((cluster.leader, cluster.third), (cluster.third, cluster.leader)):
+        assert leader.engine.transfer_leadership(successor.name)
+        cluster.wait(0.1)
+        assert successor.engine.core.is_leader
+    cluster.wait(1)
+    cluster.reconnect()
+    cluster.leader.held_lanes = set()
+    cluster.wait(0.5)
+    assert [type(error) for error in retry] == [CommitTimeout]
+    assert cluster.follower.engine.machine.outcome(cold_retry.idempotency) is None
