@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from raftkv.client import Client, ClientError, LineResult, NotFound
+from raftkv.client import Client, ClientError, LineResult, NotFound, uploads
 from tests.model.client import SLACK_S
 from tests.model.history import Call, Failure, Response, Violation
 from tests.model.rest import failure, step_result, transaction_json
@@ -48,7 +48,7 @@ class LibraryClient(Role):
             self.record(call, Response({"items": []}))
         except ClientError as error:
             self.record(call, _failure(error))
-        if self.history.now() - call.invoked > max(TIMEOUTS_S) + SLACK_S:
+        if self.history.now() - call.invoked > _duration_s_max(call.operation) + SLACK_S:
             raise Violation("deadline", f"the client took too long: {call}")
 
     async def _batch(self, client: Client) -> None:
@@ -65,6 +65,13 @@ class LibraryClient(Role):
         await client.batch([{"op": "put", "key": put.key, "value": put.value} for put in puts], on_result)
         if pending:
             raise Violation("batch", f"lines {list(pending)} got no result")
+
+
+def _duration_s_max(operation: Any) -> float:
+    """An upload's timeout limits the time without progress, not the total. These values are sent in one step,
+    so it can run three times: until the first send, until the last resend, and for the response to that."""
+    is_upload = isinstance(operation, Put) and len(operation.value) >= uploads.STREAMED_BYTES_MIN
+    return max(TIMEOUTS_S) * (3 if is_upload else 1)
 
 
 async def _request(client: Client, operation: Any) -> Response:

@@ -19,7 +19,7 @@ SMALL: dict[str, tuple[float, ...]] = {
     "PAGE_ITEMS": (1, 4),  # Items in one message at the start of a watch.
     "EXPORT_ITEMS": (3,),
     "PAGE_RECORDS": (3,),  # Records in one page of a snapshot.
-    "STREAMED_BYTES_MIN": (100,),  # A larger list is streamed.
+    "STREAMED_BYTES_MIN": (100,),  # A larger list is streamed, and so is a value that the client puts.
     "PART_BYTES": (50,),
     "RANGE_KEYS_LONG": (3,),  # A write to more keys waits for its turn.
     "LONG_BYTES": (200,),  # So does a request with more bytes.
