@@ -142,7 +142,9 @@ class World:
         self.start_client("auditor", Auditor)
         self._await(self._settled)
         if self.shape.values:
-            self._await(self.committed_log.values.is_collected)
+            # A response on a silently dropped connection holds its objects until the node times it out.
+            stall_s = self.shape.limits.write_stall_seconds_max
+            self._await(self.committed_log.values.is_collected, extra_s=stall_s)
             self.committed_log.values.check_end()
         self._check_conservation()
         check(self.history)
@@ -180,12 +182,13 @@ class World:
             if self.violation is not None:
                 raise self.violation
 
-    def _await(self, condition: Callable[[], bool]) -> None:
-        deadline = self.scheduler.now + SETTLE_S * self.pace
+    def _await(self, condition: Callable[[], bool], *, extra_s: float = 0.0) -> None:
+        timeout_s = SETTLE_S * self.pace + extra_s
+        deadline = self.scheduler.now + timeout_s
         while not condition():
             if self.scheduler.now >= deadline:
                 check(self.history)  # A violation in the history may explain the lack of progress.
-                raise Violation("no progress", f"{SETTLE_S} s after everything healed: {self._describe()}")
+                raise Violation("no progress", f"{timeout_s:g} s after everything healed: {self._describe()}")
             self._until(self.scheduler.now + 0.1 * self.pace)
 
     def _check_conservation(self) -> None:
