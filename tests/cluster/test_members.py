@@ -207,7 +207,7 @@ def test_secret_rotates_under_load_and_locks_out_a_removed_member(nodes: PerNode
                 ended.set()
             statuses = {status for load in loads for status in load.result()}
         for name in nodes.names:
-            with pytest.raises(AssertionError, match="hung up"):
+            with pytest.raises(AssertionError, match="closed the connection"):
                 call_as_removed(nodes, name, old.encode())
         if [(nodes.status(name) or {}).get("term") for name in nodes.names] == [term] * 3:
             assert statuses <= {200, 201}

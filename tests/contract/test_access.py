@@ -18,7 +18,7 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 import pytest
 
-from raftkv.access import guard as guard_module
+from raftkv.access import hasher
 from raftkv.api.request import OtherApi, Request
 from raftkv.api.router import match
 from raftkv.api.routes import BY_QUERY, ROUTES, Route
@@ -551,9 +551,9 @@ async def test_authentication_precedes_header_validation(guarded: Node) -> None:
 
 async def test_a_token_is_hashed_once_and_then_needs_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
     verified = []
-    original = guard_module.is_secret_of
+    original = hasher.is_secret_of
     monkeypatch.setattr(
-        guard_module,
+        hasher,
         "is_secret_of",
         lambda secret, token: verified.append(token.id) or original(secret, token),
     )
@@ -589,9 +589,9 @@ async def test_a_token_lookup_at_the_leader_obeys_the_request_timeout(
 
 async def test_a_wrong_secret_is_hashed_once_too(monkeypatch: pytest.MonkeyPatch, guarded: Node) -> None:
     verified = []
-    original = guard_module.is_secret_of
+    original = hasher.is_secret_of
     monkeypatch.setattr(
-        guard_module,
+        hasher,
         "is_secret_of",
         lambda secret, token: verified.append(token.id) or original(secret, token),
     )

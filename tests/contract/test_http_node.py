@@ -749,7 +749,7 @@ async def test_a_failed_snapshot_reports_the_cause(node: Node) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while (operation := await state())["state"] == "running":
             pass
-    assert (operation["state"], operation["detail"]) == ("failed", "the store is away")
+    assert (operation["state"], operation["detail"]) == ("failed", "the store is unavailable")
 
 
 async def test_only_one_snapshot_runs_at_a_time(node: Node) -> None:

@@ -444,7 +444,7 @@ def test_a_failure_at_any_operation_is_safe_on_real_ceph(
     for position in range(1, counting.operations + 1, 2):
         backend = RadosBackend(ceph, ceph.new_location())
         _check_failure_at(backend, local, published, clock, position, bool(position & 2), error)
-        backend.opened.close()
+        backend.bucket().close()
 
 
 def _check_failure_at(

@@ -356,7 +356,7 @@ from raftkv.kv.image import MachineState, Page, Section
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check
 from raftkv.snapshot.store import SnapshotWriter
-from tests.unit.backup_samples import opened
+from tests.unit.backup_samples import open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP
 
 def peak_kb():
@@ -371,7 +371,7 @@ for n in range(300):
 manifest = writer.commit()
 before = peak_kb()
 bucket = open_bucket(sys.argv[2], {})
-store = opened(bucket)
+store = open_snapshots(bucket)
 store.publish(local, manifest.id, term=1, publisher="n1")
 check(store, manifest)
 bucket.close()
