@@ -11,7 +11,7 @@ from raftkv.workers.port import open_worker_port
 from raftkv.workers.processes import listening_sockets
 from raftkv.workers.server import WorkerServer, start_worker
 
-NODE_ONLY_OPTIONS = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has none of these
+NODE_ONLY_OPTIONS = ("audit", "issuers", "metrics", "ops", "other")  # `worker_main.py` has none of these
 
 
 class InProcessWorker:
