@@ -100,8 +100,8 @@ def test_a_conflict_can_resolve_itself_while_displayed(
 def test_a_late_response_does_not_hide_a_newer_value(
     nodes: LocalCluster, client: SyncClient, open_page: OpenPage, action: str
 ) -> None:
-    client.put("app/late-answer", "first")
-    page = open_page(nodes.api_url("n1"), key="app/late-answer")
+    client.put("app/late-response", "first")
+    page = open_page(nodes.api_url("n1"), key="app/late-response")
     value = page.get_by_role("textbox", name="Value")
     expect(value).to_have_value("first")
     responses: list[tuple[Route, APIResponse]] = []
@@ -119,7 +119,7 @@ def test_a_late_response_does_not_hide_a_newer_value(
         page.get_by_role("button", name="Delete…").click()
         page.get_by_role("dialog").get_by_role("button", name="Delete", exact=True).click()
     expect(page.get_by_text("Changed at")).to_be_visible()  # reported by a watch
-    client.put("app/late-answer", "theirs")
+    client.put("app/late-response", "theirs")
     expect(value).to_have_value("theirs")
     ((route, response),) = responses
     route.fulfill(response=response)

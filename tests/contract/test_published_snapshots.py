@@ -397,7 +397,7 @@ class FaultyBucket:
 
 
 def unavailable() -> StoreUnavailable:
-    return StoreUnavailable("no answer", reason="timed_out")
+    return StoreUnavailable("no response", reason="timed_out")
 
 
 def workload(bucket: Bucket, local: DirectoryStore, snapshots: list[Manifest], clock: Clock) -> None:

@@ -114,7 +114,7 @@ def node(tmp_path: Path) -> Node:
 
 def break_store(node: Node, monkeypatch: pytest.MonkeyPatch, reason: str = "timed_out") -> None:
     def fail(*_: object) -> None:
-        raise StoreUnavailable("no answer", reason=reason)
+        raise StoreUnavailable("no response", reason=reason)
 
     monkeypatch.setattr(node.bucket, "load", fail)
 
@@ -264,7 +264,7 @@ def test_failures_are_retried_with_backoff_until_caught_up(
     assert pauses[:6] == pytest.approx([1, 2, 4, 8, 16, 32], abs=0.2)
     assert max(pauses) == pytest.approx(60, abs=0.2)
     assert node.archiver.failures.total == node.archiver.failures.in_row == len(attempts)
-    assert str(node.archiver.failures.error) == "no answer"
+    assert str(node.archiver.failures.error) == "no response"
     assert node.step(61) == 1
     assert node.listed == [snapshot]
     assert (node.archiver.failures.in_row, node.archiver.failures.error) == (0, None)
@@ -426,7 +426,7 @@ def test_failed_prune_is_retried_and_does_not_fail_the_request(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object, **__: object) -> None:
-        raise StoreUnavailable("no answer", reason="timed_out")
+        raise StoreUnavailable("no response", reason="timed_out")
 
     outcomes: list[object] = []
     with monkeypatch.context() as patch:

@@ -744,7 +744,7 @@ from raftkv.client import SyncClient
 
 class Node(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    wbufsize = -1  # an answer is one packet
+    wbufsize = -1  # a response is one packet
     asked_on = []
 
     def do_GET(self):

@@ -307,7 +307,7 @@ def test_late_response_does_not_replace_a_newer_one() -> None:
 STEPS = st.lists(
     st.tuples(
         st.sampled_from(
-            ["send", "take", "answer", "lose", "write", "commit", "end", "other", "wait", "read"]
+            ["send", "take", "respond", "lose", "write", "commit", "end", "other", "wait", "read"]
         ),
         st.integers(0, 3),
     ),
@@ -341,9 +341,9 @@ def test_cache_hits_respect_max_age_and_read_your_writes(
             reads.append([context, context.__enter__(), None])
         elif action == "take" and index < len(reads) and reads[index][2] is None:
             reads[index][2] = history[-1][1]
-        elif action in ("answer", "lose") and index < len(reads):
+        elif action in ("respond", "lose") and index < len(reads):
             context, read, observed = reads.pop(index)
-            if action == "answer" and observed is not None:
+            if action == "respond" and observed is not None:
                 cache.keep(read, Value(b"", "", observed))  # type: ignore[arg-type]
             context.__exit__(None, None, None)  # type: ignore[attr-defined]
         elif action == "write":

@@ -41,7 +41,7 @@ class FlakyBucket(MemoryBucket):
         new = super().swap(name, data, version)
         if self.lost_responses:
             self.lost_responses -= 1
-            raise StoreUnavailable("no answer", reason="timed_out")
+            raise StoreUnavailable("no response", reason="timed_out")
         return new
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:

@@ -108,7 +108,7 @@ def test_a_claim_is_recognized_after_a_lost_response(
     def lose_response(self: DirectoryBucket, name: str, data: bytes) -> None:
         create(self, name, data)
         if name.endswith(".claim"):
-            raise StoreUnavailable("no answer", reason="timed_out")
+            raise StoreUnavailable("no response", reason="timed_out")
 
     with monkeypatch.context() as patch:
         patch.setattr(DirectoryBucket, "create", lose_response)

@@ -233,7 +233,7 @@ class ProcessBucket(MemoryBucket):
             return operation()
         if self._interleaver.rng.random() < 0.5:
             operation()
-        raise StoreUnavailable("no answer", reason="timed_out")
+        raise StoreUnavailable("no response", reason="timed_out")
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         for item in objects:
