@@ -201,8 +201,11 @@ class World:
         self.network.digesting = False  # The metrics include those of the real process.
         self.start_client("accountant", LeakChecker)
         self._await(lambda: not self.clients)
-        self.network.drop_connections_to(API_PORT)
-        self._until(self.scheduler.now + 0.1 * self.pace)
+        for _ in range(2):  # A member may just have opened a connection to probe another's client URL.
+            self.network.drop_connections_to(API_PORT)
+            self._until(self.scheduler.now + 0.1 * self.pace)
+            if not any(process.alive and budget.taken for process, budget in self.budgets):
+                return
         for process, budget in self.budgets:
             if process.alive and budget.taken:
                 raise Violation("conservation", f"{process.name} holds {budget.taken} of {budget.capacity}")
