@@ -102,6 +102,7 @@ class _Seen:
     last_applied: int = 0
     now: RaftState = (-1, 0, False, 0, 0)
     log: Sequence[Entry] = ()
+    voters: Sequence[str] = ()  # as the leader
     matches: dict[str, int] = field(default_factory=dict)
 
 
@@ -179,6 +180,7 @@ class Invariants:
                 self._observe_leader(view, seen)
         if last_applied != seen.last_applied:
             self._observe_applied(view, seen, last_applied)
+        seen.voters = view.voters if is_leader else ()
 
     def _observe_log(self, view: View, seen: _Seen) -> None:
         before, log = seen.log, list(view.log())
@@ -242,7 +244,7 @@ class Invariants:
         if commit_index > last:
             raise Violation("commit", f"{view.name} committed {commit_index}, its log ends at {last}")
         for index in range(max(seen.commit_index + 1, first), commit_index + 1):
-            self._check_committed(view, log[index - first], is_snapshot_marker=index == first)
+            self._check_committed(view, seen, log[index - first], is_snapshot_marker=index == first)
         if view.is_leader and seen.is_leader and log[commit_index - first][2] != view.term:
             raise Violation(
                 "commit rule",
@@ -255,7 +257,7 @@ class Invariants:
             )
         seen.commit_index = commit_index
 
-    def _check_committed(self, view: View, entry: Entry, *, is_snapshot_marker: bool) -> None:
+    def _check_committed(self, view: View, seen: _Seen, entry: Entry, *, is_snapshot_marker: bool) -> None:
         payload, index, term = entry
         if index <= self.last_committed:
             known = self.committed[index - 1]
@@ -270,7 +272,9 @@ class Invariants:
             raise Violation("commit", f"{view.name} commits {index} after {self.last_committed}")
         voters = view.voters
         holders = [disk for disk in voters if self._holds(disk, index, term)]
-        if len(holders) < majority(len(voters)):
+        # Between two observations, a leader can commit an entry and then append a change of the voters.
+        earlier_holders = sum(self._holds(disk, index, term) for disk in seen.voters)
+        if len(holders) < majority(len(voters)) and earlier_holders < majority(len(seen.voters)):
             raise Violation(
                 "durability",
                 f"{view.name} commits entry {index} of term {term}, durable on {holders or 'nobody'}",
