@@ -67,6 +67,8 @@ async def accepts_uploads(request: Request) -> bool:
 async def upload(request: Request, put: Put, conditions: WriteConditions) -> tuple[Result, Reference]:
     """Stores the request's body, and applies `put` with that value. Raises like `writes.write`."""
     request.body.check_length(request.limits.large_value_bytes_max, partial(_too_large, request))
+    if request.body.length is None:  # The node has waited for enough of the body to know that it is large.
+        request.waited(monotonic() - request.began)
     if request.routing != "forward":
         return await _upload(request, put, conditions)
     if not request.may_forward:  # This node has no use for the token, and relaying would buffer the body.

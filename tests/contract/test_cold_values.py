@@ -7,7 +7,9 @@ import asyncio
 import hashlib
 import json
 import random
+import time
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 
@@ -30,6 +32,7 @@ from raftkv.kv.operations.values import (
 from raftkv.model import Membership, Reference
 from raftkv.service import cold_writes
 from raftkv.values import cache, resolver
+from raftkv.values.cache import when_read
 from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
 from tests.contract.conftest import start_node
@@ -432,6 +435,14 @@ async def test_a_key_that_changes_while_its_value_is_fetched_is_read_at_the_repo
     node.store.resume()
     reply = await read
     assert (reply.body, reply.headers["raftkv-revision"]) == (b"new", str(revision))
+
+
+async def test_a_fetch_gets_only_the_rest_of_the_requests_timeout(node, monkeypatch):
+    monkeypatch.setattr("raftkv.api.request.monotonic", lambda: time.monotonic() + 40)
+    with mock.patch("raftkv.api.pipeline.when_read", wraps=when_read) as waiting:
+        assert (await node.http("GET", "/v1/kv/k/00?timeout=60")).body == VALUES[b"k/00"]
+    _, _, timeout_s = waiting.call_args.args
+    assert timeout_s <= 20
 
 
 async def test_a_watch_blocked_on_the_store_delays_no_other_watch_and_misses_no_event(node):

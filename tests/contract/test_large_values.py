@@ -3,15 +3,19 @@
 import asyncio
 import base64
 import hashlib
+import time
+from unittest import mock
 
 import pytest
 
+from raftkv.api import request as api_request
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
 from raftkv.kv.operations import Put
 from raftkv.kv.operations.values import AbandonObject, ExtendReservation, SetValueMode
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
+from raftkv.rest import large_values
 from raftkv.service import reservations
 from raftkv.values.objects import PART_BYTES
 from tests.contract import tokens
@@ -265,6 +269,20 @@ async def test_an_upload_is_not_applied_while_the_store_is_down(node, bucket, pa
     assert (reply.json["code"], reply.json["outcome"]) == ("store_unavailable", "not_applied")
     assert (await node.http("GET", "/v1/kv/a")).status == 404
     await until(lambda: states(node) == ["retired"])
+
+
+@pytest.mark.parametrize("chunked", [False, True])
+async def test_an_uploads_steps_share_a_deadline_that_excludes_the_body(node, monkeypatch, chunked):
+    """The clock makes the request 50 s old. A chunked one has spent that time on the start of its body."""
+    for module in (api_request, large_values):
+        monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + 50)
+    reserve = mock.Mock(wraps=large_values.reserve)
+    monkeypatch.setattr(large_values, "reserve", reserve)
+    target = "/v1/kv/a?timeout=60"
+    async with node.http.connect() as connection:
+        connection.send(chunked_put(target, LARGE) if chunked else put_headers(target, len(LARGE)) + LARGE)
+        await until(lambda: reserve.called)
+    assert (reserve.call_args.kwargs["timeout_s"] > 10) == chunked
 
 
 async def test_an_interrupted_upload_leaves_its_parts_to_the_garbage_collector(node, bucket):

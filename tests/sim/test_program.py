@@ -44,8 +44,7 @@ EXPECTED_VIOLATIONS = {
     "move-overwrites-a-newer-value": "response|write|watch",
 }
 REGRESSION_SEEDS = {
-    "a joining member forwards a write": 40232,
-    "each step of an upload waits for the whole timeout": 134212,
+    "a cold retry finds its own key in flight": 118342,
 }
 
 
