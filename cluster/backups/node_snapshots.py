@@ -20,7 +20,7 @@ class NodeReader:
     """See `snapshot.store.Reader`. A node's responses are not trusted: the manifest must match its checksum,
     and the caller checks each chunk against the manifest."""
 
-    advice = "Try again; if that doesn't help, `raftkv snapshot verify` checks the node's own copy."
+    advice = "Try again; if that doesn't help, `raftkv backup verify` checks the node's own copy."
 
     def __init__(self, client: SyncClient) -> None:
         self._client = client

@@ -1,5 +1,5 @@
-"""Creates a new cluster from a backup store or an etcd snapshot, for `raftkv restore`, `raftkv up
---restore-from` and `raftkv snapshot drill`."""
+"""Creates a new cluster from a backup store or an etcd snapshot, for `raftkv backup restore`,
+`raftkv up --restore-from` and `raftkv backup drill`."""
 
 from __future__ import annotations
 

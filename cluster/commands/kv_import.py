@@ -36,7 +36,15 @@ from cluster.commands.progress import Progress
 from cluster.commands.transfers import upload_progress
 from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
 from cluster.formats.records import Damaged, FormatError, Record, is_claim
-from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
+from raftkv.client import (
+    BadRequest,
+    Client,
+    ClientError,
+    LineResult,
+    NotFound,
+    PreconditionFailed,
+    Unavailable,
+)
 from raftkv.config.limits import LIMIT_BY_NAME
 
 if TYPE_CHECKING:
@@ -44,6 +52,8 @@ if TYPE_CHECKING:
 
 INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum  # a longer file that is rejected ends the import
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
+TRANSACTION_KEYS_MAX = LIMIT_BY_NAME["transaction_operations_max"].maximum
+TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires it changes nothing
 
 
@@ -159,7 +169,7 @@ class _Stopped(Exception):
 
 
 class _Import:
-    """Sends records as one batch. With a plan it is a dry run, which reads each key instead."""
+    """Sends records as a transaction or a batch. With a plan it is a dry run, which only reads each key."""
 
     def __init__(self, prefix: str, plan: Plan | None, *, partial: bool | None) -> None:
         self.counts = Counter[str]()
@@ -195,6 +205,10 @@ class _Import:
             message = f"the dry run failed: {reason}"
         elif not (streamed or self.counts["sent"] or self.counts["written"] or code == EXIT_UNKNOWN):
             message = f"cannot import {shown}: {reason}. Nothing was written"
+        elif not (streamed or self.counts["written"] or self._in_flight) and self.counts["sent"]:
+            message = (
+                f"the import failed: {reason}. Either all keys were written or none; importing again is safe"
+            )
         else:
             message = f"the import failed after {self.counts['written']} lines were written: {reason}"
             if self._in_flight:
@@ -209,6 +223,8 @@ class _Import:
         async with connect() as client:
             if not self._partial and self._plan is None:
                 await self._rehearse(client, source)
+                if await self._write_at_once(client, source):
+                    return
             await client.batch(self._operations(client, iter(source)), self._on_result)
 
     async def _rehearse(self, client: Client, source: Source) -> None:
@@ -240,6 +256,32 @@ class _Import:
         await client.batch(puts(), on_result)
         if refused := self.counts["refused"]:
             raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
+
+    async def _write_at_once(self, client: Client, source: Source) -> bool:
+        """Writes the file as one transaction, which neither an outage nor a full quota can leave half done.
+
+        Returns False, with nothing written, if the file is too much for a transaction.
+        """
+        puts: list[dict[str, Any]] = []
+        size = 0
+        async for record in self._records(iter(source)):
+            size += len(record.operation.get("value", ""))
+            if not record.is_plain_put or len(puts) == TRANSACTION_KEYS_MAX or size > TRANSACTION_BYTES_MAX:
+                return False
+            puts.append({"put": record.operation})
+        if not puts:
+            return True
+        self.counts["sent"] = len(puts)
+        try:
+            await client.txn(success=puts)
+        except BadRequest:  # The rehearsal has accepted each key, so this cluster's transactions are smaller.
+            self.counts["sent"] = 0
+            return False
+        except Unavailable:
+            self.counts["sent"] = 0
+            raise
+        self.counts["written"] = len(puts)
+        return True
 
     async def _records(self, batches: Iterator[Iterable[Record]]) -> AsyncIterator[Record]:
         while (batch := await _next_in_thread(batches)) is not None:

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs this folder on its host. `raftkv init` writes this script, and replaces it without asking.
 #
-#   install.sh [--ssh USER@HOST | --local] [--force] [--restore NEW_CLUSTER_ID [OPTIONS OF raftkv restore]]
+#   install.sh [--ssh USER@HOST | --local] [--force] [--restore NEW_CLUSTER_ID [OPTIONS OF raftkv backup restore]]
 #
 #   --ssh       connect to this destination instead of the member's host, from now on
 #   --local     install on this machine

@@ -17,6 +17,7 @@ _Document = TypeVar("_Document")
 
 FILE_BYTES_MAX = 1 << 20  # A longer file is streamed by itself instead of being a line of the batch.
 
+_PUT_FIELDS = {"key", "key_base64", "value", "base64", "content_type"}
 _QUEUE_CLAIM = re.compile(r"/taken/\d{12,}\Z")
 
 
@@ -53,6 +54,11 @@ class Record(NamedTuple):
     def content(self) -> dict[str, Any]:
         """The operation without its content type, in which `1` and `"1"` differ."""
         return {name: value for name, value in self.operation.items() if name != "content_type"}
+
+    @property
+    def is_plain_put(self) -> bool:
+        """Whether the record only sets a value, without a condition, a lease or an upload."""
+        return self.file is None and self.lease is None and self.operation.keys() <= _PUT_FIELDS
 
     def with_key(self, key: str) -> Record:
         operation = {name: value for name, value in self.operation.items() if name != "key_base64"}

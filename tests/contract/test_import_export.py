@@ -1,5 +1,6 @@
 """`raftkv kv import` and `raftkv kv export` against a node."""
 
+import asyncio
 import gzip
 import json
 import subprocess
@@ -136,6 +137,27 @@ def test_a_file_with_a_key_that_the_cluster_rejects_writes_nothing(kv, client, t
     assert "rejects 1 of its keys; --partial would write the others. Nothing was written" in result.stderr
     assert kv("import", tmp_path / name, "--partial").exit_code == 2
     assert stored(client) == {"a": b"1", "c": b"3"}
+
+
+@pytest.mark.parametrize(("keys", "revisions"), [(128, 1), (129, 129)])
+def test_a_file_that_fits_into_a_transaction_is_written_at_one_revision(kv, client, keys, revisions):
+    result = kv("import", "-", stdin="".join(f"k{number}: {number}\n" for number in range(keys)).encode())
+    assert (result.exit_code, result.stdout.split()[:2]) == (0, [str(keys), "written"])
+    items = list(client.list(""))
+    assert {item.key: item.value for item in items} == {f"k{n}": str(n).encode() for n in range(keys)}
+    assert len({item.mod_revision for item in items}) == revisions
+
+
+async def test_a_file_that_exceeds_the_quota_halfway_writes_nothing(node):
+    node.service.capacity.quota_bytes = 100
+    node.service.capacity.bounded = True
+    text = "".join(f"k{number}: {'v' * 30}\n" for number in range(5)).encode()
+    endpoint = f"http://127.0.0.1:{node.api.port}"
+    result = await asyncio.to_thread(run, "kv", "import", "-", "--endpoints", endpoint, stdin=text)
+    assert result.exit_code != 0
+    assert "--quota-bytes" in result.stderr
+    assert "Nothing was written" in result.stderr
+    assert node.consensus.machine.keys == 0
 
 
 @pytest.mark.parametrize(
