@@ -17,7 +17,9 @@ jobs:
       image: buildpack-deps:bookworm
       options: --privileged --init
       volumes: [/tmp]
-    env: # The checkout belongs to the runner's user, not to root.
+    env:
+      IMAGE_REGISTRY: ${{ vars.IMAGE_REGISTRY }}
+      # The checkout belongs to the runner's user, not to root.
       GIT_CONFIG_COUNT: 1
       GIT_CONFIG_KEY_0: safe.directory
       GIT_CONFIG_VALUE_0: "*"

@@ -579,7 +579,7 @@ def test_an_install_without_an_image_fails_and_says_how_to_get_one() -> None:
     def machine(image: str) -> list[dict[str, Any]]:
         return [{"kind": "Node", "metadata": {"name": "m1"}, "status": {"images": [{"names": [image]}]}}]
 
-    without = machine("registry.k8s.io/pause:3.10")
+    without = machine("registry.example/pause:3.10")
     with pytest.raises(helm_python.HelmError, match=r"--set image\.repository=REGISTRY/raftkv"):
         render(existing=without, is_install=True)
     assert render(existing=machine("docker.io/library/raftkv:0.3.0"), is_install=True)

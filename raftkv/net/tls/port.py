@@ -10,8 +10,7 @@ Invariants:
   need only milliseconds. It is the oldest of the address that has most of them, so a flood from one address
   evicts no other client.
 - A failed handshake is closed, counted and logged with its reason. A client that hangs up without having sent
-a
-  byte has not begun one: that is how load balancers check a port.
+  a byte has not begun one: that is how load balancers check a port.
 - At most `connections_max` sockets are open, including those that are closing: a slow client must not exhaust
   the process's file descriptors.
 """
