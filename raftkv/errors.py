@@ -402,6 +402,15 @@ class JournalDamaged(Fatal):
     code = "journal_damaged"
 
 
+def older_copy(name: str, last_index: int, lost_index: int) -> JournalDamaged:
+    """The entry may have been committed on the strength of this disk, which may have lost votes too."""
+    return JournalDamaged(
+        f"the journal of {name} ends at index {last_index} and lacks entry {lost_index}, but it has told the "
+        "cluster that this entry is on its disk: the data directory is an older copy, or the disk lost what "
+        f"it had synced. Put back the directory's latest state, or {READMIT}"
+    )
+
+
 class JournalLocked(Fatal):
     """Another process has locked the journal's directory."""
 

@@ -16,6 +16,7 @@ from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
 from raftkv.node import startup
+from raftkv.node.witness import check_mark, load_marks
 from raftkv.peers.forming import Persist
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
@@ -32,6 +33,7 @@ class DataDirectory:
     opened: startup.Opened
     journal: OsDisk
     reserve: Reserve
+    marks: dict[str, int]  # see `witness.py`
 
     @classmethod
     def open(
@@ -72,9 +74,12 @@ class DataDirectory:
                 log.warning("journal_tail_cut node=%s torn=%s", name, opened.wal.recovery.torn)
             if renewed:
                 log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
-            directory = cls(path, reconcile(path, stored, opened.membership), opened, disk, reserve)
+            stored = reconcile(path, stored, opened.membership)
+            marks = load_marks(path, stored.identity.cluster)
+            if len(opened.wal):
+                check_mark(marks, name, stored.identity.instance, opened.wal[-1][1])
             on_failure.pop_all()
-        return directory
+        return cls(path, stored, opened, disk, reserve, marks)
 
     def close(self) -> None:
         self.opened.wal.close()

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseTooOld
@@ -18,6 +19,7 @@ from raftkv.net.tls.credentials import Credentials
 from raftkv.node.commit_delay import CommitDelay
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.threads import Executors
+from raftkv.node.witness import Witness
 from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
 from raftkv.peers.handshake import DUPLICATE, AdmissionState, Hello, Refusal, Refused
 from raftkv.peers.identity import draw_id
@@ -26,7 +28,7 @@ from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Tunnel
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
-from raftkv.raft.messages import Forward, Message
+from raftkv.raft.messages import Forward, Marks, Message
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
@@ -77,6 +79,7 @@ class Links:
         self._on_members = on_members
         self._on_fatal = on_fatal
         self._waits_for: tuple[str, ...] = ()
+        self._witness: Witness | None = None  # once the engine runs
         self._limits = limits
         self._duplicate_since = self._duplicate_at = -math.inf  # the first and last of such refusals in a row
         self._forming = Forming(
@@ -128,7 +131,13 @@ class Links:
         waiting = "; ".join(self._forming.waiting_for(self.transport.problem))
         return f"the cluster has not formed yet: {self._name} waits for {waiting}"
 
-    def log_waiting(self) -> None:
+    def tick(self) -> None:
+        if self._witness is None:
+            self._log_waiting()
+        else:
+            self._witness.tick()
+
+    def _log_waiting(self) -> None:
         waits_for = self._forming.waiting_for(self.transport.problem)
         if waits_for != self._waits_for:
             self._waits_for = waits_for
@@ -148,6 +157,12 @@ class Links:
                         self.known.joined(self._disk.stored.joined)
                         self.known.learn(action.membership)
                         self._on_formed(action)
+                        self._become_witness()
+
+    def _become_witness(self) -> None:
+        engine, disk = self.engine, self._disk
+        assert engine is not None
+        self._witness = Witness(engine.core, disk.marks, disk.path, self._workers, self.send)
 
     def _persist(self, action: Persist) -> None:
         def persisted(result: Any) -> None:
@@ -159,7 +174,7 @@ class Links:
 
         self._workers.run("journal", lambda: self._disk.join_cluster(action), persisted)
 
-    # --- membership ----- ----------------------------------------------------------------------------------
+    # --- membership ----------------------------------------------------------------------------------------
 
     def _admission_state(self) -> AdmissionState:
         return self.known.admission_state(self._forming.identity)
@@ -191,13 +206,18 @@ class Links:
         else:
             self.transport.set_members(dialed)
 
-    # --- transport callbacks ----- -------------------------------------------------------------------------
+    # --- transport callbacks -------------------------------------------------------------------------------
 
     def _on_message(self, peer: Hello, message: Message) -> None:
         engine = self._engine()
         if type(message) is Forward:
             self._commits.forwarded(peer.name)
-        if engine is not None:
+        if engine is None:
+            return
+        if type(message) is Marks:
+            assert self._witness is not None
+            engine.handle(partial(self._witness.on_marks, message))
+        else:
             engine.receive(peer.name, peer.instance, message)
 
     def _on_part(self, peer: Hello) -> None:
@@ -211,6 +231,8 @@ class Links:
             self.membership_changed()
 
     def _on_connected(self, peer: Hello) -> None:
+        if self._witness is not None:
+            self._witness.tell(peer.name)
         if self.known.linked(peer):
             self.membership_changed()
         self._act(self._forming.peer_connected(peer))

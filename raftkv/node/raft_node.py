@@ -252,8 +252,8 @@ class RaftNode:
         self._tick_due = now + TICK_S
         self._tick_handle = self._loop.call_later(TICK_S, self._tick)
         engine, known = self.engine, self._links.known
+        self._links.tick()
         if engine is None:
-            self._links.log_waiting()
             return
         self._check_wall_clock(engine)
         engine.wal.allow_spaced_frames(engine.core.committed_membership.level > 1)

@@ -3,7 +3,7 @@ loop as callbacks.
 
     journal         writes group commits that are large or need a new segment
     snapshot        creates, receives and prunes snapshots
-    snapshot-read   serves a snapshot to a follower
+    snapshot-read   serves a snapshot to a follower, and does small chores in the data directory
     store-probe     checks that the backup store responds
     values-…        the pools of `values/store.py`
 

@@ -24,7 +24,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from raftkv.errors import READMIT, JournalDamaged
+from raftkv.errors import older_copy
 from raftkv.journal.record import LogEntry
 from raftkv.model import Membership
 from raftkv.raft import guards
@@ -439,7 +439,7 @@ class Core(MembershipTracker):
                 index = min(index, self.last_applied)
             self.send(peer, AppendReply(term, sequence, True, index), guards.after_sync(self))
         elif message.acknowledged:
-            raise self._lost_entry_error(peer, prev_index)
+            raise older_copy(self.name, self.last_index, prev_index)
         else:
             self.send(peer, AppendReply(term, sequence, False, self._skip_term(index, prev_index)), 0)
 
@@ -458,14 +458,6 @@ class Core(MembershipTracker):
         while probe_index > self.commit_index and self.term_at(probe_index) == conflict_term:
             probe_index -= 1
         return probe_index
-
-    def _lost_entry_error(self, leader: str, index: int) -> JournalDamaged:
-        """The entry may have been committed on the strength of this disk, which may have lost votes too."""
-        return JournalDamaged(
-            f"the journal of {self.name} ends at index {self.last_index} and lacks entry {index}, but it has "
-            f"told {leader} that this entry is on its disk: the data directory is an older copy, or the disk "
-            f"lost what it had synced. Put back the directory's latest state, or {READMIT}"
-        )
 
     def part_received(self, peer: str) -> None:
         """Treats a part of a long message from the leader as a heartbeat.

@@ -190,6 +190,12 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
     low_room_bytes: int | None = None  # the room on its disk, if that is low
 
 
+class Marks(_Message, frozen=True, tag="mk"):
+    """For each member's disk, a committed index that it has held. Level 6; see `node/witness.py`."""
+
+    marks: dict[str, Number]
+
+
 class Forward(_Message, frozen=True, tag="fw"):
     """Writes for the leader of `term`, numbered from `first`. Each is the id of the caller's token and an
     encoded command. Level 5; see `forwarding.py`."""
@@ -231,6 +237,7 @@ Message = (
     | TimeoutNow
     | StateHash
     | FitnessReport
+    | Marks
     | Forward
     | ForwardRejected
 )

@@ -22,6 +22,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         values in the store (`kv.objects`)
     6   requests that need the leader travel over the Raft connection (`peers.tunnel`)
         members report their fitness (`raft.fitness_monitor`)
+        members remember how far each other's logs have reached (`node.witness`)
         tokens of users that expire (`access.sign_ins`)
         object numbers that never repeat, and members that name their store (`kv.operations.values`)
 
@@ -48,6 +49,7 @@ WITH_OPTIONAL_ECHO = 5
 WITH_EXPIRING_SIGN_INS = 6
 WITH_TUNNEL = 6
 WITH_FITNESS = 6
+WITH_MARKS = 6
 
 
 def check_level(membership: Membership, where: str) -> None:

@@ -161,17 +161,23 @@ def test_a_node_on_an_older_copy_is_readmitted(operator: Operator, directory: Pa
     shutil.copytree(directory, tmp_path / "copy")
     cluster.start("n3")
     operator.finds_all_well()
-    operator.run("member", "transfer-leader", "--to", "n1")
-    operator.finds_all_well()
-    cluster.stop("n3")
+    cluster.stop("n2")
+    with operator.client("n1", "n3") as client:
+        client.put("missed by n2", b"")
+    cluster.kill_all()
     shutil.rmtree(directory)
     shutil.move(tmp_path / "copy", directory)
-    cluster.start("n3")
-    wait_until(lambda: cluster.ready("n3") or not cluster.alive("n3"))
-    if not cluster.alive("n3"):  # A leader that has sent it a snapshot instead could not notice.
-        operator.sees_exit("n3", READMIT)
-        operator.readmit("n3")
+    cluster.start("n2")
+    operator.start_fails("n3", "the data directory is an older copy")
+    cluster.stop("n2")
+    operator.start_fails("n3", READMIT)  # It remembers without the witness.
+    cluster.start("n1")
+    cluster.start("n2")
+    cluster.wait_ready(["n1", "n2"])
+    operator.readmit("n3")
     operator.finds_all_well()
+    with operator.client() as client:
+        assert client.get("missed by n2") is not None
 
 
 @advice("config", "journal_locked")

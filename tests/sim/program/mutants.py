@@ -16,7 +16,7 @@ from raftkv.http import http1_connection
 from raftkv.journal import reserve
 from raftkv.kv import history
 from raftkv.kv.operations import transaction, values
-from raftkv.node import disk_space
+from raftkv.node import disk_space, witness
 from raftkv.peers import inbound, known_members, transport
 from raftkv.raft import (
     compaction,
@@ -373,6 +373,12 @@ MUTANTS: tuple[Mutant, ...] = (
         "a second process with a member's disk is admitted while the member responds",
         (Edit(inbound, "check_duplicate", "if connected is None or", "if True or"),),
         exposed_by=plot("start_a_clone"),
+    ),
+    Mutant(
+        "old-copy-votes",
+        "members forget at a restart how far each other's logs have reached",
+        (Edit(witness.Witness, "__init__", "dict(marks)", "{}"),),
+        exposed_by=plot("start_an_old_copy"),
     ),
     # --- values in the store ---
     Mutant(

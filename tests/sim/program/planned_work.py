@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftkv.errors import IdentityRefused
+from raftkv.errors import IdentityRefused, JournalDamaged
 from raftkv.model import Member
 from tests.model.history import Violation
 from tests.model.workload import Workload
@@ -91,6 +91,33 @@ class Operator:
         if not isinstance(clone.failure, IdentityRefused):
             raise Violation("clone", f"the clone stopped with {clone.failure!r}")
         await self._await_addresses()
+
+    async def _start_an_old_copy(self) -> None:
+        """The worst case: a bare majority commits writes and stops. One of its members returns with an old
+        copy of its disk, and meets only the nodes that lack those writes, which have restarted too."""
+        world, leader = self._world, self._world.leader
+        assert leader is not None
+        followers = [node for node in self._nodes if node is not leader]
+        self._rng.shuffle(followers)
+        original, behind = followers[0], followers[-(len(self._nodes) // 2) :]
+        copy = Clone(world, original, keeps_addresses=False)
+        await asyncio.sleep(1.0)
+        outage = world.promises.excuse()
+        for node in behind:
+            await self._stop(node)
+        await asyncio.sleep(1.0)
+        for node in self._nodes:
+            await self._stop(node)
+        for node in behind:
+            self._start(node, move=False)
+        copy.start()
+        await self._until(lambda: copy.process is None, "old copy", "the old copy to stop")
+        if not isinstance(copy.failure, JournalDamaged):
+            raise Violation("old copy", f"the old copy stopped with {copy.failure!r}")
+        for node in self._nodes:
+            self._start(node, move=False)
+        await self._await_ready(*self._nodes)
+        world.promises.end(outage)
 
     # --- steps ----------------------------------------------------------------------------------------------
 

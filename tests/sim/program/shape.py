@@ -34,7 +34,15 @@ SCENARIOS = {
 # `small_volumes.py`.
 PLOTTED_SCENARIOS = {"unfit": 0.05, "planned work": 0.05, "small volumes": 0.02}
 AILMENTS = ("low_disk", "full_disk", "low_memory", "slow_disk", "no_store", "failing_job", "blocked_api")
-TASKS = ("hand_over", "restart_in_turn", "move_one", "move_a_needed_one", "move_all", "start_a_clone")
+TASKS = (
+    "hand_over",
+    "restart_in_turn",
+    "move_one",
+    "move_a_needed_one",
+    "move_all",
+    "start_a_clone",
+    "start_an_old_copy",
+)
 WITHOUT_FAULTS = ("calm", "distance", "handovers", *PLOTTED_SCENARIOS)
 # The share of the runs of each scenario that have `--values-in-store`.
 WITH_VALUES = {"faults": 0.2, "members": 0.2, "disaster": 0.5, "calm": 0.3}
