@@ -108,7 +108,7 @@ class MirrorStatus:
     lag_s: float | None
     """How far it is behind. None on followers, and until the leader's first round has ended."""
     error: str
-    """Why the last round failed, or empty."""
+    """Why the last round failed, or that this node lacks the other members' `--mirror`. Otherwise empty."""
     unmirrored_bytes: int = 0
     """The values that had to leave memory while the mirror was down, and that it still lacks."""
 

@@ -143,7 +143,7 @@ class BackupStore:
             raise StoreUnavailable(
                 f"{self.url}: there is {actual} where this cluster's store {recorded.id} was: is the right "
                 "file system mounted? Nothing is sent there. If that store is lost for good, create an "
-                f"empty one in its place: raftkv backup create --from {self.url} --store-id "
+                f"empty one in its place: raftkv backup create-store --from {self.url} --store-id "
                 f"{recorded.id}{self.key_option}",
                 reason="other_store",
             )

@@ -11,6 +11,7 @@ An object that is never used goes from reserved to retired. So every object that
 table, and no listing of the store decides what is garbage.
 
     table   "hold" member                -> msgpack [index, until_ms]
+            "mirror" member              -> msgpack of the member's `--mirror`, if it ever had one; "" for none
             "mode"                       -> msgpack "on", "draining" or "off"
             "next"                       -> msgpack of the next object's number
             "node" member                -> msgpack [move, stall], the member's marks (`values/mover.py`)
@@ -36,7 +37,7 @@ Mode = Literal["off", "on", "draining"]
 State = Literal["reserved", "live", "retired", "condemned"]
 
 _HOLD, _MODE, _NEXT, _NODE, _OBJECT = b"hold", b"mode", b"next", b"node", b"object"
-_NOMINEE = b"nominee"
+_MIRROR, _NOMINEE = b"mirror", b"nominee"
 _NUMBER = struct.Struct(">Q")
 _SCANNED_AT_ONCE: Final = 250
 
@@ -111,6 +112,10 @@ class ObjectTable:
         stored = self.table.get(_NOMINEE + member.encode())
         return None if stored is None else stored.decode()
 
+    def mirror(self, member: str) -> str:
+        stored = self.table.get(_MIRROR + member.encode())
+        return "" if stored is None else msgspec.msgpack.decode(stored, type=str)
+
     def scan(self, after: int = 0) -> Iterator[StoredObject]:
         """Yields the objects with a higher number, in order. The table may change in between."""
         start: bytes | None = _OBJECT + _NUMBER.pack(after + 1)
@@ -123,7 +128,7 @@ class ObjectTable:
         return min((index for _, index, until_ms in self._holds() if until_ms > log_time_ms), default=None)
 
     def _holds(self) -> list[tuple[bytes, int, int]]:
-        keys, rows, _ = self.table.read(_HOLD, _MODE, self.table.count)
+        keys, rows, _ = self.table.read(_HOLD, _MIRROR, self.table.count)
         return [(key, *_decode_pair(row)) for key, row in zip(keys, rows, strict=True)]
 
     def load(self) -> None:
@@ -147,6 +152,9 @@ class ObjectTable:
 
     def nominate(self, member: str, url: str) -> None:
         self.table.set(_NOMINEE + member.encode(), url.encode())
+
+    def name_mirror(self, member: str, url: str) -> None:
+        self.table.set(_MIRROR + member.encode(), _encode(url))
 
     def reserve(self, size: int, expires_ms: int, number: int = 0) -> int:
         """Returns the new object's number: the next one, or `number` if that is higher."""

@@ -24,7 +24,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         members report their fitness (`raft.fitness_monitor`)
         members remember how far each other's logs have reached (`node.witness`)
         tokens of users that expire (`access.sign_ins`)
-        object numbers that never repeat, and members that name their store (`kv.operations.values`)
+        object numbers that never repeat, and members that name their stores (`kv.operations.values`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.

@@ -188,7 +188,7 @@ class NodeStatus:
     scrub: ScrubStatus | None = None
     """None without values in the store."""
     mirror: MirrorStatus | None = None
-    """None without `--mirror`."""
+    """None if no member has `--mirror`."""
     store_move: MoveStatus | None = None
     """None unless the cluster is moving to another store, or this node names another one."""
     cluster_secrets: int = 1

@@ -17,7 +17,7 @@ from typing import Final
 from raftkv.backup.restorable import Restorable
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.operations import Command
-from raftkv.kv.operations.values import NominateStore, SetMarks, SetValueMode
+from raftkv.kv.operations.values import NameMirror, NominateStore, SetMarks, SetValueMode
 from raftkv.model import Applied, Result
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
@@ -148,13 +148,18 @@ class StoredValues:
         supervisor.repeat("nominate_store", partial(self._nominate, store))
 
     async def _nominate(self, store: ValueStore) -> float:
-        """Tells the leader if this member's `--snapshots` is not the cluster's store, or is that again."""
+        """Tells the others if this member's `--snapshots` is not the cluster's store, or is that again, and
+        if its `--mirror` has changed."""
         machine, recorded, wanted = self._consensus.machine, store.recorded, store.stores.own.url
         if recorded is None or store.level < NominateStore.since or not machine.level:
             return NOMINATE_S
         if (machine.objects.nominee(self._name) or recorded.url) != wanted:
             with suppress(RaftkvError):
                 await self.propose(NominateStore(self._name, wanted))
+        mirror = "" if store.stores.mirror is None else store.stores.mirror.url
+        if machine.objects.mirror(self._name) != mirror:
+            with suppress(RaftkvError):
+                await self.propose(NameMirror(self._name, mirror))
         return NOMINATE_S
 
     async def _share_marks(self, store: ValueStore, mover: Mover) -> float:

@@ -56,6 +56,7 @@ class Maintenance:
         name: str,
         keep: Retention,
     ) -> None:
+        self._name = name
         self._settings = settings
         self._values = values
         self._member = member
@@ -87,6 +88,8 @@ class Maintenance:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
         may_run = self._values.ready or job is self._moving  # Backups can move at any protocol level.
         job.begin(self._member.leading_term() if may_run else None)
+        if self._mirror is None and self._member.leading_term() is None:
+            self._values.unmirrored_bytes = 0  # The next leader copies them, or reports that it can't.
         pause_s = period_s if job.term is not None and self._values.is_confirmed else POLL_S
         try:
             is_behind = await one_round()
@@ -164,7 +167,18 @@ class Maintenance:
         return ScrubStatus(self._scrubbed_bytes, self._repaired, len(lost), damage, self._scrubbing.problem())
 
     def mirror_status(self) -> MirrorStatus | None:
-        return None if self._mirror is None else self._mirror.status()
+        if self._mirror is not None:
+            return self._mirror.status()
+        mirrors = self._values.missing_mirrors(self._member.machine.objects)
+        mirrors.pop(self._name, None)  # That is from before its restart.
+        if not mirrors:
+            return None
+        url = max(mirrors.values(), key=list(mirrors.values()).count)
+        error = (
+            f"this node has no --mirror, unlike {' and '.join(mirrors)}, so nothing is mirrored while it "
+            f"leads: restart it with --mirror {url}. To give up the mirror, restart every member without it"
+        )
+        return MirrorStatus(url, None, error, self._values.unmirrored_bytes)
 
     def move_status(self) -> MoveStatus | None:
         return self._move.status()

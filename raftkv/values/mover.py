@@ -147,7 +147,11 @@ class Mover:
     @property
     def _waits_for_mirror(self) -> bool:
         is_full = self._machine().bytes > self.marks.full or self._memory_is_low()
-        return self._store.mirror_is_failing and not is_full
+        return not is_full and self._mirror_is_out_of_reach
+
+    @property
+    def _mirror_is_out_of_reach(self) -> bool:
+        return self._store.mirror_is_failing or bool(self._store.missing_mirrors(self._machine().objects))
 
     @property
     def is_due(self) -> bool:
@@ -173,7 +177,7 @@ class Mover:
         if mode == "draining":
             await self._recall(await self._gather(self._is_cold, ENTRY_BYTES))
         else:
-            if self._store.mirror_is_failing:  # The mirror has the old packs, and would lack the new one.
+            if self._mirror_is_out_of_reach:  # The mirror has the old packs, and would lack the new one.
                 self._sparse = frozenset()
             wanted = partial(self._should_move, self.is_pressed)
             await self._pack(await self._gather(wanted, PACK_BYTES))
@@ -229,7 +233,7 @@ class Mover:
         # Otherwise every attempt on a store that is down would leave a reservation to be collected.
         await self._store.background.submit(self._store.check_identity)
         has_mirror = self._store.stores.mirror is not None
-        skips_mirror = self._store.mirror_is_failing
+        skips_mirror = self._mirror_is_out_of_reach
         if skips_mirror and (
             self._waits_for_mirror or any(record.is_reference(found) for _, found in batch.pairs)
         ):

@@ -26,6 +26,7 @@ from raftkv.backup.move_record import load_move
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import OpenBucket, Stores
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
+from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUniqueObject
 from raftkv.model import Membership, StoreIdentity
 from raftkv.system.futures import callback_for
@@ -109,6 +110,13 @@ class ValueStore:
     @property
     def is_confirmed(self) -> bool:
         return self.backup is None or self.backup.is_confirmed
+
+    def missing_mirrors(self, table: ObjectTable) -> dict[str, str]:
+        """On a node without `--mirror`, returns the mirrors that members were started with, by member. A
+        cluster gives up its mirror only when no member names one any more."""
+        if self.stores.mirror is not None:
+            return {}
+        return {member: url for member in self.members if (url := table.mirror(member))}
 
     def may_delete(self) -> bool:
         """Whether the store is known to have this node's history, so that the table says what is garbage

@@ -212,6 +212,27 @@ def test_a_cluster_moves_from_a_directory_to_ceph_to_s3_and_back(
                 check_restorable(site, site.url("back"), revision)
 
 
+@pytest.mark.advice("mirror_failing")
+def test_a_node_without_the_mirror_says_so_until_it_has_it_or_no_member_has(tmp_path: Path) -> None:
+    with running(tmp_path, nodes=2) as site:
+        with_mirror, without = site.flags["n1"], ("--snapshots", site.url("store"))
+        site.restart(without, "n2")
+        site.alarm(
+            "mirror_failing",
+            f"restart it with --mirror {site.url('mirror')}.",
+        )
+        site.restart(with_mirror, "n2")
+        site.is_well()
+
+        site.restart(without, "n1")
+        site.alarm("mirror_failing", "To give up the mirror, restart every member without it")
+        site.restart(without, "n2")
+        site.lose("mirror")
+        site.put("later")
+        site.is_well()
+        assert [site.status(name)["mirror"] for name in site.names] == [None, None]
+
+
 @soak
 def test_a_move_waits_for_an_upload_that_began_before_it(tmp_path: Path) -> None:
     with running(tmp_path, nodes=3) as site:

@@ -261,7 +261,7 @@ groups:
           severity: warning
         annotations:
           summary: The scrub or the mirror of {{ $labels.job }} is failing
-          description: The leader {{ $labels.instance }} raises {{ $labels.alarm }}. /v1/status gives the reason.
+          description: "{{ $labels.instance }} raises {{ $labels.alarm }}. /v1/status gives the reason."
           runbook: docs/operations.md#alert-raftkvvaluesunprotected
 
       - alert: RaftkvValuesAtRisk

@@ -260,6 +260,22 @@ class NominateStore(ValueCommand, frozen=True, tag="Vn"):
         return ObjectsChanged(1)
 
 
+class NameMirror(ValueCommand, frozen=True, tag="Vy"):
+    """Tells the other members which mirror `member` was started with, so that they notice if they lack it."""
+
+    since: ClassVar[int] = 6
+
+    member: str
+    url: str  # empty for none
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        if not machine.level:  # Older snapshots have no table of objects.
+            return ObjectsChanged(0)
+        machine.objects.name_mirror(self.member, self.url)
+        return ObjectsChanged(1)
+
+
 class Move(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The value that `key` got at `revision`, and its position in a pack."""
 
@@ -467,6 +483,7 @@ ValueCommands = (
     | ReserveObject
     | ReserveUniqueObject
     | NominateStore
+    | NameMirror
     | ExtendReservation
     | AbandonObject
     | AbandonUpload

@@ -54,7 +54,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "mover-ignores-the-mirror",
         "values leave memory while the mirror is down",
         (
-            Edit(mover.Mover, "_waits_for_mirror", "self._store.mirror_is_failing", "False"),
+            Edit(mover.Mover, "_mirror_is_out_of_reach", "self._store.mirror_is_failing", "False"),
             Edit(mover.Mover, "_pack", "self._store.stores.mirror is not None", "False"),
         ),
         episode="lose_the_store_while_the_mirror_is_down",
