@@ -11,7 +11,7 @@ An object that is never used goes from reserved to retired. So every object that
 table, and no listing of the store decides what is garbage.
 
     table   "hold" member                -> msgpack [index, until_ms]
-            "mirror" member              -> msgpack of the member's `--mirror`, if it ever had one; "" for none
+            "mirror" member              -> msgpack of the member's `--mirror`; "" if it has dropped it
             "mode"                       -> msgpack "on", "draining" or "off"
             "next"                       -> msgpack of the next object's number
             "node" member                -> msgpack [move, stall], the member's marks (`values/mover.py`)

@@ -19,6 +19,7 @@ EXPECTED_VIOLATIONS = {
     "mirror-reflects-the-store": "recoverability",
     "old-disks-reuse-numbers": "other history",
     "mover-ignores-the-mirror": "recoverability|no progress: waiting for (the alarms to end|small/)",
+    "leader-forgets-the-mirror": "no progress: waiting for the alarm mirror_failing",
     "one-node-moves-the-cluster": "store",
     "unreadable-part-is-an-outage": "no progress: waiting for the (alarms to end|repairs)",
     "full-store-frees-nothing": r"no progress: waiting for \S+ to free space",
@@ -32,6 +33,8 @@ def test_an_episode_loses_nothing(episode: str) -> None:
     result = simulate("--program", "--stores", "--seed", str(seed))
 
     assert result.returncode == 0, result.stdout + result.stderr
+    assert "checked read" in result.stdout
+    assert "checked write" in result.stdout
     assert f"1 {episode.replace('_', ' ')}" in result.stdout
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.backup.recovery import History, Target
 from raftkv.backup.store import BackupStore
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
@@ -39,6 +39,9 @@ class Promise:
     index: int
     pinned: str = ""  # the snapshot's id
 
+    def broken(self, problem: object) -> Violation:
+        return Violation("recoverability", f"{self.place.url} offered entry {self.index}: {problem}")
+
 
 class Recoverability:
     """Takes the place of `values.StoredValues`, which assumes one store that never loses anything."""
@@ -54,7 +57,9 @@ class Recoverability:
         self._states[self._machine.applied_index] = self._machine.state_hash, self._world.scheduler.now
 
     def large_value(self, reference: Reference) -> bytes:
-        return b""
+        if reference.digest not in self._world.uploads:
+            raise Violation("write", f"no client has sent the value of {reference}")
+        return self._world.uploads[reference.digest]
 
     def store_at(self, place: Place) -> BackupStore:
         return BackupStore(with_keys(place.intact, self._world.keys))
@@ -96,34 +101,37 @@ class Recoverability:
         reference = None if stored is None else record.reference(stored)
         return reference is not None and reference.large and reference.object in self.given_up
 
-    def check(self, rng: random.Random) -> None:
-        """Restores every pinned moment, the oldest of the others, and a few more."""
+    def kept_promises(self) -> list[Promise]:
+        """Returns those that have not expired."""
         window_s, now = self._world.window_s, self._world.scheduler.now
-        self.promises = [
+        return [
             each
             for each in self.promises
             if each.pinned or (now - self._states[each.index][1]) * CLOCK_RATE_MAX < window_s
         ]
+
+    def check(self, rng: random.Random) -> None:
+        """Restores every pinned moment, the oldest of the others, and a few more."""
+        self.promises = self.kept_promises()
         moments = sorted((each for each in self.promises if not each.pinned), key=lambda each: each.index)
         sample = rng.sample(moments, min(len(moments), RESTORES_MAX - 1))
         for promise in (*(each for each in self.promises if each.pinned), *moments[:1], *sample):
-            if problem := self._restore(promise):
-                raise Violation(
-                    "recoverability", f"{promise.place.url} offered entry {promise.index}: {problem}"
-                )
+            try:
+                self.read_values(self.state_of(promise), promise.place)
+            except ValueLost as error:
+                raise promise.broken(error) from None
             self._world.counts["restored moment"] += 1
 
-    def _restore(self, promise: Promise) -> str:
-        """Returns what is wrong with the restored state, or ""."""
+    def state_of(self, promise: Promise) -> Machine:
+        """Restores the state, without its values. Raises Violation."""
         target = Target(snapshot=promise.pinned) if promise.pinned else Target(to_index=promise.index)
         try:
             machine = History(self.store_at(promise.place), self._world.cluster).state(target).machine
-            if machine.state_hash != self._states[promise.index][0]:
-                return "the restored state differs"
-            self.read_values(machine, promise.place)
         except RaftkvError as error:
-            return str(error)
-        return ""
+            raise promise.broken(error) from None
+        if machine.state_hash != self._states[promise.index][0]:
+            raise promise.broken("the restored state differs")
+        return machine
 
     def read_values(self, machine: Machine, place: Place) -> None:
         """Raises ValueLost."""

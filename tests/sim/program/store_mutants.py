@@ -60,6 +60,12 @@ MUTANTS: tuple[Mutant, ...] = (
         episode="lose_the_store_while_the_mirror_is_down",
     ),
     Mutant(
+        "leader-forgets-the-mirror",
+        "a node without --mirror takes no notice of the other members' mirror",
+        (Edit(store.ValueStore, "missing_mirrors", "self.stores.mirror is not None", "True"),),
+        episode="forget_the_mirror",
+    ),
+    Mutant(
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
         (Edit(move.Move, "_is_agreed", "2 * sum(in_favour) > len(in_favour)", "True"),),

@@ -1,4 +1,4 @@
-"""The operator of `store_world.py`, who follows the manual and the alarms, and a client who keeps writing.
+"""The operator of `store_world.py`, who follows the manual and the alarms.
 
 Each episode is a method. After it, all alarms must end, every value must be readable through the API and be
 in both stores, and the moments that the stores have offered must be restorable.
@@ -9,35 +9,38 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import io
 import json
 import re
 import shutil
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import redirect_stderr, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from click.testing import CliRunner
-
+from cluster.backups.comparison import Plan
+from cluster.commands import past
 from cluster.commands.backup import backup
+from raftkv.client import ClientError
 from raftkv.errors import ValueLost
 from raftkv.kv import record
-from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.history import Violation
-from tests.model.protocol import Attempt
-from tests.model.workload import Role
 from tests.sim.program.places import Place
 from tests.sim.program.recoverability import Promise
-from tests.sim.program.values import VALUE_BYTES_MAX
+from tests.sim.program.store_clients import KEYS, LARGE_KEYS, SMALL_KEYS, Since, User, value_of
 
 if TYPE_CHECKING:
-    from tests.sim.program.store_world import Flags, StoreNode, StoreWorld
+    from tests.sim.program.store_world import Flags, StoreNode
 
 # episode -> relative weight
 EPISODES = {
     "move": 4,
     "move_and_forget_a_node": 2,
+    "move_and_come_back": 1,
+    "lose_a_store_during_a_move": 2,
+    "forget_the_mirror": 1,
     "lose_the_store": 4,
     "lose_the_mirror": 1,
     "lose_the_store_while_the_mirror_is_down": 2,
@@ -45,60 +48,21 @@ EPISODES = {
     "fill_the_store": 1,
     "fill_the_mirror": 1,
     "old_disks": 1.5,
-    "rekey": 0.5,
+    "rekey": 1,
+    "revert": 2,
+    "recover": 2,
     "values_off_and_on": 1,
 }
-SMALL_KEYS = [f"small/{number}" for number in range(12)]
-LARGE_KEYS = [f"large/{number}" for number in range(4)]
 PATIENCE_S = 40.0
-_COMMAND = re.compile(r"raftkv backup ((?:create|create-store|accept-loss) --from \S+ --\S+ [0-9a-f]{32})")
+_COMMAND = re.compile(r"raftkv backup ((?:create-store|accept-loss) --from \S+ --\S+ [0-9a-f]{32})")
 
 
-def value_of(key: str, number: int) -> bytes:
-    """Each value names its key, so a reader can tell whether it got the right bytes, and all of them."""
-    size = VALUE_BYTES_MAX + 100 + number % 20_000 if key in LARGE_KEYS else 250 + number % 100
-    return (f"{key} {number};".encode() * size)[:size]
-
-
-class _User(Role):
-    cluster: StoreWorld
-
-    async def send(self, method: str, path: str, body: bytes = b"", node: StoreNode | None = None) -> Any:
-        """Returns None without a response."""
-        url = self.rng.choice(self.cluster.endpoints) if node is None else node.member.client_url
-        headers = {"Content-Type": "application/json"} if body.startswith(b"{") else {}
-        timeout_s = 2.0 if path.startswith("/v1/kv/") else 0.0
-        with suppress(NotSent, NoResponse):
-            return await self.rest.http(Attempt(url, timeout_s, 4.0), method, path, headers, body)
-        return None
-
-    async def write(self, key: str, node: StoreNode | None = None) -> bool:
-        response = await self.send("PUT", f"/v1/kv/{key}", value_of(key, next(self.workload.numbers)), node)
-        return response is not None and response.status in (200, 201)
-
-    async def read(self, key: str) -> bool:
-        """Returns whether the key was read, or does not exist."""
-        response = await self.send("GET", f"/v1/kv/{key}")
-        if response is not None and response.status == 200:
-            named = re.match(rb"%b (\d+);" % key.encode(), response.body)
-            if named is None or response.body != value_of(key, int(named[1])):
-                raise Violation("wrong value", f"{key} is {response.body[:40]!r}")
-        return response is not None and response.status in (200, 404)
-
-
-class Customer(_User):
-    async def work(self) -> None:
-        while True:
-            await self.pause(0.15)
-            is_large = self.rng.random() < 0.35 and not self.cluster.pauses_uploads
-            key = self.rng.choice(LARGE_KEYS if is_large else SMALL_KEYS)
-            await (self.write(key) if self.rng.random() < 0.75 else self.read(key))
-
-
-class StoreOperator(_User):
+class StoreOperator(User):
     async def work(self) -> None:
         world = self.cluster
         await self.settle()
+        for key in KEYS:
+            await self.write(key)
         async with asyncio.TaskGroup() as tasks:
             noting = tasks.create_task(self._note_offers())
             for episode in world.story.episodes:
@@ -150,29 +114,29 @@ class StoreOperator(_User):
 
     def command(self, line: str) -> str:
         """Runs `raftkv backup`, and returns its output. A command that fails prints why."""
-        keys = " ".join(key.hex() for key in self.cluster.flags.keys or ())
-        result = CliRunner().invoke(
-            backup, line.split(), env={"RAFTKV_BACKUP_KEY": keys or None}, catch_exceptions=False
-        )
-        self.cluster.log("raftkv backup", line, result.exit_code, result.output)
-        return result.output
+        return self.cluster.command(backup, line).output
+
+    async def _follow_advice(self) -> dict[str, str]:
+        """Runs the commands that the alarms show, and returns the alarms."""
+        alarms = await self.alarms()
+        for line in dict.fromkeys(_COMMAND.findall(" ".join(alarms.values()))):
+            self.command(line)
+        return alarms
 
     async def settle(self) -> None:
         """Follows the alarms' advice until none is left, and checks that every value is in both stores."""
         world, machine = self.cluster, self.cluster.committed_log.machine
 
         async def is_quiet() -> bool:
-            alarms = await self.alarms()
-            for line in dict.fromkeys(_COMMAND.findall(" ".join(alarms.values()))):
-                self.command(line)
+            alarms = await self._follow_advice()
             for key in LARGE_KEYS:
                 if world.oracle.is_given_up(machine.lookup(key.encode())):
-                    await self.send("DELETE", f"/v1/kv/{key}")
+                    await self.delete(key)
                     return False
             return not alarms and machine.objects.mode == "on" and world.leader is not None
 
         await self.until(is_quiet, "the alarms to end")
-        for key in (*SMALL_KEYS, *LARGE_KEYS):
+        for key in KEYS:
             await self.until(lambda key=key: self.read(key), f"{key} to be readable")
         live = [stored.number for stored in machine.objects.scan() if stored.live]
         for place in (world.flags.store, world.flags.mirror):
@@ -199,13 +163,13 @@ class StoreOperator(_User):
         world.allowed_stores.add(flags.store.url)
         for node in self.rng.sample(list(world.nodes.values()), len(world.nodes)):
             if node is not but and node.flags != flags:
-                await self.until(lambda node=node: node.formed, f"{node.name} to run")
-                node.flags, before = flags, node.process
-                world.scheduler.after(0, None, node.stop)
-                await self.until(
-                    lambda node=node, before=before: node.process is not before and node.knows_leader,
-                    "a restart",
-                )
+                await self._restart_node(node, flags)
+
+    async def _restart_node(self, node: StoreNode, flags: Flags) -> None:
+        await self.until(lambda: node.formed, f"{node.name} to run")
+        node.flags, before = flags, node.process
+        self.cluster.scheduler.after(0, None, node.stop)
+        await self.until(lambda: node.process is not before and node.knows_leader, "a restart")
 
     async def _pin_or_unpin(self) -> None:
         world = self.cluster
@@ -213,14 +177,17 @@ class StoreOperator(_User):
         if self.rng.random() < 0.6:
             for upload in world.oracle.store_at(place).catalogue(world.cluster).intact[-1:]:
                 self.command(
-                    f"pin {upload.snapshot} --reason {len(world.oracle.promises)} --from {place.url}"
+                    f"pin {upload.snapshot} --reason {len(world.oracle.promises)} --from {place.url} "
+                    f"--cluster {world.cluster}"
                 )
                 world.oracle.promises.append(Promise(place, upload.index, upload.snapshot))
         elif pinned := next((each.pinned for each in world.oracle.promises if each.pinned), ""):
             world.oracle.promises = [each for each in world.oracle.promises if each.pinned != pinned]
-            self.command(f"unpin {pinned} --from {place.url}")
+            self.command(f"unpin {pinned} --from {place.url} --cluster {world.cluster}")
 
-    async def _switch(self, store: Place, mirror: Place, *, but: StoreNode | None = None) -> None:
+    async def _switch(
+        self, store: Place, mirror: Place, *, but: StoreNode | None = None, keeps_old: bool = False
+    ) -> None:
         """The documented move. The old store is deleted as soon as `backup status` allows it."""
         world, before = self.cluster, self.cluster.flags
         flags = replace(before, store=store, mirror=mirror)
@@ -233,9 +200,10 @@ class StoreOperator(_User):
             for line in _COMMAND.findall(mismatch):
                 self.command(line)
             finished = f"The move from {before.store.url} is finished"
-            return world.committed.store.url == store.url and finished in self.command(
-                f"status --from {store.url}"
-            )
+            if world.committed.store.url != store.url:
+                return False
+            _, _, status = self.command(f"status --from {store.url}").partition(f"cluster {world.cluster}")
+            return finished in status.partition("\ncluster ")[0]
 
         await self.until(is_finished, "the move")
         try:
@@ -247,7 +215,7 @@ class StoreOperator(_User):
         for place in (before.store, before.mirror):
             if place not in (store, mirror):
                 world.oracle.place_is_gone(place)
-                if but is None or self.rng.random() < 0.5:
+                if not keeps_old and (but is None or self.rng.random() < 0.5):
                     place.destroy()
 
     async def move(self, *, but: StoreNode | None = None) -> None:
@@ -256,18 +224,66 @@ class StoreOperator(_User):
         store, mirror = self.rng.choice(ways)
         await self._switch(store or world.new_place(), mirror or world.new_place(), but=but)
 
+    async def move_and_come_back(self) -> None:
+        world, flags = self.cluster, self.cluster.flags
+        await self._switch(world.new_place(), flags.mirror, keeps_old=True)
+        await self.settle()
+        await self.pause(2.0)
+        await self._switch(flags.store, flags.mirror)
+
+    async def lose_a_store_during_a_move(self) -> None:
+        """The old or the new store is destroyed before, during or just after the switch."""
+        world, before = self.cluster, self.cluster.flags
+        flags = replace(before, store=world.new_place())
+
+        async def lose() -> None:
+            await self.until(lambda: flags.store.exists, "the move to begin")
+            await self.pause(self.rng.choice((0.03, 0.5)))
+            lost = self.rng.choice((before.store, flags.store))
+            world.oracle.store_is_lost(lost, flags.mirror)
+            lost.destroy()
+
+        async def has_moved() -> bool:
+            await self._follow_advice()
+            return world.committed.store.url == flags.store.url
+
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(lose())
+            await self.restart(flags)
+        await self.until(has_moved, "the move")
+        world.flags, world.allowed_stores = flags, {flags.store.url}
+        world.oracle.place_is_gone(before.store)
+
+    async def _make_leader(self, node: StoreNode) -> None:
+        """An unfit node may be refused, or hand over again."""
+        for _ in range(10):
+            await self.send("POST", "/v1/cluster/leader", b'{"to": "%b"}' % node.name.encode())
+            if self.cluster.leader is node:
+                return
+            await asyncio.sleep(0.2)
+
+    async def forget_the_mirror(self) -> None:
+        """One node is restarted without `--mirror`, and leads. Then the store is lost."""
+        world = self.cluster
+        if len(world.nodes) == 1:
+            return
+        node = self.rng.choice(list(world.nodes.values()))
+        await self._restart_node(node, replace(world.flags, mirror=None))
+        await self.alarm("mirror_failing")
+        await self._make_leader(node)
+        for key in SMALL_KEYS:
+            await self.write(key)
+        world.oracle.store_is_lost(world.flags.store, world.flags.mirror)
+        world.flags.store.destroy()
+        await self.restart(world.flags)
+
     async def move_and_forget_a_node(self) -> None:
         world = self.cluster
         if len(world.nodes) == 1:
             return
         stale = self.rng.choice(list(world.nodes.values()))
         await self.move(but=stale)
-
-        async def leads() -> bool:
-            await self.send("POST", "/v1/cluster/leader", b'{"to": "%b"}' % stale.name.encode())
-            return world.leader is stale
-
-        await self.until(leads, f"{stale.name} to lead")
+        await self._make_leader(stale)
         await self.pause(2.0)
         await self.until(lambda: self.write(LARGE_KEYS[0], stale), f"an upload at {stale.name}")
         await self.alarm("store_mismatch")
@@ -300,7 +316,7 @@ class StoreOperator(_User):
         for name in flags.mirror.intact.names("values."):
             if name in flags.store.intact.objects and self.rng.random() < 0.5:
                 self.rng.choice((flags.store, flags.mirror)).unreadable.add(name)
-        for key in (*SMALL_KEYS, *LARGE_KEYS):
+        for key in KEYS:
             await self.read(key)
         await self.until(lambda: not self._unreadable_in_use(), "the repairs")
 
@@ -360,7 +376,7 @@ class StoreOperator(_User):
 
         async def is_in_mode(mode: str) -> bool:
             for key in LARGE_KEYS if mode == "off" else ():
-                await self.send("DELETE", f"/v1/kv/{key}")
+                await self.delete(key)
             if objects.mode not in (mode, "draining"):
                 await self.send("PUT", "/v1/cluster/values", json.dumps({"in_store": mode == "on"}).encode())
             return objects.mode == mode
@@ -370,6 +386,63 @@ class StoreOperator(_User):
         world.pauses_uploads = False
         await self.pause(1.0)
         await self.until(lambda: is_in_mode("on"), "the mode")
+
+    async def revert(self) -> None:
+        """Returns all keys to a moment that one of the stores offers."""
+        await self.until(self._revert, "a revert")
+
+    async def _revert(self) -> bool:
+        """`raftkv backup revert` starts an event loop of its own, so this runs its two steps instead."""
+        world, since = self.cluster, self.now()
+        if not (promises := world.oracle.kept_promises()):
+            return False
+        promise = self.rng.choice(promises)
+        machine, connect = world.oracle.state_of(promise), partial(world.client, timeout_s=2.0)
+        try:
+            with redirect_stderr(io.StringIO()):
+                plan, _ = await past._compare(connect, past.Keys(b"", None, ()), machine, Plan())
+                outcome = past._Revert(plan)
+                await past._write(connect, machine, world.oracle.objects_at(promise.place), outcome)
+        except ClientError:
+            return False
+        except ValueLost as error:
+            if promise in world.oracle.kept_promises() and error.number not in world.oracle.given_up:
+                raise Violation("recoverability", f"a revert to entry {promise.index}: {error}") from None
+            return bool(world.oracle.given_up)
+        then = Since(since.log, sum(each.number <= machine.revision for each in since.log))
+        differing = [key for key in KEYS if then.values(key)[0] not in since.values(key)]
+        if len(differing) > outcome.left_alone:
+            raise Violation("revert", f"{differing} were not reverted to entry {promise.index}")
+        world.counts["reverted key"] += outcome.written
+        return True
+
+    async def recover(self) -> None:
+        """All disks but one are lost. `raftkv cluster recover` makes a cluster of it, and others join."""
+        world, index = self.cluster, self.cluster.invariants.last_committed
+        survivor, *others = self.rng.sample(list(world.nodes.values()), len(world.nodes))
+        await self.until(
+            lambda: survivor.formed and survivor.core.last_applied >= index, "a disk to catch up"
+        )
+        await self.pause(0.2)
+        world.scheduler.after(0, None, world.recover, survivor)
+        await asyncio.sleep(0.1)
+        for node in others:
+
+            async def is_added(node: StoreNode = node) -> bool:
+                with suppress(ClientError):
+                    async with world.client(timeout_s=2.0) as client:
+                        await client.add_member(
+                            node.name,
+                            peer=node.member.peer,
+                            client_url=node.member.client_url,
+                            auto_promote=True,
+                        )
+                return node.name in world.committed.names
+
+            await self.until(is_added, f"{node.name} to be added")
+            node.is_held = False
+            world.start_later(node, 0.0)
+            await self.until(lambda node=node: node.name in world.committed.voters, f"{node.name} to vote")
 
     async def old_disks(self) -> None:
         """All nodes start from copies of their disks. They must not change anything in either store."""

@@ -2,8 +2,8 @@
 
     scripts/simulate.py --program --stores --seeds 100
 
-These runs are long, because a move restarts every node, and backups have to expire. So they have one simple
-client instead of the model's, and `recoverability.py` judges them instead of the model's checker. The
+These runs are long, because a move restarts every node, and backups have to expire. So they have the simple
+clients of `store_clients.py` instead of the model's, and `recoverability.py` judges the stores. The
 invariants of Raft are checked as in every run.
 """
 
@@ -11,26 +11,37 @@ from __future__ import annotations
 
 import contextlib
 import random
+import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import click
+from click import testing
+
 from cluster.backups import restore as restoring
+from cluster.commands.recover import recover
 from raftkv.backup import stored_log
 from raftkv.backup.bucket import Bucket
 from raftkv.config.load import Config
+from raftkv.encryption import NOT_ENCRYPTED
+from raftkv.journal.disk import OsDisk
+from raftkv.journal.wal import read_all
+from raftkv.node.salvage import read_salvaged
 from raftkv.server import wiring
 from raftkv.values import maintenance, mirroring
 from raftkv.values.mover import Marks
 from tests.model.history import Violation
 from tests.sim.faults import Fault
+from tests.sim.invariants import Entry, Invariants
 from tests.sim.program.node import Node
 from tests.sim.program.places import Place, with_keys
 from tests.sim.program.recoverability import Recoverability
 from tests.sim.program.shape import Shape
-from tests.sim.program.store_operator import EPISODES, Customer, StoreOperator
+from tests.sim.program.store_clients import Customer
+from tests.sim.program.store_operator import EPISODES, StoreOperator
 from tests.sim.program.values import ValueShape
 from tests.sim.program.world import World, run_program
 from tests.sim.world import Result
@@ -66,7 +77,7 @@ class Story:
 @dataclass(frozen=True, slots=True)
 class Flags:
     store: Place
-    mirror: Place
+    mirror: Place | None
     keys: tuple[bytes, ...]
 
 
@@ -77,7 +88,7 @@ class StoreNode(Node):
         return replace(
             super()._config(),
             snapshots=self.flags.store.url,
-            mirror=self.flags.mirror.url,
+            mirror=None if self.flags.mirror is None else self.flags.mirror.url,
             backup_keys=self.flags.keys,
             backup_window=self._world.window_s,
             scrub_interval=4.0,
@@ -120,6 +131,7 @@ class StoreWorld(World):
         self.allowed_stores = {self.flags.store.url}
         self.is_rolled_back = False
         self.pauses_uploads = False
+        self.checked_operations = 0
         self.oracle = self.committed_log.values = Recoverability(self, self.committed_log.machine)
         for name, node in self.nodes.items():
             self.nodes[name] = StoreNode(self, node.host, joining=False)
@@ -128,6 +140,18 @@ class StoreWorld(World):
     @property
     def cluster(self) -> str:
         return self.committed.cluster
+
+    @property
+    def operations(self) -> int:
+        return self.checked_operations
+
+    def command(self, command: click.Command, line: str) -> testing.Result:
+        """Runs a command of `raftkv` with the operator's backup keys."""
+        environment = {"RAFTKV_BACKUP_KEY": " ".join(key.hex() for key in self.flags.keys) or None}
+        result = testing.CliRunner().invoke(command, line.split(), env=environment, catch_exceptions=False)
+        self.log("raftkv", command.name, line.replace(str(self.directory), ""), result.exit_code)
+        self.log(result.output.replace(str(self.directory), ""))
+        return result
 
     def new_place(self) -> Place:
         url = f"memory://store-{len(self.places) + 1}"
@@ -164,6 +188,45 @@ class StoreWorld(World):
         while (at := at + rng.expovariate(1 / self.story.fault_gap_s)) < 12.0 * len(self.story.episodes):
             faults.append(Fault(at, rng.choice(FAULTS), rng.expovariate(1 / 0.5), rng.getrandbits(32)))
         return faults
+
+    def recover(self, survivor: StoreNode) -> None:
+        """Destroys the other disks, and replaces the survivor's by the result of `raftkv cluster recover`."""
+        for node in self.nodes.values():
+            if node is not survivor:
+                node.lose_disk()
+                node.is_held = True
+        survivor.end(power_cut=True)
+        old, new, member = survivor.directory, survivor.directory.with_suffix(".new"), survivor.member
+        with survivor.tool():
+            line = (
+                f"--unsafe --from {old} --data-dir {new} --snapshots {self.flags.store.url} "
+                f"--member {member.name}={member.peer},{member.client_url}"
+            )
+            result = self.command(recover, line)
+            if result.exit_code and self.oracle.given_up:  # The history may still refer to those.
+                result = self.command(recover, f"{line} --skip-lost-values")
+            if result.exit_code:
+                raise Violation("recoverability", f"cluster recover failed: {result.output}")
+            salvaged = read_salvaged(old)
+            entries = read_all(OsDisk(old / "journal"), NOT_ENCRYPTED).entries
+            self.committed = read_salvaged(new).recovered.snapshot.membership
+        shutil.rmtree(old)
+        new.rename(old)
+        self.founders, survivor.joining = (member,), False
+        self._continue_with(salvaged.committed, [each for each in entries if each[1] > salvaged.committed])
+        survivor.start()
+
+    def _continue_with(self, index: int, tail: list[Entry]) -> None:
+        """Starts new oracles. Their log is the committed one up to `index`, and then `tail`."""
+        before, given_up = self.invariants.committed[:index], self.oracle.given_up
+        before += [replace(before[0], term=term, payload=payload, in_term=term) for payload, _, term in tail]
+        self._begin_history()
+        self.oracle = self.committed_log.values = Recoverability(self, self.committed_log.machine)
+        self.oracle.given_up = given_up
+        self.invariants = Invariants(self._apply, voters=self._disks_of_voters(self.committed))
+        for at, entry in enumerate(before, 1):
+            self.invariants.committed.append(entry)
+            self.invariants.fingerprints.append(self.committed_log.apply(at, entry.payload))
 
     def _apply(self, index: int, payload: bytes) -> Any:
         fingerprint = super()._apply(index, payload)

@@ -122,6 +122,11 @@ class World:
         self.history = History(lambda: self.scheduler.now, self.shape.limits.history_changes_max)
         self.committed_log = CommittedLog(self, self.history)
 
+    @property
+    def operations(self) -> int:
+        """How many operations of clients are checked."""
+        return len(self.history.calls)
+
     def rng_of(self, purpose: str) -> random.Random:
         """Returns an independent random stream, so that a new draw for one purpose doesn't affect others."""
         if purpose not in self._streams:
@@ -607,7 +612,7 @@ def _run_program(
         message,
         f"{world.network.digest:x}",
         world.scheduler.events,
-        len(world.history.calls),
+        world.operations,
         world.invariants.last_committed,
         0,
         dict(world.counts),
