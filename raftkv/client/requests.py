@@ -35,6 +35,7 @@ from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step,
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
 ATTEMPT_SECONDS_FIRST: Final = 2.5  # doubles after each silence; a paused node connects but never responds
 ATTEMPT_SECONDS_MAX: Final = 20.0
+SUSPECT_SECONDS: Final = 0.05  # a node that has not responded by a later cancellation may be paused
 ANSWER_SECONDS: Final = 1.0  # for the response to a request that waits on the node until the caller's timeout
 
 Query = Mapping[str, str | int]
@@ -192,12 +193,21 @@ class Requests:
             # A paused node must not use up a short timeout, or the others would never be asked.
             attempt_timeout_s = min(attempt_timeout_s, (deadline - loop.time()) / 2)
         origin = only or self.nodes.choose(to_leader=to_leader)
+        last_attempt_s = min(ANSWER_SECONDS, (deadline - loop.time()) / 4)
         while True:
             remaining_s = deadline - loop.time()
             if remaining_s <= 0:
                 raise attempts.out_of_time()
             timeout_s = min(remaining_s, attempt_timeout_s)
-            response, step = await self._attempt(attempts, request, origin, timeout_s)
+            try:
+                response, step = await self._attempt(attempts, request, origin, timeout_s)
+            except asyncio.CancelledError:
+                # Otherwise a caller whose own timeout is shorter than an attempt would never leave this node.
+                if remaining_s - (deadline - loop.time()) >= SUSPECT_SECONDS:
+                    self.nodes.skip_node(origin)
+                    if is_prompt:
+                        self.nodes.note_silence(origin, loop.time())
+                raise
             match step:
                 case Accept():
                     assert response is not None
@@ -210,6 +220,8 @@ class Requests:
                     self.nodes.skip_node(origin)
                     origin = only or self.nodes.current
                     await asyncio.sleep(min(delay_s, max(0.0, deadline - loop.time())))
+                    if not attempts.repeatable and deadline - loop.time() < last_attempt_s:
+                        raise attempts.out_of_time()  # One that is cut off would leave the outcome unknown.
 
     async def _attempt(
         self, attempts: Attempts, request: Request, origin: str, timeout_s: float

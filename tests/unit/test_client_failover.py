@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from raftkv.client import Client, requests
+from raftkv.client import Client, Unavailable, requests
 from raftkv.client.nodes import AVOIDED_S, Nodes
-from tests.unit.fake_node import Drop, FakeNode, Reply, Silence, written
+from tests.unit.fake_node import Drop, FakeNode, Reply, Silence, problem, written
 
 
 @pytest.mark.parametrize("writes", [True, False], ids=["write", "read"])
@@ -38,3 +40,33 @@ def test_such_a_leader_is_tried_again_later() -> None:
     nodes.note_silence("http://n2", 100.0)
     nodes.note_leader("http://n2", 100.0 + AVOIDED_S)
     assert nodes.choose(to_leader=True) == "http://n2"
+
+
+async def test_no_attempt_that_could_end_unknown_begins_just_before_the_deadline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The node asks for a pause that ends a second before the deadline, and would then not respond."""
+    monkeypatch.setattr(requests, "ANSWER_SECONDS", 60.0)
+    async with (
+        FakeNode(problem(429, "not_caught_up", retryable=True, Retry_After=4), Silence()) as node,
+        Client([node.url]) as client,
+    ):
+        with pytest.raises(Unavailable, match="not_caught_up"):
+            await client.promote_member("n4", timeout_s=5)
+        assert len(node.requests) == 1
+
+
+async def test_a_caller_that_times_out_by_itself_gets_past_a_paused_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 60.0)
+    async with (
+        FakeNode(Silence()) as paused,
+        FakeNode(Reply(200, b'{"revision": 7}')) as other,
+        Client([paused.url, other.url], timeout_s=60) as client,
+    ):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.revision(), 0.5)
+        before = len(paused.requests)
+        assert await client.revision() == 7
+        assert len(paused.requests) == before
