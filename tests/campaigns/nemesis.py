@@ -22,7 +22,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 from typing import Literal, TypeVar, assert_never
@@ -38,7 +38,7 @@ from tests.model.checker import check
 from tests.model.history import Violation
 
 Kind = Literal[
-    "kill", "pause", "stop", "kill_all", "expire", "isolate", "deaf", "mute", "split", "link", "lossy"
+    "kill", "pause", "stop", "kill_all", "expire", "tls", "isolate", "deaf", "mute", "split", "link", "lossy"
 ]
 Target = Literal["leader", "follower", "any"]
 
@@ -65,6 +65,7 @@ RESUME_SECONDS_MAX = 15.0  # for writes to resume after the last fault; an elect
 STOP_SECONDS_MAX = 10.0  # the documented limit for a graceful shutdown
 READY_SECONDS_MAX = 60.0
 EXPIRY_SECONDS = 4.0  # the life of a certificate that is meant to expire; a node loads it within 2 s
+SWITCH_SECONDS = 20.0  # for the earlier faults to end, and for turning on TLS
 VIOLATIONS_MAX = 20  # After this many, nodes stay down, so that a crash loop can't flood the report.
 
 
@@ -94,6 +95,17 @@ def schedule(seed: int, duration_s: float, kinds: Collection[Kind] = tuple(WEIGH
         faults.append(Fault(kind, at_s, roll.uniform(*LASTING_SECONDS), target, roll.random()))
         at_s += roll.uniform(*BETWEEN_SECONDS)
     return faults
+
+
+def turning_on_tls(seed: int, duration_s: float, kinds: Collection[Kind]) -> list[Fault]:
+    """Like `schedule`, but turns on TLS after a third of the time. From then on, certificates expire too."""
+    plain_s = duration_s / 3
+    later = schedule(seed + 1, duration_s - plain_s, (*kinds, *TLS_FAULTS))
+    return [
+        *schedule(seed, plain_s, kinds),
+        Fault("tls", plain_s, 0.0, "any", 0.0),
+        *(replace(fault, at_s=plain_s + SWITCH_SECONDS + fault.at_s) for fault in later),
+    ]
 
 
 def victim(fault: Fault, names: Sequence[str], leader: str | None) -> str:
@@ -223,8 +235,13 @@ class Campaign:
         await asyncio.to_thread(self._cluster.wait_ready, None, READY_SECONDS_MAX)
         async with self._under_load():
             async with asyncio.TaskGroup() as group:
+                injected: list[asyncio.Task[None]] = []
                 for fault in faults:
-                    group.create_task(self._inject(fault))
+                    if fault.kind == "tls":  # An operator would not begin in the middle of other faults.
+                        await asyncio.gather(*injected)
+                        await self._inject(fault)
+                    else:
+                        injected.append(group.create_task(self._inject(fault)))
             await self._heal_all()
             await asyncio.sleep(CALM_SECONDS)
         return await self._verdict()
@@ -261,6 +278,8 @@ class Campaign:
                 await self._kill_all_and_restart(fault)
             case "expire":
                 await self._expire_and_renew(hit, fault)
+            case "tls":
+                await self._turn_on_tls(fault)
             case "isolate" | "deaf" | "mute" | "split" | "link" | "lossy":
                 await self._cut_and_heal(hit, fault)
             case _:
@@ -318,6 +337,31 @@ class Campaign:
             await asyncio.sleep(0.2)
         self._set(name, "running")
         self._log(f"renew {name}")
+
+    async def _turn_on_tls(self, fault: Fault) -> None:
+        """Follows docs/security.md: stops all nodes, and starts them with certificates and https:// URLs."""
+        cluster = self._cluster
+        await self._ready()
+        self._count(fault.kind, *self._members)
+        for name in self._members:
+            self._set(name, "down")
+        await asyncio.to_thread(cluster.stop_all)
+        cluster.tls = True
+        assert cluster.client_tls is not None  # That has created the certificates.
+        self._traffic.trust(cluster.tls_dir / "ca.pem")
+        for name in self._members:
+            self._start(name)
+        await self._ready()
+        deadline = time.monotonic() + READY_SECONDS_MAX
+        while (urls := await asyncio.to_thread(self._recorded_urls)) != cluster.api_urls():
+            if time.monotonic() > deadline:
+                self._violate("tls", f"the members' client URLs are {urls} after TLS was turned on")
+                break
+            await asyncio.sleep(0.2)
+
+    def _recorded_urls(self) -> list[str]:
+        status = self._cluster.status(self._members[0])
+        return [] if status is None else [peer["client_url"] for peer in status["peers"]]
 
     async def _kill_all_and_restart(self, fault: Fault) -> None:
         names = [name for name, state in self._state.items() if state in ("running", "paused")]
@@ -558,6 +602,7 @@ def run(
     minutes: float,
     elections: int = 0,
     secure: bool = False,
+    turn_on_tls: bool = False,
     echo: Callable[[str], None] = print,
 ) -> Report:
     """Runs a campaign: only `elections` leader kills if given, otherwise the seed's faults."""
@@ -566,7 +611,8 @@ def run(
             return asyncio.run(running.elections(elections))
         partitions = running.report.partitions == "yes"
         kinds = PROCESS_FAULTS + (NETWORK_FAULTS if partitions else ()) + (TLS_FAULTS if secure else ())
-        return asyncio.run(running.run_faults(schedule(seed, 60 * minutes, kinds)))
+        plan = turning_on_tls if turn_on_tls else schedule
+        return asyncio.run(running.run_faults(plan(seed, 60 * minutes, kinds)))
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -577,6 +623,7 @@ def run(
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. It is kept if given.")
 @click.option("--membership", is_flag=True, help="Run membership changes instead of faults.")
 @click.option("--secure", is_flag=True, help="Enable TLS and tokens, and let certificates expire.")
+@click.option("--turn-on-tls", is_flag=True, help="Turn on TLS under load, and then let certificates expire.")
 def main(
     minutes: float,
     seed: int | None,
@@ -585,6 +632,7 @@ def main(
     data_dir: Path | None,
     membership: bool,
     secure: bool,
+    turn_on_tls: bool,
 ) -> None:
     """Injects faults into a real cluster under load and checks the history. Exits 1 on a violation."""
     seed = random.SystemRandom().randrange(2**32) if seed is None else seed
@@ -605,6 +653,7 @@ def main(
             minutes=minutes,
             elections=elections,
             secure=secure,
+            turn_on_tls=turn_on_tls,
             echo=click.echo,
         )
     for line in report.lines():

@@ -103,8 +103,8 @@ def load(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
 
 
 def nemesis(rng: random.Random, number: int, minutes_left: float) -> list[str]:
-    """Cycles through three nodes with TLS and tokens; three plain nodes; membership changes; five nodes."""
-    kind = (["--secure"], ["--nodes", "3"], ["--membership"], ["--nodes", "5"])[number % 4]
+    """Cycles through three nodes with TLS and tokens; three that turn on TLS; membership changes; five."""
+    kind = (["--secure"], ["--turn-on-tls"], ["--membership"], ["--nodes", "5"])[number % 4]
     return [
         *(sys.executable, "scripts/nemesis.py"),
         *("--minutes", f"{max(0.5, min(NEMESIS_MINUTES_MAX, minutes_left)):.1f}"),

@@ -47,6 +47,10 @@ class RealCluster:
     def endpoints(self) -> Sequence[str]:
         return self._urls()
 
+    def trust(self, ca: Path) -> None:
+        """Makes new connections use TLS."""
+        self._ca = ca
+
     def tls(self, alpn: str) -> ssl.SSLContext | None:
         if self._ca is not None and alpn not in self._contexts:
             self._contexts[alpn] = client_context(self._ca)

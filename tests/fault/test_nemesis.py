@@ -29,6 +29,14 @@ def test_guarantees_hold_under_overlapping_faults(tmp_path: Path, secure: bool) 
     assert report.operations >= OPERATIONS_MIN
 
 
+@pytest.mark.soak
+def test_guarantees_hold_when_tls_is_turned_on(tmp_path: Path) -> None:
+    report = nemesis.run(tmp_path, nodes=3, seed=SEED, minutes=MINUTES, turn_on_tls=True)
+    print("\n".join(report.lines()))
+    assert report.violations == []
+    assert report.faults["tls"] == 1
+
+
 def test_writes_resume_soon_after_each_kill_of_the_leader(tmp_path: Path) -> None:
     report = nemesis.run(tmp_path, nodes=3, seed=3, minutes=0, elections=3)
     print("\n".join(report.lines()))
