@@ -47,13 +47,21 @@ class DiskSpace:
         engine.handle(lambda: self._save(room, room_bytes_min + SAVING_BYTES, replaceable))
         return room
 
-    def on_low_room_of_others(self, callback: Callable[[], None]) -> None:
-        self._engine.fitness.on_low_room = callback
+    def on_room_of_others(self, callback: Callable[[], None]) -> None:
+        self._engine.fitness.on_room = callback
+
+    @property
+    def least_room_of_others(self) -> int | None:
+        return self._engine.fitness.least_room_bytes()
 
     @property
     def followers_room_bytes(self) -> int | None:
         """See `FitnessMonitor.followers_room_bytes`."""
         return self._engine.fitness.followers_room_bytes()
+
+    def expected_room_of_followers(self, copies: int) -> int | None:
+        """See `FitnessMonitor.expected_room_bytes`."""
+        return self._engine.fitness.expected_room_bytes(copies)
 
     @property
     def low_rooms_of_others(self) -> Collection[int]:
@@ -83,5 +91,8 @@ class DiskSpace:
             left = min(left, room.inodes * file_bytes)
         if left - replaceable_bytes < comfortable_bytes:
             compaction.keep_one_snapshot()
-        gain = max(file_bytes, min(self._engine.machine.image_bytes // GAIN_SHARE_DIVISOR, left // 2))
+        image_bytes = self._engine.machine.image_bytes
+        # On a tiny volume, even less than a file decides whether writes are accepted again.
+        least = min(file_bytes, max(image_bytes, file_bytes // GAIN_SHARE_DIVISOR))
+        gain = max(least, min(image_bytes // GAIN_SHARE_DIVISOR, left // 2))
         compaction.save_space(left if left < comfortable_bytes else None, gain_bytes_min=gain)

@@ -28,7 +28,7 @@ from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Tunnel
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
-from raftkv.raft.messages import Forward, Marks, Message
+from raftkv.raft.messages import Forward, Marks, Message, Removed
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
@@ -36,14 +36,13 @@ log = logging.getLogger("raftkv.node")
 EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
 LEVEL_WITHOUT_LEGACY_SECRET = 5  # at this level, no member reads the secret file the old way
-LEAVING_S = 5.0
-LEAVING_POLL_S = 0.05
 DUPLICATE_TIMEOUTS = 3  # A connection to a dead process may look alive for up to two peer timeouts.
 
 
 class Links:
     """`engine` returns None until the node is part of a cluster, when `on_formed` starts the engine.
-    `on_members` is called when the membership changes, and `on_fatal` when the node must stop.
+    `on_members` is called when the membership changes, and `on_fatal` when the node must stop. After
+    `on_removed`, it may finish its requests first.
     """
 
     def __init__(
@@ -62,6 +61,7 @@ class Links:
         on_formed: Callable[[Formed], None],
         on_members: Callable[[], None],
         on_fatal: Callable[[Fatal], None],
+        on_removed: Callable[[Fatal], None],
     ) -> None:
         """`members` is the configured membership. A `joining` node waits to be added instead of bootstrapping
         a cluster. `credentials` enable peer TLS.
@@ -78,6 +78,7 @@ class Links:
         self._on_formed = on_formed
         self._on_members = on_members
         self._on_fatal = on_fatal
+        self._on_removed = on_removed
         self._waits_for: tuple[str, ...] = ()
         self._witness: Witness | None = None  # once the engine runs
         self._limits = limits
@@ -187,24 +188,16 @@ class Links:
                 protocol.check_level(engine.membership, self._name)
             except ReleaseTooOld as error:
                 self._on_fatal(error)
+            self.known.keep_departing(engine.core.departing)
             self.known.effective = engine.membership
             if engine.membership.level >= LEVEL_WITHOUT_LEGACY_SECRET:
                 self.transport.drop_legacy_secret()
             self.known.learn(engine.core.committed_membership)
         self._on_members()
-        self._set_members(now_s() + LEAVING_S)
+        self.transport.set_members(self.known.dialed)
         committed = self.known.committed
         if committed is not None:
             self._act(self._forming.membership_committed(committed))
-
-    def _set_members(self, deadline: float) -> None:
-        """A removed member stays connected while it relays a request, which may be the one to remove it."""
-        dialed = self.known.dialed
-        leaving = {peer for peer, _ in self.tunnel.streams} - {member.name for member in dialed}
-        if leaving and now_s() < deadline:
-            asyncio.get_running_loop().call_later(LEAVING_POLL_S, self._set_members, deadline)
-        else:
-            self.transport.set_members(dialed)
 
     # --- transport callbacks -------------------------------------------------------------------------------
 
@@ -217,6 +210,8 @@ class Links:
         if type(message) is Marks:
             assert self._witness is not None
             engine.handle(partial(self._witness.on_marks, message))
+        elif type(message) is Removed:
+            self._on_removed(_excluded(self._name, message.membership, "unknown_name"))
         else:
             engine.receive(peer.name, peer.instance, message)
 
@@ -288,7 +283,8 @@ class Links:
                 self._on_fatal(kind(f"{peer} refuses this node: {refusal.reason}"))
             return
         agreed = self.known.refused_by_majority(self._forming.identity)
-        if agreed is not None:
+        has_leader = self.engine is not None and self.engine.core.leader in self.known.reached
+        if agreed is not None and not has_leader:  # The leader lets a removed member finish its requests.
             code, surviving = agreed
             if code == "other_cluster":
                 self._on_fatal(IdentityRefused(f"a majority refuses this node: {refusal.reason}"))

@@ -86,10 +86,12 @@ class RaftNode:
         *,
         open_store: Callable[[Path], DirectoryStore],
         on_fatal: Callable[[Fatal], None],
+        on_removed: Callable[[Fatal], None] | None = None,
         remote: BackupStore | None = None,
         credentials: Credentials | None = None,
     ) -> None:
-        """`remote` is the cluster's backup store, and `credentials` enable peer TLS."""
+        """`remote` is the cluster's backup store, and `credentials` enable peer TLS. `on_removed` replaces
+        `on_fatal` if the node was removed, but can still finish its requests."""
         self.engine: Engine | None = None  # once the cluster has formed
         self.leadership = Leadership("follower", 0, None, None)
         self.threads_left = False  # set by `stop` if threads are still blocked on the backup store
@@ -103,6 +105,7 @@ class RaftNode:
         limits = settings.compaction  # a restart keeps as much of the log as the backup may still need
         self._log_bytes_kept = limits.log_bytes_max + (0 if remote is None else limits.backlog_bytes_max)
         self._on_fatal = on_fatal
+        self._on_removed = on_removed or on_fatal
         self.supervisor = Supervisor()  # for all background jobs of the node
         self._executors = Executors()
         self._waiting = Waiting()
@@ -126,9 +129,11 @@ class RaftNode:
         self.snapshots = Snapshots(
             self._executors, self.values, running=self._running, cluster=lambda: self._links.cluster
         )
-        self._store_probe = (
-            None if remote is None else StoreProbe(remote, self._executors, self.committed_membership)
-        )
+        self._probes = {
+            role: StoreProbe(store, self._executors, self.committed_membership, f"{role}-probe")
+            for role, store in (("store", remote), ("mirror", settings.maintenance.mirror))
+            if store is not None
+        }
         self.surroundings: Callable[[], Condition] = Condition  # the part that only the server can observe
         self._drills: Drills | None = None
         self._disk: DataDirectory | None = None
@@ -184,6 +189,7 @@ class RaftNode:
             on_formed=self._start_engine,
             on_members=self._note_leadership,
             on_fatal=self._on_fatal,
+            on_removed=self._on_removed,
         )
         await self._exit.enter_async_context(self._links.transport)
         self._links.start()
@@ -226,8 +232,8 @@ class RaftNode:
         if settings.drill is not None:
             self._drills = Drills(settings.drill, engine)
             self.supervisor.repeat("drill", self._drills.step)
-        if self._store_probe is not None:
-            self.supervisor.repeat("probe_store", self._store_probe.step)
+        for role, probe in self._probes.items():
+            self.supervisor.repeat(f"probe_{role}", probe.step)
         engine.fitness.observe = lambda: self._condition(engine)
         engine.draining = self._draining
         engine.on_role = self._note_leadership
@@ -273,11 +279,16 @@ class RaftNode:
             )
 
     def _condition(self, engine: Engine) -> Condition:
-        probe, divergence = self._store_probe, engine.agreement.divergence
+        divergence = engine.agreement.divergence
         condition = replace(
-            self.surroundings(), failing_jobs=sorted(self.supervisor.lasting_failures().items())
+            self.surroundings(),
+            failing_jobs=sorted(self.supervisor.lasting_failures().items()),
+            stores=len(self._probes),
+            agreed_store="" if self._maintenance is None else self._maintenance.other_agreed_store(),
         )
-        if probe is not None:
+        if (probe := self._probes.get("mirror")) is not None:
+            condition = replace(condition, mirror_silent_s=probe.silent_s, mirror_error=probe.error)
+        if (probe := self._probes.get("store")) is not None:
             condition = replace(condition, store_silent_s=probe.silent_s, store_error=probe.error)
         elif engine.machine.objects.count:
             error = "the cluster has values there, but this node was started without --snapshots"

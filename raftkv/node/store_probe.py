@@ -1,4 +1,4 @@
-"""Checks that this node can reach the backup store.
+"""Checks that this node can reach the backup store, or its mirror.
 
 Only the leader writes there, but each follower must know too. Otherwise a leader could not tell its own
 broken route or credentials from an outage of the store, in which a handover would not help.
@@ -24,8 +24,13 @@ class StoreProbe:
     """`error` says why the last probe failed, or is empty. `step` is a job for the supervisor."""
 
     def __init__(
-        self, store: BackupStore, executors: Executors, membership: Callable[[], Membership | None]
+        self,
+        store: BackupStore,
+        executors: Executors,
+        membership: Callable[[], Membership | None],
+        thread: str,
     ) -> None:
+        self._thread = thread
         self.error = ""
         self._store = store
         self._executors = executors
@@ -43,7 +48,7 @@ class StoreProbe:
         membership, url = self._membership(), self._store.url
         is_recorded = membership is not None and membership.store is not None and membership.store.url == url
         try:
-            record = await self._executors.call("store-probe", lambda: self._store.bucket.load(RECORD))
+            record = await self._executors.call(self._thread, lambda: self._store.bucket.load(RECORD))
         except RaftkvError as error:
             self.error = str(error)
             return RETRY_S

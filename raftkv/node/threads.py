@@ -4,7 +4,7 @@ loop as callbacks.
     journal         writes group commits that are large or need a new segment
     snapshot        creates, receives and prunes snapshots
     snapshot-read   serves a snapshot to a follower, and does small chores in the data directory
-    store-probe     checks that the backup store responds
+    store-probe     checks that the backup store responds, and `mirror-probe` its mirror
     values-…        the pools of `values/store.py`
 
 A call to the backup store can block for as long as the store is unreachable. Unlike those of

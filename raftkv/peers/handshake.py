@@ -127,6 +127,7 @@ class AdmissionState:
 
     `membership` is the latest committed one, and overrides the configured `initial_members`. `effective` is
     the latest one in the log, committed or not. `reported` holds newer ones that peers have sent.
+    `departing` has the disks of removed members that are finishing their requests.
     """
 
     identity: Identity
@@ -135,6 +136,7 @@ class AdmissionState:
     effective: Membership | None = None
     joining: bool = False
     reported: tuple[Membership, ...] = ()
+    departing: frozenset[str] = frozenset()
 
     def hello(self, *, target: str, release: str, process: str = "") -> Hello:
         identity = self.identity
@@ -171,6 +173,8 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | 
     )
     if committed is None:
         return admit(hello, identity, None, admission_state.initial_members, joining=admission_state.joining)
+    if hello.instance in admission_state.departing and hello.target == identity.name:
+        return None
     own = (
         [committed] if effective is None or effective.version <= committed.version else [effective, committed]
     )
@@ -293,7 +297,7 @@ def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusa
             f"(instance {known}): put back its data directory as it was last, or re-admit {peer} to the "
             f"cluster (raftkv member replace {peer}, or raftkv init --replace {peer}) and then start it "
             "again. It may not continue under its old name by itself, because it has lost its votes and "
-            "entries",
+            "entries. If the others have no quorum without it, see raftkv cluster recover --help",
         )
     return Refusal(
         "other_instance",

@@ -19,6 +19,8 @@ Votes and acknowledgements are always counted by the membership in the log (`raf
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import AdmissionState, Hello, Refused
 from raftkv.raft import protocol
@@ -39,6 +41,7 @@ class KnownMembers:
         self._own = next((member for member in initial if member.name == name), None)
         self.committed = joined
         self.effective: Membership | None = None  # the newest in this node's own log, committed or not
+        self._departing: dict[str, Member] = {}  # by disk; see `raft/departures.py`
         self._initial = initial
         self._joining = joining
         self._inbound: dict[str, Hello] = {}  # the latest Hello from each peer that dialed us
@@ -54,6 +57,11 @@ class KnownMembers:
         known = self.committed
         if membership is not None and (known is None or membership.version > known.version):
             self.committed = membership
+
+    def keep_departing(self, disks: Mapping[str, str]) -> None:
+        """Keeps the connections to these former members. Call it before their removal is recorded here."""
+        known = {member.name: member for member in self.dialed}
+        self._departing = {disk: known[name] for name, disk in disks.items() if name in known}
 
     def joined(self, membership: Membership | None) -> None:
         """Records the membership by which this node has just become a member."""
@@ -103,8 +111,15 @@ class KnownMembers:
 
     def admission_state(self, identity: Identity) -> AdmissionState:
         committed = self.committed if identity.cluster else None
-        reported = tuple(self._reported.values())
-        return AdmissionState(identity, committed, self._initial, self.effective, self._joining, reported)
+        return AdmissionState(
+            identity,
+            committed,
+            self._initial,
+            effective=self.effective,
+            joining=self._joining,
+            reported=tuple(self._reported.values()),
+            departing=frozenset(self._departing),
+        )
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -122,7 +137,7 @@ class KnownMembers:
 
         Any admitted peer needs responses, because it may be the leader by now.
         """
-        members = {member.name: member for member in self.members}
+        members = {member.name: member for member in (*self._departing.values(), *self.members)}
         for name, membership in self._reported.items():
             for other in membership.members:
                 if other.name == name:
@@ -200,7 +215,20 @@ class KnownMembers:
             return None
         if self.committed is not None and self.committed.member(name) == announced:
             self._settled.add(name)
-        return None if announced == member or name in self._settled else Move(announced)
+        if announced == member or name in self._settled:
+            return None
+        return Move(announced, self._making_way(announced, membership))
+
+    def _making_way(self, moved: Member, membership: Membership) -> tuple[Member, ...]:
+        """Returns the members that must move too, because their addresses are taken, as in an exchange."""
+        arrivals = [moved]
+        for arrival in arrivals:  # It grows, by each member at most once.
+            for other in membership.members:
+                is_displaced = other.peer == arrival.peer or other.client_url == arrival.client_url
+                if is_displaced and all(other.name != each.name for each in arrivals):
+                    announced = self._announced(other.name, membership.instance(other.name))
+                    arrivals += [] if announced is None else [announced]
+        return tuple(arrivals[1:])
 
     def _announced(self, name: str, instance: str | None) -> Member | None:
         """Returns the addresses that a member was started with. A peer must both call and respond with them,

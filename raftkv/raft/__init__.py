@@ -19,6 +19,7 @@ simulation replays any failure from its seed.
     messages.py           the messages between members
     durability_gate.py    holds votes and acknowledgements back until they are on disk
     membership.py         who is a member, and the effect of each change
+    departures.py         lets a member that is removed finish its requests
     read_index.py         linearizable reads without a log entry
     read_lease.py         linearizable reads without a message, if clocks can be trusted
     fitness.py            whether a node that is alive is fit to lead; `fitness_monitor.py` acts on it

@@ -217,6 +217,7 @@ class Engine:
     def peer_connected(self, peer: str) -> None:
         """Reports a new outbound connection to `peer`, on which messages arrive in order."""
         self.catch_up.forget_offer(peer)
+        self.fitness.report_soon()
         if not self.stopped:
             self.forwarder.peer_connected(peer)
         self.handle(lambda: self.core.peer_connected(peer))
@@ -400,6 +401,7 @@ class Engine:
         self.forwarder.tick()
         self.reads.tick()
         self.transfer.expire()
+        self.changes.departures.tick()
         self.fitness.tick()
         if self.transfer.to is None:
             self._hand_over_if_unfit()
@@ -486,6 +488,7 @@ class Engine:
         if self.transfer.to not in self.core.voters:
             self.transfer.cancel()
         self.changes.forget_former_learners()
+        self.changes.departures.membership_changed()
         self._log_membership()
         self.on_membership()
 

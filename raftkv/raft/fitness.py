@@ -23,7 +23,9 @@ Reason = Literal[
     "no_room",
     "certificate_expired",
     "store_unreachable",
+    "mirror_unreachable",
     "job_failing",
+    "store_mismatch",
 ]
 REASONS: Final = get_args(Reason)
 
@@ -39,10 +41,16 @@ class Condition:
     slow_syncs_s: float = 0.0  # the time spent in slow syncs since the disk was last fast
     lacks_room: Sequence[str] = ()  # why it would reject writes that add data
     low_room_bytes: int | None = None  # the room on its disk, if that is one of those reasons
+    room_bytes: int | None = None  # the room on its disk, low or not
     expired_api_certificates: Sequence[str] = ()  # their files
     expired_peer_certificates: Sequence[str] = ()
     store_silent_s: float = 0.0  # since the backup store last responded as it should
     store_error: str = ""
+    mirror_silent_s: float = 0.0
+    mirror_error: str = ""
+    stores: int = 0  # 1 with a backup store, and 2 with a mirror too
+    stores_of_others: int = 0  # the most that another member has
+    agreed_store: str = ""  # the store that a majority of the voters names, if this node names another
     failing_jobs: Sequence[tuple[str, str]] = ()  # (job, error)
     divergence: str = ""  # how its state differed from the leader's
 
@@ -52,8 +60,8 @@ class Defect:
     """A reason why a node should not lead."""
 
     reason: Reason
-    """`stopping`, `state_diverged`, `disk_slow`, `no_room`, `certificate_expired`, `store_unreachable` or
-    `job_failing`."""
+    """`stopping`, `state_diverged`, `disk_slow`, `no_room`, `certificate_expired`, `store_unreachable`,
+    `mirror_unreachable`, `job_failing` or `store_mismatch`."""
     detail: str
     """The cause, in one sentence."""
     serves: bool = True
@@ -86,11 +94,28 @@ def _defects(condition: Condition) -> Iterator[Defect]:
             f"{', '.join(expired)} has expired, so new connections fail: replace the file",
             serves=not condition.expired_api_certificates,  # The open connections to members continue.
         )
-    if condition.store_silent_s > STORE_SILENCE_S_MAX:
-        cause = condition.store_error or "it does not respond"
-        yield Defect("store_unreachable", f"this node can't use the backup store: {cause}")
+    yield from _store_defects(condition)
     if condition.failing_jobs:
         failures = "; ".join(f"{job} keeps failing with {error}" for job, error in condition.failing_jobs)
         yield Defect("job_failing", f"{failures}. Remove the cause, or restart the node")
     if condition.divergence:
         yield Defect("state_diverged", condition.divergence)
+
+
+def _store_defects(condition: Condition) -> Iterator[Defect]:
+    """Only the leader makes backups and updates the mirror, so it must not be the node with old settings."""
+    if condition.store_silent_s > STORE_SILENCE_S_MAX:
+        cause = condition.store_error or "it does not respond"
+        yield Defect("store_unreachable", f"this node can't use the backup store: {cause}")
+    elif condition.stores == 0 < condition.stores_of_others:
+        yield Defect("store_unreachable", "other members have a backup store: restart with their --snapshots")
+    if condition.mirror_silent_s > STORE_SILENCE_S_MAX:
+        cause = condition.mirror_error or "it does not respond"
+        yield Defect("mirror_unreachable", f"this node can't use the mirror: {cause}")
+    elif 0 < condition.stores < condition.stores_of_others:
+        yield Defect("mirror_unreachable", "other members have a mirror: restart with their --mirror")
+    if condition.agreed_store:
+        yield Defect(
+            "store_mismatch",
+            f"most voters name another store: restart with --snapshots {condition.agreed_store}",
+        )

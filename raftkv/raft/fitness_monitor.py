@@ -31,13 +31,14 @@ REPORT_ELECTIONS: Final = 3  # A report is repeated after one election timeout, 
 # Some jobs run only on the leader, and seem to recover on a follower. If such a job fails everywhere,
 # leadership would circle forever, unless the failure is held against a member for a while.
 JOB_MEMORY_S: Final = 600.0
+ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its room has changed by this share.
 
 
 @dataclass(frozen=True, slots=True)
 class _Report:
     reasons: frozenset[str]
     received_at: float
-    low_room_bytes: int | None
+    message: FitnessReport
 
 
 class FitnessMonitor:
@@ -45,13 +46,14 @@ class FitnessMonitor:
 
     def __init__(self, core: Core, syncs: SyncTimer, clock: Callable[[], float]) -> None:
         self.observe: Callable[[], Condition] = Condition
-        self.on_low_room: Callable[[], None] = lambda: None  # another member has reported a low disk
+        self.on_room: Callable[[], None] = lambda: None  # another member has reported the room on its disk
         self.defects: tuple[Defect, ...] = ()
         self._core = core
         self._syncs = syncs
         self._clock = clock
         self._reasons: frozenset[str] = frozenset()
-        self._low_room_bytes: int | None = None
+        self._condition = Condition()
+        self._reported_room_bytes = 0
         self._reports: dict[str, _Report] = {}
         self._job_failed_at: dict[str, float] = {}
         self._fitter_since: dict[str, float] = {}  # on a leader, the voters that are fitter than it
@@ -72,9 +74,15 @@ class FitnessMonitor:
 
     def _assess(self) -> None:
         condition = self.observe()
-        if condition.low_room_bytes != self._low_room_bytes:
-            self._low_room_bytes, self._report_at = condition.low_room_bytes, -math.inf
-        self.defects = assess(replace(condition, slow_syncs_s=self._syncs.slow_s))
+        change_bytes = abs((condition.room_bytes or 0) - self._reported_room_bytes)
+        if (
+            condition.low_room_bytes != self._condition.low_room_bytes
+            or change_bytes > abs(self._reported_room_bytes) // ROOM_CHANGE_DIVISOR
+        ):
+            self._report_at = -math.inf
+        stores = max((report.stores for report in self._current_reports().values()), default=0)
+        self._condition = replace(condition, slow_syncs_s=self._syncs.slow_s, stores_of_others=stores)
+        self.defects = assess(self._condition)
         before, self._reasons = self._reasons, frozenset(defect.reason for defect in self.defects)
         if self._reasons == before:
             return
@@ -93,21 +101,31 @@ class FitnessMonitor:
         """Whether the members report their fitness, which older releases do not."""
         return self._core.committed_membership.level >= WITH_FITNESS
 
+    def report_soon(self) -> None:
+        """Call it for each new connection. A leader must know the room of its followers before it writes."""
+        self._assess_at = self._report_at = -math.inf
+
     def _report(self) -> None:
-        core = self._core
+        core, condition = self._core, self._condition
         if self.is_shared:
             self._report_at = self._clock() + core.timing.election_timeout_s_max
-            report = FitnessReport(tuple(sorted(self._reasons)), self._low_room_bytes)
+            self._reported_room_bytes = condition.room_bytes or 0
+            report = FitnessReport(
+                reasons=tuple(sorted(self._reasons)),
+                low_room_bytes=condition.low_room_bytes,
+                room_bytes=condition.room_bytes,
+                applied_index=core.last_applied,
+                stores=condition.stores,
+            )
             for peer in core.peers:
                 core.send(peer, report, 0)
 
     def on_report(self, peer: str, message: FitnessReport) -> None:
         now = self._clock()
-        self._reports[peer] = _Report(frozenset(message.reasons), now, message.low_room_bytes)
+        self._reports[peer] = _Report(frozenset(message.reasons), now, message)
         if "job_failing" in message.reasons:
             self._job_failed_at[peer] = now
-        if message.low_room_bytes is not None:
-            self.on_low_room()
+        self.on_room()
 
     def reasons_of(self, name: str) -> frozenset[str] | None:
         """Returns why a member is unfit, or None if it has not reported recently."""
@@ -117,30 +135,55 @@ class FitnessMonitor:
         valid_s = REPORT_ELECTIONS * self._core.timing.election_timeout_s_max
         return None if report is None or self._clock() - report.received_at > valid_s else report.reasons
 
+    def _current_reports(self) -> dict[str, FitnessReport]:
+        return {
+            peer: report.message
+            for peer, report in self._reports.items()
+            if self.reasons_of(peer) is not None
+        }
+
     def low_rooms(self) -> dict[str, int]:
         """Returns the room of each other member whose disk is low."""
         return {
             peer: report.low_room_bytes
-            for peer, report in self._reports.items()
-            if report.low_room_bytes is not None and self.reasons_of(peer) is not None
+            for peer, report in self._current_reports().items()
+            if report.low_room_bytes is not None
         }
+
+    def least_room_bytes(self) -> int | None:
+        rooms = (report.room_bytes for report in self._current_reports().values())
+        return min((room for room in rooms if room is not None), default=None)
 
     def followers_room_bytes(self) -> int | None:
         """On a leader that can't commit without a follower whose disk is low, returns the room on that disk.
 
         Followers must store whatever the leader accepts. Once too many are full, not even a delete
         commits."""
+        return self._room_of_majority(self.low_rooms())
+
+    def expected_room_bytes(self, copies: int) -> int | None:
+        """On a leader, returns the room that a majority will have left once its log is applied, if each byte
+        takes `copies` bytes. A burst of writes can fill a small disk before its next report arrives."""
+        core, rooms = self._core, {}
+        for peer, report in self._current_reports().items():
+            if report.room_bytes is not None:
+                index = min(max(report.applied_index, core.first_index), core.last_index)
+                rooms[peer] = report.room_bytes - copies * core.log.bytes_behind(index)
+        return self._room_of_majority(rooms)
+
+    def _room_of_majority(self, rooms: dict[str, int]) -> int | None:
+        """Returns the least of these rooms in the roomiest majority, or None if that needs none of them."""
         core = self._core
         if not core.is_leader:
             return None
-        low = self.low_rooms()
-        members = set(core.reachable).difference(low)
+        reachable = core.reachable
+        members = set(reachable).difference(rooms)
         if is_majority(members, core.voters):
             return None
-        for peer in sorted(low.keys() & core.reachable, key=low.__getitem__, reverse=True):
+        for peer in sorted(rooms.keys() & reachable, key=rooms.__getitem__, reverse=True):
             members.add(peer)
             if is_majority(members, core.voters):
-                return low[peer]
+                return rooms[peer]
         return None
 
     # --- leadership ---------------------------------------------------------------------------------------

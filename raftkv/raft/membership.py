@@ -81,6 +81,7 @@ class Move:
     """Changes a member's addresses."""
 
     member: Member
+    others: tuple[Member, ...] = ()  # that move at the same time, perhaps from or to its address
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +137,7 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
         case Remove():
             after = _removed(before, change.name)
         case Move():
-            after = _moved(before, change.member)
+            after = _moved(before, change.member, *change.others)
         case Redirect():
             member = _check_known(before, change.name)
             after = _moved(before, Member(member.name, change.peer, member.client_url))
@@ -166,11 +167,13 @@ def _added(before: Membership, change: Add) -> Membership:
     )
 
 
-def _moved(before: Membership, member: Member) -> Membership:
-    _check_known(before, member.name)
-    _check_addresses(before, member)
-    others = [other for other in before.members if other.name != member.name]
-    return replace(before, members=_sorted_by_name([*others, member]))
+def _moved(before: Membership, *moved: Member) -> Membership:
+    members = {member.name: member for member in (*before.members, *moved)}
+    after = replace(before, members=_sorted_by_name(members.values()))
+    for member in moved:
+        _check_known(before, member.name)
+        _check_addresses(after, member)
+    return after
 
 
 def _removed(before: Membership, name: str) -> Membership:

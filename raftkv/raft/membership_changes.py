@@ -14,6 +14,7 @@ from collections.abc import Callable
 from raftkv.errors import ChangeInFlight, NoLeader, NotCaughtUp, RaftkvError
 from raftkv.model import Membership, StoreIdentity
 from raftkv.raft.core import Core
+from raftkv.raft.departures import Departures
 from raftkv.raft.membership import (
     Change,
     Promote,
@@ -38,6 +39,7 @@ class MembershipChanges:
     def __init__(
         self, core: Core, proposals: Proposals, check_leads: Callable[[], None], clock: Callable[[], float]
     ) -> None:
+        self.departures = Departures(core, clock)
         self._core = core
         self._proposals = proposals
         self._check_leads = check_leads
@@ -73,6 +75,7 @@ class MembershipChanges:
             raise NoLeader(
                 f"{name} is the leader, and transfers leadership before it is removed; try again at once"
             )
+        self.departures.before_change(after)
         self._proposals.append_alone(encode_membership(after), done, timeout_s)
         log.info("membership_proposed node=%s change=%s index=%d", name, change, after.index)
         self._core.broadcast_due = True

@@ -21,7 +21,7 @@ class MembershipTracker(PySyncObjAdapter):
     The first one stands for all that precede it. `instance` identifies this member's disk.
     """
 
-    __slots__ = ("configurations", "disks", "instance", "peers", "voters")
+    __slots__ = ("configurations", "departing", "disks", "instance", "peers", "voters")
 
     def __init__(
         self, name: str, instance: str, log: Log, configurations: Sequence[tuple[int, Membership]]
@@ -31,6 +31,7 @@ class MembershipTracker(PySyncObjAdapter):
         self.peers: tuple[str, ...] = ()  # all other members, voters and learners
         self.voters: frozenset[str] = frozenset()
         self.disks: dict[str, str] = {}  # the instance of each member
+        self.departing: dict[str, str] = {}  # the same for former members that are still peers
         super().__init__(name, log)
         self._read_membership()
 
@@ -58,6 +59,11 @@ class MembershipTracker(PySyncObjAdapter):
     def is_voter(self) -> bool:
         """The disk must match too: a lagging log may still name an earlier disk of ours as a voter."""
         return self.name in self.voters and self.disks[self.name] == self.instance
+
+    def release(self, name: str) -> None:
+        """Stops replicating to a former member; see `departures.py`."""
+        del self.departing[name]
+        self._set_configurations(self.configurations)
 
     @abstractmethod
     def _membership_changed(self) -> None: ...
@@ -95,9 +101,10 @@ class MembershipTracker(PySyncObjAdapter):
 
     def _read_membership(self) -> None:
         membership = self.membership
-        self.peers = tuple(name for name in membership.names if name != self.name)
+        self.departing = {name: disk for name, disk in self.departing.items() if name not in membership.names}
+        self.peers = tuple(name for name in (*membership.names, *self.departing) if name != self.name)
         self.voters = frozenset(membership.voters)
-        self.disks = dict(membership.instances)
+        self.disks = dict(membership.instances) | self.departing
         self.set_members(
             voters=(peer for peer in self.peers if peer in self.voters),
             learners=(peer for peer in self.peers if peer not in self.voters),

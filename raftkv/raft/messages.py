@@ -14,6 +14,8 @@ from typing import Annotated
 
 import msgspec
 
+from raftkv.model import Membership
+
 NUMBER_MAX = (1 << 63) - 1  # terms, indexes and sequences are 64 bits on disk
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
@@ -188,12 +190,21 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
 
     reasons: tuple[str, ...]
     low_room_bytes: int | None = None  # the room on its disk, if that is low
+    room_bytes: int | None = None  # the same, low or not, when it had applied `applied_index`
+    applied_index: Number = 0
+    stores: Number = 0  # see `fitness.Condition`
 
 
 class Marks(_Message, frozen=True, tag="mk"):
     """For each member's disk, a committed index that it has held. Level 6; see `node/witness.py`."""
 
     marks: dict[str, Number]
+
+
+class Removed(_Message, frozen=True, tag="rm"):
+    """The leader has committed `membership`, which lacks the receiver. Level 6; see `departures.py`."""
+
+    membership: Membership
 
 
 class Forward(_Message, frozen=True, tag="fw"):
@@ -238,6 +249,7 @@ Message = (
     | StateHash
     | FitnessReport
     | Marks
+    | Removed
     | Forward
     | ForwardRejected
 )

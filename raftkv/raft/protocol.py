@@ -23,6 +23,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
     6   requests that need the leader travel over the Raft connection (`peers.tunnel`)
         members report their fitness (`raft.fitness_monitor`)
         members remember how far each other's logs have reached (`node.witness`)
+        a member that is removed stops gracefully (`raft.departures`)
         tokens of users that expire (`access.sign_ins`)
         object numbers that never repeat, and members that name their stores (`kv.operations.values`)
 
@@ -50,6 +51,7 @@ WITH_EXPIRING_SIGN_INS = 6
 WITH_TUNNEL = 6
 WITH_FITNESS = 6
 WITH_MARKS = 6
+WITH_DEPARTURES = 6
 
 
 def check_level(membership: Membership, where: str) -> None:

@@ -11,7 +11,7 @@ from raftkv.config.load import Config
 from raftkv.node.disk_space import DiskSpace
 from raftkv.node.raft_node import RaftNode
 from raftkv.service import resources
-from raftkv.service.capacity import memory_of
+from raftkv.service.capacity import Reading, memory_of
 from raftkv.service.history_cut import HistoryCut
 from raftkv.service.kv_service import KVService
 
@@ -36,9 +36,10 @@ class CapacityCheck:
         try:
             if space is not None:
                 room = await space.measure(capacity.room_bytes_min)
-                reading = replace(reading, room=room, followers_room_bytes=space.followers_room_bytes)
+                reading = _with_others(replace(reading, room=room), space)
                 capacity.disk_used_since_read = space.used_since_measured
-                space.on_low_room_of_others(partial(self._read_followers, space))
+                capacity.expected_room_of_followers = space.expected_room_of_followers
+                space.on_room_of_others(partial(self._read_followers, space))
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
         capacity.update_quota(service.machine.bytes)
@@ -51,5 +52,12 @@ class CapacityCheck:
     def _read_followers(self, space: DiskSpace) -> None:
         """A leader with a roomy disk checks only once a second, in which its followers could fill up."""
         capacity = self._service.capacity
-        reading = replace(capacity.reading, followers_room_bytes=space.followers_room_bytes)
-        capacity.read(reading, memory_of(self._service.machine))
+        capacity.read(_with_others(capacity.reading, space), memory_of(self._service.machine))
+
+
+def _with_others(reading: Reading, space: DiskSpace) -> Reading:
+    return replace(
+        reading,
+        followers_room_bytes=space.followers_room_bytes,
+        least_room_of_others=space.least_room_of_others,
+    )

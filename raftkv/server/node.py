@@ -10,7 +10,7 @@ operators and health checks can see what the node is waiting for.
 On `stop` the node reports that it is not ready, and transfers leadership. After `--drain-seconds` it stops
 listening, and sends its clients to other nodes. Only then does it reject new writes. It finishes those that
 it has accepted, and closes the API, the engine and the disk, within 10 s. After a fatal error it skips all of
-that and drops its connections at once.
+that and drops its connections at once. A node that is removed from the cluster stops in order first.
 """
 
 from __future__ import annotations
@@ -90,6 +90,7 @@ class NodeServer:
             node_settings(config),
             open_store=self._open_snapshots,
             on_fatal=self._fail,
+            on_removed=self._stop_as_removed,
             remote=open_store(config),
             credentials=self.security.peer,
         )
@@ -101,6 +102,7 @@ class NodeServer:
         self._api: ApiServer | None = None
         self._ending = asyncio.Event()
         self._failure: Fatal | None = None
+        self._removal: Fatal | None = None
         self._on_reload: list[Callable[[], None]] = []
         self._files = ExitStack()
 
@@ -158,6 +160,8 @@ class NodeServer:
             await self._ending.wait()
             if self._failure is None:
                 await self._leave(service, api)
+            if self._removal is not None:
+                self._fail(self._removal)
         if self._failure is not None:
             raise self._failure
 
@@ -228,6 +232,10 @@ class NodeServer:
             await asyncio.sleep(FIRST_TOKEN_POLL_S)
         self._on_ready(self)
 
+    def _stop_as_removed(self, error: Fatal) -> None:
+        self._removal = error
+        self.stop()
+
     def _fail(self, error: Fatal) -> None:
         """The node can't trust its data any more, so no further response or vote may leave it."""
         if self._failure is not None:
@@ -260,6 +268,7 @@ def surroundings(service: KVService, security: Security) -> Condition:
         stopping=service.retiring,
         lacks_room=list(service.capacity.own_shortages(service.machine.bytes).values()),
         low_room_bytes=service.capacity.low_room_bytes,
+        room_bytes=None if service.capacity.reading.room is None else service.capacity.room_bytes,
         expired_api_certificates=() if security.api is None else security.api.expired_files(),
         expired_peer_certificates=() if security.peer is None else security.peer.expired_files(),
     )

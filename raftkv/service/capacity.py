@@ -64,6 +64,7 @@ class Reading:
     memory_resident: int | None = None
     room: Room | None = None
     followers_room_bytes: int | None = None  # if this leader depends on a follower whose disk is low
+    least_room_of_others: int | None = None
 
 
 def memory_of(machine: Machine) -> int:
@@ -83,6 +84,7 @@ class Capacity:
         self.reading = Reading()
         self.refused = 0
         self.disk_used_since_read: Callable[[], int] = lambda: 0
+        self.expected_room_of_followers: Callable[[int], int | None] = lambda copies: None
         self._low: dict[Reason, str] = {}
         self._over_quota = False
         self._rejected_at_bytes: int | None = None  # the size of the state when the quota rejected a write
@@ -110,7 +112,10 @@ class Capacity:
                 "(--memory-available-bytes-min) writes that add data are rejected: add memory, or delete "
                 "keys"
             )
-        could_be_low = room is not None and room.bytes < self.room_bytes_min + CHECKED_ROOM_BYTES
+        rooms = (None if room is None else room.bytes, reading.least_room_of_others)
+        could_be_low = any(
+            each is not None and each < self.room_bytes_min + CHECKED_ROOM_BYTES for each in rooms
+        )
         self.bounded = self.quota_bytes > 0 or bool(self._low) or could_be_low or self.disk_is_low
 
     @property
@@ -147,7 +152,10 @@ class Capacity:
         if room is None:
             return False
         room_bytes = room.bytes if followers_bytes is None else min(room.bytes, followers_bytes)
-        return room_bytes - self.disk_used_since_read() - COPIES_ON_DISK * size_bytes < DELETES_ONLY_BYTES
+        room_bytes -= self.disk_used_since_read()
+        if (expected_bytes := self.expected_room_of_followers(COPIES_ON_DISK)) is not None:
+            room_bytes = min(room_bytes, expected_bytes)
+        return room_bytes - COPIES_ON_DISK * size_bytes < DELETES_ONLY_BYTES
 
     def _check_disk(self) -> None:
         room_bytes, minimum = self.room_bytes, self.room_bytes_min
@@ -264,8 +272,8 @@ class Capacity:
             return DiskSpaceLow(FOLLOWERS_ARE_LOW)
         if self._only_deletes:
             return DiskSpaceLow(
-                "the data directory's file system has no room for this write and those in flight: free some "
-                "space, or delete keys"
+                "the disk of the leader, or of a follower that it needs, has no room for this write and "
+                "those in flight: free some space, or delete keys"
             )
         if (
             machine.bytes >= self.quota_bytes // 2

@@ -21,7 +21,7 @@ log = logging.getLogger("raftkv.service.capacity")
 # a member that has space.
 PATIENCE_S: Final = 5.0
 KEPT_SHARE_DIVISOR: Final = 8  # the history is cut to this share of the data
-KEPT_BYTES_MIN: Final = 1 << 20
+KEPT_BYTES_MIN: Final = 64 << 10
 
 
 class HistoryCut:

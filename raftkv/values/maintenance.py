@@ -183,6 +183,9 @@ class Maintenance:
     def move_status(self) -> MoveStatus | None:
         return self._move.status()
 
+    def other_agreed_store(self) -> str:
+        return self._move.other_agreed_store()
+
     def explained(self, archive: ArchiveStatus) -> ArchiveStatus:
         """If the cluster's store fails and this node names another, what matters is why the cluster does not
         move there. Until the move has been tried, advice about the old store would mislead."""

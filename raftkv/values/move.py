@@ -97,6 +97,17 @@ class Move:
             self.attempted_term = self._job.term
         return False
 
+    def other_agreed_store(self) -> str:
+        """Returns the store that a majority of the voters names, if this node names another, or else ""."""
+        membership, own = self._member.committed_membership(), self._stores.own.url
+        if membership is None or membership.store is None or self._is_alias:
+            return ""
+        objects, recorded = self._member.machine.objects, membership.store.url
+        named = [
+            own if name == self._name else objects.nominee(name) or recorded for name in membership.voters
+        ]
+        return next((url for url in named if url != own and 2 * named.count(url) > len(named)), "")
+
     def _is_agreed(self, membership: Membership) -> bool:
         if membership.level < NominateStore.since:  # Members can't say which store they want yet.
             return True

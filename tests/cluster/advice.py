@@ -45,6 +45,11 @@ class Operator:
         """Waits for the alarm, whose detail must give the advice that the test is going to follow."""
         assert advice in wait_until(lambda: self.alarms(node).get(alarm), f"{alarm} is not raised")
 
+    def sees_logged(self, node: str, advice: str) -> None:
+        wait_until(
+            lambda: advice in self.cluster.log_path(node).read_text(), f"{node} does not log: {advice}"
+        )
+
     def sees_exit(self, node: str, advice: str) -> None:
         assert self.cluster.wait_stopped(node, HANG_S) in (1, 2)
         assert advice in self.cluster.last_log_lines(node, 1)[0]

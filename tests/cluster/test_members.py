@@ -167,6 +167,28 @@ def test_follower_answers_the_request_that_removes_it(tmp_path: Path) -> None:
         assert cluster.wait_stopped(follower) == 1
 
 
+def test_members_exchange_their_addresses(tmp_path: Path) -> None:
+    class Rotated(LocalCluster):
+        def api_port(self, name: str) -> int:
+            return super().api_port(self.names[self.names.index(name) - steps])
+
+    steps = 0
+    with Rotated(tmp_path, base_port=find_base_port()) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        cluster.kill_all()
+        steps = 1
+        cluster.start_all()
+        cluster.wait_ready()
+        expected = [(cluster.raft_address(name), cluster.api_url(name)) for name in cluster.names]
+        with SyncClient(cluster.api_urls()) as client:
+            wait_until(
+                lambda: (
+                    [(each["peer"], each["client_url"]) for each in client.cluster()["members"]] == expected
+                )
+            )
+
+
 def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
     """Connects as the removed member n9 and claims to be the only member. Returns once the node admits it, or
     raises AssertionError."""

@@ -6,9 +6,12 @@ import json
 import ssl
 from pathlib import Path
 
+import pytest
+
 from cluster.local import LocalCluster, find_base_port
 from cluster.local.nodes import get
 from tests.certificates import reissue
+from tests.cluster.advice import operating
 from tests.waiting import wait_until
 
 
@@ -34,3 +37,35 @@ def unverified() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("outdated", "defect"),
+    [
+        ({"--snapshots": None, "--mirror": None}, "store_unreachable"),
+        ({"--mirror": None}, "mirror_unreachable"),
+        ({"--snapshots": "other"}, "store_mismatch"),
+    ],
+    ids=["no store", "no mirror", "another store"],
+)
+def test_a_leader_with_yesterdays_settings_steps_aside(
+    tmp_path: Path, outdated: dict[str, str | None], defect: str
+) -> None:
+    def flags(stores: dict[str, str | None]) -> tuple[str, ...]:
+        return tuple(f"{flag}={(tmp_path / name).as_uri()}" for flag, name in stores.items() if name)
+
+    current: dict[str, str | None] = {"--snapshots": "store", "--mirror": "mirror"}
+    with operating(tmp_path, *flags(current), nodes=3) as operator:
+        cluster = operator.cluster
+        operator.run("backup", "create")
+        cluster.flags["n1"] = flags(current | outdated)
+        operator.restart("n1")
+        wait_until(lambda: [each["reason"] for each in cluster.status("n1")["unfit"]] == [defect])
+        operator.run("member", "transfer-leader", "--to", "n1")
+        operator.sees_logged("n1", f"stepping_aside node=n1 reasons={defect}")
+        wait_until(lambda: cluster.leader() in ("n2", "n3"))
+        assert operator.alarms("n1")
+        cluster.flags["n1"] = flags(current)
+        operator.restart("n1")
+        operator.finds_all_well()

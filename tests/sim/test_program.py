@@ -47,6 +47,7 @@ EXPECTED_VIOLATIONS = {
     "slow-leader-stays": "service|fitness",
     "moved-member-gets-no-response": "service",
     "clone-is-admitted": "clone|service|readiness|fatal",
+    "removal-fails-requests": "readiness|exception",  # The operator's own request may be the one to fail.
     "old-copy-votes": "leader completeness|state-machine safety|election safety|old copy",
     "garbage-ignores-backups": "dangling reference",
     "move-overwrites-a-newer-value": "response|write|watch",
@@ -82,9 +83,10 @@ def test_rare_scenario_breaks_no_guarantee(name: str) -> None:
     [
         ("slow_disk", "leader"),
         ("full_disk", "all"),
+        ("blocked_raft", "leader"),
         ("hand_over", "restart_in_turn"),
         ("move_a_needed_one", "start_a_clone"),
-        ("start_an_old_copy",),
+        ("start_an_old_copy", "remove_one"),
     ],
     ids=" ".join,
 )

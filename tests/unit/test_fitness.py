@@ -20,6 +20,8 @@ FAILING = Condition(failing_jobs=[("move_values", "OSError: no")])
 UNFIT = {
     "no_room": NO_ROOM,
     "store_unreachable": NO_STORE,
+    "mirror_unreachable": Condition(mirror_silent_s=5.0),
+    "store_mismatch": Condition(agreed_store="/backups"),
     "job_failing": FAILING,
     "certificate_expired": Condition(expired_peer_certificates=["peer.pem"]),
     "state_diverged": Condition(divergence="at index 7"),
@@ -206,3 +208,28 @@ def test_a_follower_with_a_slow_disk_keeps_serving_reads() -> None:
     read = cluster.second.read()
     cluster.wait(0.2)
     assert read == [None]
+
+
+def test_a_leader_counts_its_own_writes_against_the_room_of_its_followers() -> None:
+    cluster = Cluster()
+    afflict(cluster.second, Condition(room_bytes=50_000))
+    afflict(cluster.third, Condition(room_bytes=20_000))
+    cluster.wait(0.5)
+    fitness = cluster.leader.engine.fitness
+    assert fitness.expected_room_bytes(3) == 50_000
+    cluster.leader.put(b"a" * 10_000)
+    cluster.settle()
+    assert 19_000 < fitness.expected_room_bytes(3) <= 20_000
+
+
+@pytest.mark.parametrize(("stores", "reason"), [(0, "store_unreachable"), (1, "mirror_unreachable")])
+def test_a_leader_that_lacks_a_store_of_the_others_steps_aside(stores: int, reason: str) -> None:
+    cluster = Cluster()
+    for node in cluster.nodes.values():
+        afflict(node, Condition(stores=stores))
+    cluster.wait(2 * PATIENCE_S)
+    assert (cluster.elections, reasons(cluster.leader)) == (0, [])
+    afflict(cluster.third, Condition(stores=stores + 1))
+    cluster.wait(3 * PATIENCE_S)
+    assert (cluster.elections, reasons(cluster.leader)) == (1, [reason])
+    assert cluster.third.engine.core.leading

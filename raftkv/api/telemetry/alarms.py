@@ -92,6 +92,10 @@ def _value_alarms(status: NodeStatus) -> Iterator[Alarm]:
         yield Alarm("scrub_failing", status.scrub.error)
     if status.mirror is not None and status.mirror.error:
         yield Alarm("mirror_failing", status.mirror.error)
+    else:  # Only the leader updates the mirror, but every node probes it.
+        for defect in status.unfit:
+            if defect.reason == "mirror_unreachable":
+                yield Alarm("mirror_failing", defect.detail)
     if status.mirror is not None and status.mirror.unmirrored_bytes:
         yield Alarm(
             "values_at_risk",

@@ -20,6 +20,7 @@ from raftkv.node import disk_space, witness
 from raftkv.peers import inbound, known_members, transport
 from raftkv.raft import (
     compaction,
+    departures,
     engine,
     first_commands,
     fitness,
@@ -373,6 +374,12 @@ MUTANTS: tuple[Mutant, ...] = (
         "a second process with a member's disk is admitted while the member responds",
         (Edit(inbound, "check_duplicate", "if connected is None or", "if True or"),),
         exposed_by=plot("start_a_clone"),
+    ),
+    Mutant(
+        "removal-fails-requests",
+        "the leader drops a member as soon as it is removed",
+        (Edit(departures.Departures, "before_change", "if self._responds(name):", "if False:"),),
+        exposed_by=plot("remove_one"),
     ),
     Mutant(
         "old-copy-votes",

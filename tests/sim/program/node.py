@@ -13,6 +13,7 @@ import signal
 import sys
 from collections.abc import Hashable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -240,15 +241,17 @@ class ObservedNode(RaftNode):
 
     world: World
 
-    def __init__(self, settings: Any, *, on_fatal: Any, **rest: Any) -> None:
+    def __init__(self, settings: Any, *, on_fatal: Any, on_removed: Any, **rest: Any) -> None:
         self.node = self.world.running_node
         self.node.raft = self
 
-        def fatal(error: Fatal) -> None:
+        def noting(callback: Any, error: Fatal) -> None:
             self.node.failure = error
-            on_fatal(error)
+            callback(error)
 
-        super().__init__(settings, on_fatal=fatal, **rest)
+        super().__init__(
+            settings, on_fatal=partial(noting, on_fatal), on_removed=partial(noting, on_removed), **rest
+        )
 
     def _start_engine(self, formed: Any) -> None:
         before = self.engine

@@ -83,6 +83,27 @@ class Operator:
         await self._await_ready(*self._nodes)
         self._world.promises.end(outage)
 
+    async def _remove_one(self) -> None:
+        """Removes a member while it serves clients, and adds it again with its disk."""
+        world, node = self._world, self._rng.choice(self._nodes)
+        away = world.promises.excuse(node=node.name, tells_truth=True)
+        world.record_fault(0.0)
+        async with world.client(timeout_s=3.0) as client:
+            await client.remove_member(node.name)
+            await self._until(lambda: node.process is None, "membership", f"{node.name} to stop")
+            member = node.member
+            await client.add_member(
+                node.name, peer=member.peer, client_url=member.client_url, auto_promote=True
+            )
+        self._start(node, move=False)
+        await self._await_ready(node)
+        await self._until(
+            lambda: world.committed is not None and node.name in world.committed.voters,
+            "membership",
+            f"{node.name} to become a voter",
+        )
+        world.promises.end(away)
+
     async def _start_a_clone(self) -> None:
         world = self._world
         clone = Clone(world, self._rng.choice(self._nodes), keeps_addresses=self._rng.random() < 0.5)

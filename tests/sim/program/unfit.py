@@ -14,8 +14,8 @@ from tests.model.history import Violation
 from tests.model.store import Delete, Range
 from tests.model.workload import Workload, Writer, succeeded
 from tests.sim.program.network import Host
-from tests.sim.program.node import API_PORT, Node
-from tests.sim.program.service import PROBE_S, start_witnesses
+from tests.sim.program.node import API_PORT, RAFT_PORT, Node
+from tests.sim.program.service import PROBE_S, TIMEOUT_S, start_witnesses
 
 if TYPE_CHECKING:
     from tests.sim.program.world import World
@@ -34,6 +34,7 @@ DEFECTS = {
     "no_store": "store_unreachable",
     "failing_job": "job_failing",
     "blocked_api": "",  # It can't know, and the others don't need that port.
+    "blocked_raft": "",  # It can send but not receive, so it loses its leader or its followers.
 }
 # A leader with one of these fails requests. If all nodes have it, they all stay ready: docs/failover.md.
 HARMFUL = ("low_disk", "full_disk", "low_memory", "slow_disk")
@@ -57,8 +58,9 @@ class Affliction(Writer):
         victims = {"leader": [leader], "follower": [follower], "all": nodes}[target]
         self._strike(ailment, victims, strikes_leader=leader in victims)
         await asyncio.sleep(STEP_ASIDE_S + OBSERVED_S)
-        self._check_status(ailment, victims)
-        self._check_leadership(term, leader if target == "leader" and DEFECTS[ailment] else None)
+        if ailment != "blocked_raft":  # Its reports still arrive, but it gets none.
+            self._check_status(ailment, victims)
+        self._check_leadership(term, leader if target == "leader" and ailment != "blocked_api" else None)
         if ailment == "full_disk":
             await self._check_recovery(victims)
         world.finish_early()
@@ -94,6 +96,10 @@ class Affliction(Writer):
         sync_s = self.rng.uniform(0.7, 4.0)
         for node in victims:
             _afflict(node.host, ailment, sync_s)
+            if ailment == "blocked_raft":
+                world.promises.excuse(TIMEOUT_S, node="" if strikes_leader else node.name)
+                world.promises.excuse(node=node.name, tells_truth=True)
+                world.record_disruption(node.name, lasts_s)
             if ailment == "blocked_api":
                 world.promises.excuse(PROBE_S, node=node.name)  # for the requests under way
                 world.promises.excuse(node=node.name, tells_truth=True)
@@ -133,8 +139,8 @@ def _afflict(host: Host, ailment: str, sync_s: float) -> None:
             host.reaches_store = False
         case "failing_job":
             host.reads_memory = False
-        case "blocked_api":
-            host.blocked_port = API_PORT
+        case "blocked_api" | "blocked_raft":
+            host.blocked_port = API_PORT if ailment == "blocked_api" else RAFT_PORT
             for end in host.network.remote_connections:
-                if end.names[1] == (host.address, API_PORT):
+                if end.names[1] == (host.address, host.blocked_port):
                     host.network.reset(end)
