@@ -155,7 +155,7 @@ def test_a_disk_that_is_fast_again_ends_its_alarm(tmp_path: Path) -> None:
         operator.finds_all_well()
 
 
-@advice("quota_near", "no_room")
+@advice("quota_near", "no_room", "quota_exceeded")
 def test_keys_are_deleted_or_the_quota_is_raised(tmp_path: Path) -> None:
     with operating(tmp_path, "--quota-bytes", 100_000) as operator, operator.client() as client:
         client.put("large", bytes(90_000))
@@ -164,12 +164,14 @@ def test_keys_are_deleted_or_the_quota_is_raised(tmp_path: Path) -> None:
         operator.finds_all_well()
         client.put("large", bytes(100_000 - client.status()["bytes"] - len("large")))
         operator.sees("no_room", "(--quota-bytes): delete keys, which is always allowed, or raise it")
+        with pytest.raises(Unavailable, match=r"quota_exceeded.*or raise it"):
+            client.put("written/n1", b"")
         operator.cluster.flags["n1"] = ("--quota-bytes", 200_000)
         operator.restart()
         operator.finds_all_well()
 
 
-@advice("no_room")
+@advice("no_room", "memory_low")
 @soak
 def test_memory_is_added(tmp_path: Path) -> None:
     with operating(tmp_path) as operator:
@@ -268,8 +270,7 @@ def test_space_is_freed_for_the_audit_file_and_it_lacks_no_line(tmp_path: Path) 
             assert all(f"audited/{number}/" in audit.read_text() for number in range(50))
 
 
-# --- the store
-# ---------------------------------------------------------------------------------------------------
+# --- the store ----------------------------------------------------------------------------------------------
 
 
 @advice("store_unreachable")

@@ -121,7 +121,7 @@ def test_a_directory_that_was_moved_under_a_running_node_is_moved_back(operator:
     operator.finds_all_well()
 
 
-@advice("identity_refused")
+@advice("identity_refused", "empty_disk", "not_added")
 @soak
 def test_a_node_with_an_empty_disk_is_readmitted(operator: Operator, directory: Path) -> None:
     cluster = operator.cluster
@@ -138,12 +138,12 @@ def test_a_node_with_an_empty_disk_is_readmitted(operator: Operator, directory: 
     shutil.rmtree(directory)
     cluster.joining.add("n3")
     cluster.start("n3")
-    wait_until(lambda: "raftkv member replace n3 if it is a member" in cluster.log_path("n3").read_text())
+    operator.sees_logged("n3", "raftkv member replace n3 if it is a member")
     operator.run("member", "replace", "n3")
     operator.finds_all_well()
 
 
-@advice("identity_refused")
+@advice("identity_refused", "unknown_name")
 @soak
 def test_a_removed_node_is_added_again(operator: Operator) -> None:
     cluster = operator.cluster

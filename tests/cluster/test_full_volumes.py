@@ -69,7 +69,7 @@ def assert_deleting_is_enough(cluster: ClusterOnVolumes, written: dict[str, byte
     assert all(map(cluster.ready, cluster.names))
 
 
-@pytest.mark.advice("no_room")
+@pytest.mark.advice("no_room", "disk_space_low")
 @pytest.mark.parametrize(
     ("sizes_mib", "kind", "flags"),
     [
@@ -128,6 +128,22 @@ def test_another_program_takes_every_inode(tmp_path: Path) -> None:
         assert client.delete("old").deleted == 1
         volume.delete_foreign_files()
         wait_until(lambda: is_accepted(client.put, "new", b"value"))
+
+
+@pytest.mark.parametrize(
+    "sizes_mib", [[300, 20, 20], pytest.param([8], marks=pytest.mark.soak)], ids=["small followers", "tiny"]
+)
+def test_a_burst_of_large_values_is_no_dead_end(tmp_path: Path, sizes_mib: list[int]) -> None:
+    values = {f"big/{number}": os.urandom(sizes_mib[-1] * MIB // 20) for number in range(40)}
+    with cluster_on_volumes(tmp_path, sizes_mib, "--disk-free-bytes-min", "0") as cluster:
+        with client_of(cluster) as client, ThreadPoolExecutor(8) as pool:
+            client.put("first", b"")
+            client.transfer_leadership("n1")
+            accepted = pool.map(lambda key: is_accepted(client.put, key, values[key]), values)
+            written = {"first": b""} | {key: values[key] for key in itertools.compress(values, accepted)}
+        assert 1 < len(written) < len(values)
+        restart(cluster)
+        assert_deleting_is_enough(cluster, written)
 
 
 def test_a_follower_with_a_smaller_volume_waits_for_space(tmp_path: Path) -> None:

@@ -8,11 +8,13 @@ cluster: a node doesn't start, or `raftkv status` and `doctor` report it. Some c
 from __future__ import annotations
 
 import asyncio
+import copy
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -27,6 +29,7 @@ from raftkv.access.secret import new_token
 from raftkv.client import Client, tls_context
 from raftkv.config.load import load
 from raftkv.errors import Fatal
+from raftkv.http.app import ApiServer
 from raftkv.server import client_url, preflight
 from raftkv.server.node import NodeServer
 from tests.certificates import Certificates
@@ -401,5 +404,36 @@ async def test_everything_works_and_every_check_passes(site: Site, change: str) 
 async def test_members_need_only_each_others_raft_port(site: Site, url: tuple[str, str], cause: str) -> None:
     site.url(*url)
     assert re.search(cause, "\n".join(await check_errors(site)))
+    async with running(site), asyncio.timeout(HANG_S):
+        await use_every_node(site)
+
+
+async def test_a_node_reads_its_capacity_before_it_serves(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a node that restarts on a full disk would accept the first writes."""
+    free_bytes, open_api = [], ApiServer.open
+
+    async def note_and_open(api: ApiServer, *arguments: Any, **options: Any) -> None:
+        free_bytes.append(api.service.capacity.reading.disk_free)
+        await open_api(api, *arguments, **options)
+
+    monkeypatch.setattr(ApiServer, "open", note_and_open)
+    async with running(site):
+        assert len(free_bytes) == len(NAMES)
+        assert None not in free_bytes
+
+
+@pytest.mark.soak
+@pytest.mark.advice("config")
+@pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)
+async def test_correcting_the_setting_is_enough(site: Site, mistake: Mistake) -> None:
+    """The mistake must leave nothing in the data directories that outlasts it."""
+    right = copy.deepcopy((site.settings, site.urls, site.peers))
+    mistake.make(site)
+    async with running(site):
+        pass
+    site.settings, site.urls, site.peers = right
+    assert await check_errors(site) == []
     async with running(site), asyncio.timeout(HANG_S):
         await use_every_node(site)

@@ -199,6 +199,17 @@ async def test_a_request_without_idempotency_support_is_never_retried(
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "no_leader", "not_applied")
 
 
+async def test_a_transfer_that_ends_without_a_leader_has_an_unknown_outcome(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def step_down(to: str | None) -> None:
+        node.consensus.follow(None, None)
+
+    monkeypatch.setattr(node.consensus, "transfer_leadership", step_down)
+    reply = await node.http("POST", "/v1/cluster/leader", b"{}")
+    assert (reply.status, reply.json["code"], reply.json["outcome"]) == (504, "commit_timeout", "unknown")
+
+
 async def test_a_request_forwarded_before_a_pause_is_not_retried(follower: Node) -> None:
     """Its client has long since failed over to another node."""
     async with FakeNode(written(), Silence()) as paused, FakeNode(written()) as leader:

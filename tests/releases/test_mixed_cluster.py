@@ -13,6 +13,7 @@ import pytest
 from raftkv.client import ClientError, SyncClient
 from tests.campaigns.rolling import Rolling
 from tests.ceph import Ceph
+from tests.cluster.advice import Operator
 from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, Release, checkout
 from tests.waiting import wait_until
 
@@ -91,6 +92,23 @@ class Upgrade:
 @pytest.mark.advice("release_too_old")
 async def test_upgrade_and_rollback_fail_no_request_and_no_backup(release: Release, tmp_path: Path) -> None:
     await upgrade_and_roll_back(checkout(release), tmp_path, f"file://{tmp_path}/store")
+
+
+@pytest.mark.advice("old_release")
+@pytest.mark.soak
+def test_a_new_member_with_an_old_release_is_upgraded(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, TODAY) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        cluster.wait_level()
+        operator = Operator(cluster)
+        cluster.stop("n3")
+        cluster.builds["n3"] = checkout(RELEASES[-1])
+        operator.readmit("n3")
+        operator.sees_logged("n3", "upgrade n3")
+        cluster.builds["n3"] = TODAY
+        operator.restart("n3")
+        operator.finds_all_well()
 
 
 @pytest.mark.parametrize("workers", [0, 2])

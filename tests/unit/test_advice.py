@@ -1,4 +1,5 @@
-"""Every alarm, and every error that stops a node, has a test that follows its advice.
+"""Every alarm, every error that stops a node, and every refused peer has a test that follows its advice.
+So does every failed request for which the manual names a remedy.
 
 Such a test causes the condition, does exactly what the message and the manual say, and checks that the
 problem is gone and that nothing is lost. It is marked `advice` with the names. `tests/cluster/advice.py` has
@@ -13,8 +14,17 @@ from pathlib import Path
 
 from raftkv import errors
 from raftkv.api.telemetry import alarms
+from raftkv.peers import context, handshake
 
 TESTS = Path(__file__).parents[1]
+NOTHING_TO_REPAIR = {
+    "other_protocol",  # No two releases are that far apart yet.
+    *("store_unavailable", "value_lost"),  # The alarms `store_unreachable` and `values_lost` say what to do.
+    "too_many_leases",  # It takes a million of them.
+    "token_not_found",  # The manual only explains it.
+    # The remedy is to try again, here or elsewhere, which the clients in the simulation do.
+    *("draining", "in_flight", "not_ready", "overloaded", "too_stale"),
+}
 
 
 def followed() -> set[str]:
@@ -37,8 +47,23 @@ def fatal_codes() -> set[str]:
     return {kind.code for kind in (*kinds, errors.SnapshotDamaged)} - {errors.Fatal.code}
 
 
-def test_the_advice_of_every_alarm_and_fatal_error_is_followed_by_a_test() -> None:
-    assert followed() == alarms.ALARMS.keys() | fatal_codes()
+def refusal_codes() -> set[str]:
+    sources = (Path(module.__file__).read_text() for module in (context, handshake))
+    return {code for source in sources for code in re.findall(r'\bRefusal\(\s*"(\w+)"', source)} | {
+        handshake.DUPLICATE
+    }
+
+
+def request_codes() -> set[str]:
+    """Returns the codes in the manual's table of remedies."""
+    page = (TESTS.parent / "docs" / "troubleshooting.md").read_text()
+    table = page.partition("## When a request fails")[2].partition("\n## ")[0]
+    return {code for cell in re.findall(r"(?m)^\| (`.*?) \|", table) for code in re.findall(r"`(\w+)`", cell)}
+
+
+def test_the_advice_of_every_alarm_and_error_is_followed_by_a_test() -> None:
+    expected = alarms.ALARMS.keys() | fatal_codes() | refusal_codes() | request_codes()
+    assert followed() == expected - NOTHING_TO_REPAIR
 
 
 def test_every_alarm_that_can_be_raised_is_listed() -> None:
