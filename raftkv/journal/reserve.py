@@ -42,6 +42,7 @@ class Reserve:
         self._disk: Volume | None = None
         self._lock = threading.Lock()
         self._files: list[str] = []
+        self._wanted_files = 0
         self._journal_files_left = JOURNAL_FILES
         self._can_grow = True  # false once it is closed, or if the file system can't preallocate
 
@@ -61,12 +62,20 @@ class Reserve:
                 return
             self._load()
             self._delete(self.files - wanted)
-        for _ in range(min(wanted - self.files, CREATED_AT_ONCE_MAX)):
-            with self._lock:
-                if not self._add_file():
-                    break
+            self._wanted_files = wanted
+        self._refill(wanted)
         if self.files >= wanted:
             self.renew_journal_part()
+
+    def reclaim(self) -> None:
+        """Takes back what a failed snapshot has left, before the journal can use it for a segment."""
+        self._refill(self._wanted_files - JOURNAL_FILES)
+
+    def _refill(self, files: int) -> None:
+        for _ in range(CREATED_AT_ONCE_MAX):
+            with self._lock:
+                if not self._can_grow or self.files >= files or not self._add_file():
+                    break
 
     def renew_journal_part(self) -> None:
         """Call it after a snapshot, which the journal must record before it can delete its old segments."""
@@ -164,7 +173,10 @@ class DiskWithReserve:
 
     Only calls that have no doubtful outcome are repeated. A sync never is."""
 
-    def __init__(self, disk: Volume, release: Callable[[int], bool]) -> None:
+    def __init__(
+        self, disk: Volume, release: Callable[[int], bool], before_create: Callable[[], None] = lambda: None
+    ) -> None:
+        self._before_create = before_create
         self._disk = disk
         self._release = release
         self.lock = disk.lock
@@ -181,6 +193,7 @@ class DiskWithReserve:
         return self._disk.directory
 
     def create(self, name: str) -> File:
+        self._before_create()
         return _FileWithReserve(self.with_room(0, self._disk.create, name), self)
 
     def reopen(self, name: str) -> File:

@@ -64,7 +64,7 @@ class DataDirectory:
             try:
                 disk = on_failure.enter_context(closing(OsDisk(path / "journal", kernel_sync)))
                 reserve = on_failure.enter_context(closing(Reserve(open_reserve)))
-                journal = DiskWithReserve(disk, reserve.release_for_journal)
+                journal = DiskWithReserve(disk, reserve.release_for_journal, reserve.reclaim)
                 opened = startup.open_state(journal, open_snapshots, keys=keys, log_bytes_kept=log_bytes_kept)
                 on_failure.callback(opened.wal.close)
                 renewed = opened.store.renew_encryption()

@@ -7,7 +7,8 @@ after keys were deleted. As the room shrinks, these steps follow each other:
 1. The node keeps only one snapshot, takes the next one early, and keeps a shorter journal.
 2. The leader rejects writes that add data (`service/capacity.py`), and cuts the history.
 3. The leader accepts only deletes.
-4. The journal waits for space (`raft/full_journal.py`).
+4. The journal waits for space (`raft/full_journal.py`). A follower gets out of that with a snapshot from the
+   leader, once enough keys are deleted (`CatchUp.rescue`).
 
 Other programs can't take the space that the next snapshot needs, because `journal/reserve.py` holds it.
 """
@@ -66,6 +67,18 @@ class DiskSpace:
     @property
     def low_rooms_of_others(self) -> Collection[int]:
         return self._engine.fitness.low_rooms().values()
+
+    @property
+    def spaces_of_full_members(self) -> Collection[int]:
+        return self._engine.fitness.spaces_of_full_members()
+
+    @property
+    def space_bytes(self) -> int | None:
+        """While the journal waits for space, how large a snapshot from the leader may be."""
+        if not self._engine.full_journal.waits:
+            return None
+        files = self._directory.reserve.files - reserve.LAST_FILES
+        return max(files * reserve.RESERVE_FILE_BYTES, reserve.RESERVE_FILE_BYTES // GAIN_SHARE_DIVISOR)
 
     def used_since_measured(self) -> int:
         """How much less room there is than `measure` found. One second of writes can take more than is

@@ -283,6 +283,7 @@ class RaftNode:
         condition = replace(
             self.surroundings(),
             failing_jobs=sorted(self.supervisor.lasting_failures().items()),
+            space_bytes=None if self.disk_space is None else self.disk_space.space_bytes,
             stores=len(self._probes),
             agreed_store="" if self._maintenance is None else self._maintenance.other_agreed_store(),
         )

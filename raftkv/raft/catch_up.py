@@ -175,6 +175,20 @@ class CatchUp:
         """Allows the next offer at once, because the last one was lost or has been used."""
         self._offers.pop(peer, None)
 
+    def installed_by(self, peer: str) -> None:
+        self.forget_offer(peer)
+        self._served.pop(peer, None)
+
+    def rescue(self, peer: str, applied_index: int, space_bytes: int, image_bytes: int) -> None:
+        """Offers a snapshot to a follower whose disk is too full for the log, if one fits in `space_bytes`.
+        With it, the follower skips the values that have been deleted since."""
+        compaction, manifest = self._compaction, self._compaction.manifest
+        if manifest is not None and manifest.index > applied_index and manifest.bytes <= space_bytes:
+            if self._clock() >= self._offers.get(peer, (0.0, 0.0))[0]:
+                self.offer(peer, self._core.sequence)
+        elif image_bytes <= space_bytes and self._core.last_applied > applied_index:
+            compaction.start_if_idle()
+
     def _recently_served(self) -> Collection[str]:
         since = self._clock() - SERVED_S
         return {snapshot for snapshot, requested_at in self._served.values() if requested_at >= since}

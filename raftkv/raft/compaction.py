@@ -121,6 +121,8 @@ class Compaction:
         self.archived: Callable[[], int] = lambda: NO_ARCHIVE  # the last index that is backed up
         self.served: Callable[[], Collection[str]] = lambda: ()  # the snapshots that followers are fetching
         self.on_adopted: Callable[[], None] = lambda: None  # a new snapshot is durable
+        self.journal_waits: Callable[[], bool] = lambda: False  # for space
+        self._failed_index = 0  # of the last snapshot that failed
         self.snapshots_taken = 0  # since startup
         self.failures = 0
         self.failures_in_row = 0
@@ -143,10 +145,10 @@ class Compaction:
 
     @property
     def replaceable_bytes(self) -> int:
-        """Disk space that is available to the next snapshot although it is in use: that of older snapshots,
-        and what is written of it already."""
-        newest = self.manifest and self.manifest.id
-        older = sum(manifest.bytes for manifest in self.kept if manifest.id != newest)
+        """Disk space that is available to the next snapshot although it is in use: that of older snapshots
+        which nobody reads, and what is written of it already."""
+        staying = {self.manifest and self.manifest.id, *self.served(), *self._store.held}
+        older = sum(manifest.bytes for manifest in self.kept if manifest.id not in staying)
         return older + (0 if self._writer is None else self._writer.written_bytes)
 
     def keep_one_snapshot(self) -> None:
@@ -236,8 +238,14 @@ class Compaction:
         if self._may_start() and self._reaches_limits(self._snapshot_end(), self._share * self._scale):
             self.start()
 
+    def start_if_idle(self) -> None:
+        if self._may_start():
+            self.start()
+
     def _may_start(self) -> bool:
         is_idle = not self.running and self._clock() >= self._not_before
+        if self._failed_index == self._core.last_applied and self.journal_waits():
+            return False  # It would fail again, and the journal would get what it took from the reserve.
         return is_idle and self._core.last_applied > self._snapshot_end().index
 
     def _evict_if_due(self) -> None:
@@ -335,6 +343,7 @@ class Compaction:
         self._urgent = False
         if isinstance(result, BaseException):
             self.failures += 1
+            self._failed_index = self._covering.index
             self.failures_in_row += 1
             log.error("snapshot_failed node=%s error=%s", self._core.name, result)
             self._not_before = self._clock() + RETRY_S
@@ -369,7 +378,8 @@ class Compaction:
             self._retain()
 
     def _retain(self, count: int = SNAPSHOTS_KEPT) -> None:
-        served = self.served()
+        has_room = self._room_bytes is None or self._room_bytes > 0
+        served = self.served() if has_room else ()  # A follower can start over with the newest one.
 
         def retain() -> list[Manifest]:
             self._store.retain(count, served)

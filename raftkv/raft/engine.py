@@ -181,6 +181,7 @@ class Engine:
         self.compaction = Compaction(
             self.core, wal, lambda: self.machine, store, ports, snapshot, compaction, clock, self.fail
         )
+        self.compaction.journal_waits = lambda: self.full_journal.waits
         self.agreement = Agreement(self.core, lambda: self.machine, clock)
         self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, backup_store)
         self._log_catch_up = LogCatchUp(self.core, wal, ports, self.handle)
@@ -429,10 +430,13 @@ class Engine:
             case SnapshotPart():
                 self.catch_up.on_part(peer, message)
             case SnapshotInstalled():
-                self.catch_up.forget_offer(peer)
+                self.catch_up.installed_by(peer)
                 self.core.receive(peer, instance, message)
             case FitnessReport():
                 self.fitness.on_report(peer, message)
+                if message.space_bytes is not None and self.core.is_leader and peer in self.core.peers:
+                    image_bytes = self.machine.image_bytes
+                    self.catch_up.rescue(peer, message.applied_index, message.space_bytes, image_bytes)
             case StateHash():
                 self.agreement.on_message(peer, message)
             case _:

@@ -42,6 +42,7 @@ class Condition:
     lacks_room: Sequence[str] = ()  # why it would reject writes that add data
     low_room_bytes: int | None = None  # the room on its disk, if that is one of those reasons
     room_bytes: int | None = None  # the room on its disk, low or not
+    space_bytes: int | None = None  # while its journal waits for space, what a snapshot could still use
     expired_api_certificates: Sequence[str] = ()  # their files
     expired_peer_certificates: Sequence[str] = ()
     store_silent_s: float = 0.0  # since the backup store last responded as it should

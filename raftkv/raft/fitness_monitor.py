@@ -116,6 +116,7 @@ class FitnessMonitor:
                 room_bytes=condition.room_bytes,
                 applied_index=core.last_applied,
                 stores=condition.stores,
+                space_bytes=condition.space_bytes,
             )
             for peer in core.peers:
                 core.send(peer, report, 0)
@@ -149,6 +150,10 @@ class FitnessMonitor:
             for peer, report in self._current_reports().items()
             if report.low_room_bytes is not None
         }
+
+    def spaces_of_full_members(self) -> list[int]:
+        reports = self._current_reports().values()
+        return [report.space_bytes for report in reports if report.space_bytes is not None]
 
     def least_room_bytes(self) -> int | None:
         rooms = (report.room_bytes for report in self._current_reports().values())

@@ -192,7 +192,8 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
     low_room_bytes: int | None = None  # the room on its disk, if that is low
     room_bytes: int | None = None  # the same, low or not, when it had applied `applied_index`
     applied_index: Number = 0
-    stores: Number = 0  # see `fitness.Condition`
+    stores: Number = 0  # for this and the next, see `fitness.Condition`
+    space_bytes: int | None = None
 
 
 class Marks(_Message, frozen=True, tag="mk"):

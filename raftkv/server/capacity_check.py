@@ -43,9 +43,9 @@ class CapacityCheck:
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
         capacity.update_quota(service.machine.bytes)
-        self._history_cut.check(
-            asyncio.get_running_loop().time(), () if space is None else space.low_rooms_of_others
-        )
+        if space is not None:
+            now = asyncio.get_running_loop().time()
+            self._history_cut.check(now, space.low_rooms_of_others, space.spaces_of_full_members)
         is_tight = capacity.memory_is_tight or capacity.disk_is_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
 

@@ -31,14 +31,15 @@ class HistoryCut:
         self._is_cutting = False
         self._in_flight = False
 
-    def check(self, now: float, low_rooms_of_others: Collection[int]) -> None:
+    def check(self, now: float, low_rooms_of_others: Collection[int], spaces: Collection[int] = ()) -> None:
         """Call it after each reading of the disk. Each call drops about half of the history, if that is
-        due."""
+        due. `spaces` are the sizes of the snapshots that members with a full disk could still receive."""
         service, capacity = self._service, self._service.capacity
         machine, history = service.machine, service.machine.history
         # A member that the cluster can do without costs everybody's history only if that ends its shortage.
         enough_bytes = capacity.room_bytes_min + capacity.room_bytes_min // CLEAR_DIVISOR
         helps_another = any(room < enough_bytes <= room + history.bytes_kept for room in low_rooms_of_others)
+        helps_another |= any(0 < machine.image_bytes - space <= history.bytes_kept for space in spaces)
         if not capacity.disk_is_low and not helps_another:
             self._low_since = None
         elif self._low_since is None:

@@ -112,6 +112,10 @@ class DirectoryStore:
             self._disk.sync_directory()
         return renewed
 
+    @property
+    def held(self) -> Collection[str]:
+        return self._held
+
     @contextlib.contextmanager
     def hold(self, snapshot: str) -> Iterator[None]:
         """Protects the snapshot from `retain` while it is being copied. Any thread may call this."""

@@ -54,7 +54,7 @@ def anothers_certificate(cluster: LocalCluster, line: str) -> str:
     return f"{line} --peer-tls-cert {cluster.tls_dir / 'n1.pem'} --peer-tls-key {cluster.tls_dir / 'n1.key'}"
 
 
-@advice("own_name", "wrong_target", "other_members", "joining", "wrong_certificate")
+@advice("own_name", "wrong_target", "other_members", "joining", "config")
 @pytest.mark.parametrize(
     ("mistake", "remedy"),
     [
@@ -63,7 +63,7 @@ def anothers_certificate(cluster: LocalCluster, line: str) -> str:
         (another_url, "give every node the same names, raft addresses and client URLs"),
         (lambda cluster, line: f"{line} --join", "n3 was started with --join"),
         (another_secret, "give every node the same secret file"),
-        (anothers_certificate, "give n3 a certificate of its own"),
+        (anothers_certificate, "the certificate of n3 has n3.raftkv or n3 as a DNS name"),
     ],
 )
 def test_a_founder_is_restarted_with_the_right_settings(

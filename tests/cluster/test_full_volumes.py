@@ -156,3 +156,18 @@ def test_a_follower_with_a_smaller_volume_waits_for_space(tmp_path: Path) -> Non
         cluster.volumes["n3"].enlarge(300)
         cluster.wait_ready()
         assert cluster.status("n3")["keys"] == 80
+
+
+@pytest.mark.parametrize("size_mib", [16, pytest.param(40, marks=pytest.mark.soak)])
+def test_deleting_keys_frees_a_follower_with_a_smaller_volume(tmp_path: Path, size_mib: int) -> None:
+    with cluster_on_volumes(tmp_path, [600, 600, size_mib], *SMALL_MINIMUM) as cluster:
+        with SyncClient(cluster.api_urls()[:2], timeout_s=60) as client:
+            client.transfer_leadership("n1")
+            client.put("kept", b"value")
+            for number in range(size_mib * MIB // VALUE_BYTES + 20):
+                client.put(f"big/{number}", os.urandom(VALUE_BYTES))
+            wait_until(lambda: b"the disk is full" in cluster.get("n3", "/readyz")[1])
+            for item in list(client.list("big/")):
+                client.delete(item.key)
+        wait_until(lambda: cluster.status("n3")["keys"] == 1)
+        cluster.wait_ready()

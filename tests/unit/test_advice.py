@@ -17,9 +17,10 @@ from raftkv.api.telemetry import alarms
 from raftkv.peers import context, handshake
 
 TESTS = Path(__file__).parents[1]
-NOTHING_TO_REPAIR = {
+NOT_FOLLOWED = {
     "other_protocol",  # No two releases are that far apart yet.
     *("store_unavailable", "value_lost"),  # The alarms `store_unreachable` and `values_lost` say what to do.
+    "wrong_certificate",  # A node does not start with one, and the remedy for that error is tested.
     "too_many_leases",  # It takes a million of them.
     "token_not_found",  # The manual only explains it.
     # The remedy is to try again, here or elsewhere, which the clients in the simulation do.
@@ -63,7 +64,7 @@ def request_codes() -> set[str]:
 
 def test_the_advice_of_every_alarm_and_error_is_followed_by_a_test() -> None:
     expected = alarms.ALARMS.keys() | fatal_codes() | refusal_codes() | request_codes()
-    assert followed() == expected - NOTHING_TO_REPAIR
+    assert followed() == expected - NOT_FOLLOWED
 
 
 def test_every_alarm_that_can_be_raised_is_listed() -> None:

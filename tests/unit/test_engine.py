@@ -853,6 +853,26 @@ def test_slow_follower_catches_up_under_continuous_writes() -> None:
     assert len(leader.engine.wal) < 20
 
 
+def test_a_snapshot_that_a_follower_fetches_is_not_counted_as_room() -> None:
+    trio, leader, lagging = leader_with_lagging_follower()
+    compaction = leader.engine.compaction
+    leader.held_lanes = {"snapshot-read"}
+    trio.reconnect()
+    trio.wait(0.1)
+    fetched = compaction.manifest
+    leader.put(b"newer")
+    trio.settle()
+    compaction.start()
+    trio.settle()
+    compaction.keep_one_snapshot()
+    trio.settle()
+    assert (compaction.kept, compaction.replaceable_bytes) == ((fetched, compaction.manifest), 0)
+    leader.held_lanes = set()
+    trio.wait(1)
+    assert has_caught_up(trio, leader, lagging)
+    assert compaction.replaceable_bytes == fetched.bytes
+
+
 def test_corrupt_snapshot_on_the_leaders_disk_is_replaced() -> None:
     """The leader reads it only at its next start.
 
