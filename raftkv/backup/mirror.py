@@ -202,6 +202,9 @@ class BackupMirror:
             yield growing
 
     def _sealed_after(self, stretch: Stretch, index: int, newest: Newest) -> Iterator[Range]:
+        # A store that has gone back to an older copy gets the log again, cut into other ranges.
+        if self._range_start and self._log.head(self._range_start) is None:
+            self._range_start = 0
         starts = (*(section.first for section in stretch.sections), stretch.unsectioned, self._range_start)
         start = max([stretch.first, *(each for each in starts if each <= index + 1)])
         if start >= newest.range.head.first:

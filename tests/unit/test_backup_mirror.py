@@ -105,6 +105,26 @@ def test_a_store_that_was_replaced_adds_to_the_mirror_and_erases_nothing(
     check_restores(source, target, range(16 if journal_begins <= 15 else 22, LAST + 1))
 
 
+def test_a_store_that_went_back_to_an_older_copy_leaves_no_gap_in_the_mirror(
+    source: Source, target: BackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stored_log, "SECTION_RANGES", 100)
+    mirror = BackupMirror(source.store, target, CLUSTER)
+    source.archive(6)
+    mirror_once(source, target)
+    older = source.memory.objects.copy()
+    source.archive(*range(9, 22, 3), newest=source.archived.newest())
+    mirror.copy(mirror.read(lambda: LAST))
+
+    source.memory.objects = older
+    source.archive(
+        LAST - 1, LAST, newest=source.archived.newest()
+    )  # The leader cuts the log differently now.
+    mirror.copy(mirror.read(lambda: LAST))
+
+    check_restores(source, target, range(2, LAST + 1))
+
+
 def test_a_copied_pin_follows_the_store_and_the_mirrors_own_pin_stays(
     source: Source, target: BackupStore
 ) -> None:
