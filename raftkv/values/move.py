@@ -60,6 +60,7 @@ class Move:
         self._member = member
         self._job = job
         self._filler: _Filler | None = None
+        self._target: StoreIdentity | None = None  # the new store, as the last round found it
         self._finished: tuple[int | None, StoreIdentity] | None = None  # so that each term checks only once
         self._needed: tuple[StoreIdentity, ...] = ()
         self._reserved_below: dict[StoreIdentity, int] = {}  # Later reservations know about this store.
@@ -156,6 +157,8 @@ class Move:
                 await job.call(partial(_refuse_superseded, target, cluster))
         backups = old if old is backup.store and await self._takes_backups(cluster, backup) else None
         identity = await job.call(partial(target.identify, cluster, None))
+        if identity != self._target:  # It was emptied while the move waited, so it lacks what was copied.
+            self._target, self._filler = identity, None
         record = await job.call(partial(self._begin, cluster, recorded, old, backup.divergence is None))
         try:
             if record is None:
@@ -329,6 +332,8 @@ class Move:
 
     def _mark_finished(self, cluster: str, store: BackupStore, reached: Sequence[BackupStore | None]) -> None:
         record, version = load_move(store, cluster)
+        others = {each for old in reached if old is not None for each in old.clusters()} - {cluster}
+        record = replace(record, left_behind=tuple(sorted(others)))
         for old in reached if record.continues_history else ():
             if old is not None and old is not self._stores.mirror:
                 with suppress(StoreUnavailable):  # It may be full, which is a good reason to leave it.

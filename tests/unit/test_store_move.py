@@ -221,6 +221,19 @@ async def test_a_missing_value_stops_the_move_until_it_is_dealt_with(
     assert leader.values.suspects == (set() if remedy == "bring back" else set(lost))
 
 
+async def test_a_new_store_that_is_emptied_while_the_move_waits_is_filled_again(leader: Leader) -> None:
+    numbers = [leader.upload(b"intact"), leader.upload(b"missing")]
+    leader.buckets[OLD].lost.add(leader.objects(OLD).part_name(numbers[1], 0))
+    leader.restart(NEW)
+    assert "lacks the values of 1 keys" in (await status_after_round(leader)).error
+
+    leader.buckets[NEW].intact.objects.clear()
+    leader.buckets[OLD].heal()
+
+    assert [await status_after_round(leader) for _ in range(2)] == [FINISHING, None]
+    assert leader.numbers_in(NEW) == numbers
+
+
 @pytest.mark.parametrize("kind", ["renamed", "a second path", "a copy"])
 async def test_a_store_with_the_same_id_is_superseded_only_if_it_is_a_copy(leader: Leader, kind: str) -> None:
     leader.upload(b"a")
