@@ -10,7 +10,7 @@ to the clients that keep them alive. Without its lease such a key would never ex
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
@@ -122,13 +122,10 @@ class Plan:
                 self.examples.append(difference)
 
 
-def operations(
-    writes: Iterable[tuple[Key, int]], restored: Callable[[Key], Item | None]
-) -> Iterator[Mapping[str, Any]]:
-    """Yields batch lines, each conditional on the key still having the revision that the plan saw. `restored`
-    returns the item to revert to, with its value."""
-    for key, revision in writes:
-        item = restored(key)
+def operations(writes: Iterable[tuple[Key, int, Item | None]]) -> Iterator[Mapping[str, Any]]:
+    """Yields batch lines, each conditional on the key still having the revision that the plan saw. Each write
+    comes with the item to revert to, including its value."""
+    for key, revision, item in writes:
         line = {"key": key_text(key), "if_revision": revision}
         if item is None:
             yield {"op": "delete", **line}

@@ -25,12 +25,15 @@ class NodeReader:
     def __init__(self, client: SyncClient) -> None:
         self._client = client
         self._node: str | None = None
+        self._manifest: Manifest | None = None
         self._last: tuple[str, int, bytes] = ("", 0, b"")  # a chunk is read in parts, but sent whole
 
     def location(self, name: str) -> str:
         return f"{name} of {self._node or self._client.node}"
 
     def manifest(self, snapshot: str) -> Manifest:
+        if self._manifest is not None and self._manifest.id == snapshot:  # Another node might answer now.
+            return self._manifest
         data = _call_node(lambda: self._client.snapshot_manifest(snapshot))
         self._node = self._client.node
         manifest = decode_manifest(data)
@@ -38,6 +41,7 @@ class NodeReader:
             raise SnapshotDamaged(
                 f"{self._node} returned the manifest of {manifest.id} instead of that of {snapshot}"
             )
+        self._manifest = manifest
         return manifest
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:

@@ -36,7 +36,7 @@ from raftkv.backup.recovery import History, Target, choose_cluster
 from raftkv.backup.store import BackupStore
 from raftkv.client import SyncClient
 from raftkv.client.responses import key_text
-from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
+from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.values.objects import Objects
 
 ENDED_MS = 3_600_000  # a cluster idle this long has stopped, or doesn't archive its log every second
@@ -135,6 +135,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
         "move_finished": move.is_finished,
         "move_took_backups": move.took_backups,
+        "move_left_behind": list(move.left_behind),
     }
 
 
@@ -155,6 +156,8 @@ def _print_summary(document: dict[str, Any]) -> None:
         click.echo(f"The move from {previous} {state}.")
         if not document["move_took_backups"]:
             click.echo("Its backups were not copied, so some earlier moments may be only there.")
+        for other in document["move_left_behind"]:
+            click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
     rows = [
         (
             span["from"]["time"] or "-",
@@ -291,6 +294,11 @@ def rekey(url: str) -> None:
             except SnapshotDamaged as error:
                 damaged = True
                 click.echo(f"DAMAGED {error}", err=True)
+            except StoreUnavailable as error:
+                if error.reason != "io" or store.id() is None:
+                    raise
+                damaged = True
+                click.echo(f"DAMAGED {name} may still have an old key: {error}", err=True)
     click.echo(f"{changed} objects had another key, and now have the first one")
     sys.exit(EXIT_OTHER if damaged else 0)
 

@@ -10,9 +10,9 @@ import asyncio
 import shlex
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Final
@@ -52,16 +52,17 @@ from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.recovery import History, Recovered, Reporter, Target, read_history
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.responses import key_bytes, key_text
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
-from raftkv.model import Item, key_fields
+from raftkv.model import Item, Reference, key_fields
 from raftkv.values.copying import read_pieces
 from raftkv.values.objects import Objects
 from raftkv.wire.responses import encode_json, envelope
 
 REPORTED_KEYS_MAX: Final = 10  # the number of skipped keys that are listed
+_LOST: Final = Reference(0, 0, 0, b"")  # No value has this digest, so it differs from every other.
 
 
 # --- key selection -----------------------------------------------------------------------------------------
@@ -372,10 +373,9 @@ async def _compare(
     with Progress("compare", "keys") as progress:
         async with connect() as client:
             cluster = str((await client.status())["cluster_id"])
-            end = None if keys.end is None else key_text(keys.end)
             count = 0
-            async for item in client.list(start=key_text(keys.start), end=end):
-                page.append(stored(item))
+            async for item in _current_items(client, keys):
+                page.append(item)
                 if len(page) == PAGE_ITEMS:
                     page_end = page[-1].key + b"\0"
                     plan.add(page, items_of(restored.view(start, page_end)))
@@ -383,6 +383,29 @@ async def _compare(
                     progress.show(count)
     plan.add(page, items_of(restored.view(start, keys.end)))
     return plan, cluster
+
+
+async def _current_items(client: Client, keys: Keys) -> AsyncIterator[Item]:
+    """One lost value fails the whole page of a list, so the keys of that page are then read one by one."""
+    start, end = key_text(keys.start), None if keys.end is None else key_text(keys.end)
+    while True:
+        try:
+            async for item in client.list(start=start, end=end):
+                yield stored(item)
+                start = item.key + "\0"
+            return
+        except ClientError as error:
+            if error.problem.code != ValueLost.code:
+                raise
+        async for item in client.list(start=start, end=end, limit=PAGE_ITEMS, keys_only=True):
+            start = item.key + "\0"
+            try:
+                async for whole in client.list(start=item.key, end=start):
+                    yield stored(whole)
+            except ClientError as error:
+                if error.problem.code != ValueLost.code:
+                    raise
+                yield replace(stored(item), reference=_LOST)
 
 
 async def _write(
@@ -397,17 +420,25 @@ async def _write(
         else:
             small.append((key, revision))
 
-    def fetched(key: Key) -> Item | None:
-        item = restored.get(key)
-        return None if item is None else with_value(item, objects)
+    sent: list[Key] = []
+
+    def fetched() -> Iterator[tuple[Key, int, Item | None]]:
+        for key, revision in small:
+            try:
+                item = None if (found := restored.get(key)) is None else with_value(found, objects)
+            except ValueLost as error:
+                outcome.count(key, error)
+            else:
+                sent.append(key)
+                yield key, revision, item
 
     def on_result(result: LineResult) -> None:
-        outcome.count(small[result.number - 1][0], result.error)
+        outcome.count(sent[result.number - 1], result.error)
 
     with outcome.progress:
         async with connect() as client:
             try:
-                await client.batch(operations(small, fetched), on_result)
+                await client.batch(operations(fetched()), on_result)
                 for item, revision in large:
                     outcome.count(item.key, await _upload(client, item, revision, objects))
             except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
@@ -415,15 +446,17 @@ async def _write(
                 raise
 
 
-async def _upload(client: Client, item: Item, revision: int, objects: Objects) -> ClientError | None:
+async def _upload(
+    client: Client, item: Item, revision: int, objects: Objects
+) -> ClientError | ValueLost | None:
     """Writes a large value through a temporary file, so that the client can retry the upload."""
     assert item.reference is not None
     with tempfile.TemporaryFile() as file:
-        await asyncio.to_thread(file.writelines, read_pieces(objects, item.reference))
-        file.seek(0)
         try:
+            await asyncio.to_thread(file.writelines, read_pieces(objects, item.reference))
+            file.seek(0)
             await client.put(key_text(item.key), file, content_type=item.content_type, if_revision=revision)
-        except ClientError as error:
+        except (ClientError, ValueLost) as error:
             return error
     return None
 
@@ -448,7 +481,7 @@ class _Revert:
     refused: int = 0
     progress: Progress = field(default_factory=lambda: Progress("revert", "keys"))
 
-    def count(self, key: Key, error: ClientError | None) -> None:
+    def count(self, key: Key, error: ClientError | ValueLost | None) -> None:
         match error:
             case None:
                 self.written += 1
@@ -459,6 +492,9 @@ class _Revert:
             case BadRequest():
                 self.refused += 1
                 self._report_skipped(key, self.refused, describe(error))
+            case ValueLost():
+                self.refused += 1
+                self._report_skipped(key, self.refused, f"its value is lost in this store: {error}")
             case _:
                 raise error
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
 
 from cluster.backups.progress import ProgressBar
-from cluster.backups.restore import prepare_store
+from cluster.backups.restore import open_store, prepare_store
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, has_values, snapshots_argument
 from cluster.commands.member_list import member_option
@@ -22,6 +23,7 @@ from raftkv.errors import BadRequest
 from raftkv.model import Member
 from raftkv.node.restore import refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
+from raftkv.values.objects import Objects
 
 _WARNING = """\
 This loses what only the lost disks held: the newest acknowledged writes may be missing, and writes whose
@@ -68,7 +70,8 @@ Then add two new machines, and start their nodes with --join:
     envvar="RAFTKV_SNAPSHOTS",
     show_envvar=True,
     metavar="URL",
-    help="The cluster's store, if it keeps values there. The new cluster gets its own copy of them.",
+    help="If the cluster keeps values in its store: the store that gets the new cluster's copy of them. They "
+    "are read from there too if it is the old cluster's store or mirror.",
 )
 @skip_lost_option
 @backup_key_option
@@ -99,7 +102,9 @@ def recover(
         if has_values(machine) and not snapshots:
             raise BadRequest("this cluster keeps values in its store: name that store with --snapshots URL")
         with ProgressBar(click.echo) as bar:
-            cluster = prepare_store(best.recovered, snapshots, values, keys.keys, bar)
+            cluster = prepare_store(
+                best.recovered, _source(best, snapshots, keys.keys), values, keys.keys, bar
+            )
         restored = restore(best.recovered, directories, members, cluster=cluster, disk_keys=keys)
     click.echo(_WARNING)
     survivors = count_survivors(machine, click.echo)
@@ -112,6 +117,18 @@ def recover(
     for name, directory in directories.items():
         click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store} …")
     click.echo("Keep the old data directories until you have checked the new cluster.")
+
+
+def _source(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
+    """Returns the store to read the values from: that at `url` if it has any, or else the cluster's."""
+    if not (disk.store_url and has_values(disk.recovered.machine)):
+        return url
+    with open_store(url, keys) as store:
+        is_the_clusters = store.url == disk.store_url
+        if is_the_clusters or store.bucket.names(Objects(store.bucket, disk.recovered.cluster).prefix):
+            return url
+    click.echo(f"values: reading them from the cluster's store, {disk.store_url}")
+    return disk.store_url
 
 
 def _best(disks: list[Salvaged]) -> Salvaged:

@@ -110,7 +110,7 @@ class _NodeSnapshots:
         return reader, reader.manifest(self._resolved(name))
 
     def objects(self, cluster: str) -> Objects:
-        raise click.UsageError("the copy lacks the values in the store: run this again with --from URL")
+        raise click.UsageError("the cluster keeps values in its store: run this again with --from URL")
 
     def tokens(self, cluster: str) -> Download | None:
         """Whoever may download a snapshot may also list all tokens. A restore warns if this has failed."""
@@ -332,19 +332,31 @@ def download(name: str, directory: Path, snapshots: _Snapshots) -> None:
     target = directory.absolute().as_uri()
     with opened(target) as store:
         reader, manifest = snapshots.reader(name)
+        # The snapshot comes last. Otherwise a download that fails would become the newest state in DIRECTORY,
+        # without its values or its revocations.
+        problem = _download_values(snapshots, reader, manifest, store)
+        has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
+        known = snapshots.tokens(manifest.cluster) if has_tokens else None
         copy = PublishedSnapshots(store, manifest.cluster)
         copy.copy(reader, manifest.id)
-        verify_everything(copy, manifest.id)
-        if read_section(copy, manifest, Section.TOKENS) and (known := snapshots.tokens(manifest.cluster)):
+        if known is not None:
             save_download(store, manifest.cluster, known)
-        if (machine := state_with_values(copy, manifest)) is not None:
-            objects = snapshots.objects(manifest.cluster)
-            with ProgressBar(click.echo) as bar:
-                lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
-            if lost:
-                raise SnapshotDamaged(describe_lost(machine, objects, lost))
+        verify_everything(copy, manifest.id)
+        if problem:  # The rest is worth having: `restore --skip-lost-values` can use it.
+            raise SnapshotDamaged(problem)
     click.echo(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
     click.echo(f"It has what was written up to {text_of(time_of(manifest.id))}")
+
+
+def _download_values(snapshots: _Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
+    """Returns a description of the values that are lost, or ""."""
+    if (machine := state_with_values(reader, manifest)) is None:
+        return ""
+    objects = snapshots.objects(manifest.cluster)
+    store.identify(manifest.cluster, None)
+    with ProgressBar(click.echo) as bar:
+        lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
+    return describe_lost(machine, objects, lost) if lost else ""
 
 
 @snapshot.command(

@@ -191,7 +191,11 @@ class DirectoryBucket:
             raise
         except OSError as error:
             full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            advice = "free some space, or shorten the retention" if full else "is it mounted and writable?"
+            advice = (
+                "free some space, or shorten the retention (--backup-window)"
+                if full
+                else "is it mounted and writable?"
+            )
             raise StoreUnavailable(
                 f"snapshot store {self.url}: {error.strerror or error}: {advice}",
                 reason="full" if full else "refused" if error.errno in (errno.EACCES, errno.EPERM) else "io",

@@ -21,6 +21,7 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
 from raftkv.node.startup import reconcile_log
+from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
@@ -29,13 +30,14 @@ from raftkv.snapshot.loader import load_machine
 @dataclass(frozen=True, slots=True)
 class Salvaged:
     """`last` is the (term, index) of the disk's last entry, by which disks are compared. `committed` is a
-    lower bound on the commit index.
+    lower bound on the commit index. `store_url` is the cluster's store according to this disk, or "".
     """
 
     directory: Path
     last: tuple[int, int]
     committed: int
     recovered: Recovered
+    store_url: str = ""
 
 
 def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
@@ -80,7 +82,7 @@ def _final_state(
             f"the journal in {directory} starts at index {entries[0][1] if entries else 'none'}, its newest "
             f"snapshot ends at {start}: entries between are missing, so this disk can't restore the state"
         )
-    replayed = 0
+    replayed, membership = 0, None if manifest is None else manifest.membership
     for payload, index, entry_term in entries if verdict == "keep" else ():
         if index <= start:
             continue
@@ -88,6 +90,8 @@ def _final_state(
             apply_entry(machine, index, payload)
         except ValueError as error:
             raise SnapshotDamaged(f"entry {index} of {directory} can't be read: {error}") from error
+        if payload[:1] == MEMBERSHIP:
+            membership = decode_membership(payload)
         term = entry_term
         replayed += 1
     if manifest is not None:
@@ -98,4 +102,5 @@ def _final_state(
         raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
     last = (term, machine.applied_index)
     recovered = Recovered(machine, max(term, journal_term), cluster, manifest, replayed, 0, 0, Target())
-    return Salvaged(directory, last, max(committed, start), recovered)
+    store_url = "" if membership is None or membership.store is None else membership.store.url
+    return Salvaged(directory, last, max(committed, start), recovered, store_url)

@@ -199,7 +199,7 @@ def build_plan(running: Machine, past_state: Machine, prefix: bytes = b"") -> Pl
 def write(running: Machine, plan: Plan, past_state: Machine) -> int:
     """Applies the lines of a batch as a node does. Returns how many were rejected."""
     refused = 0
-    for line in operations(plan.writes, past_state.get):
+    for line in operations((key, revision, past_state.get(key)) for key, revision in plan.writes):
         operation = parse_line(encode_json(to_json(line)), Limits()).operation
         assert operation is not None
         applied = running.apply(running.applied_index + 1, 0, operation)

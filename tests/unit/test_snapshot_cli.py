@@ -240,7 +240,8 @@ def test_a_chunk_larger_than_an_object_is_fetched_once(
         result = run_against(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr
     fetched = [request.target for request in fake.requests if "/chunks/" in request.target]
-    assert len(fetched) == len(set(fetched)) == len(snapshot.chunks)
+    copied = fetched[2:]  # Before that, the last chunk tells whether there are values and tokens.
+    assert len(copied) == len(set(copied)) == len(snapshot.chunks)
     assert len(names_in(tmp_path / "copy")) > len(snapshot.chunks) + 1
 
 
@@ -401,6 +402,24 @@ def test_an_encrypted_store_requires_its_key_and_supports_rotation(tmp_path: Pat
     file.write_text(old + new)
     result = run("backup", "rekey", "--from", url, "--backup-key-file", str(file))
     assert (result.exit_code, "3 objects" in result.stdout, chunk.name in result.stderr) == (1, True, True)
+
+
+def test_key_rotation_goes_on_after_an_unreadable_object(tmp_path: Path) -> None:
+    old, new = b"o" * 32, b"n" * 32
+    bucket = DirectoryBucket(tmp_path / "store")
+    source = Source(tmp_path / "source", bucket=EncryptedBucket(bucket, [old]))
+    source.publish(8)
+    (chunk,) = (tmp_path / "store" / "objects").glob("*.00000.0")
+    chunk.unlink()
+    chunk.mkdir()  # Reading it fails, even for root.
+    file = tmp_path / "keys"
+    file.touch(0o600)
+    file.write_text(f"{new.hex()}\n{old.hex()}\n")
+
+    result = run("backup", "rekey", "--from", bucket.url, "--backup-key-file", str(file))
+
+    assert (result.exit_code, f"{chunk.name} may still have an old key" in result.stderr) == (1, True)
+    assert not any(map(EncryptedBucket(bucket, [new, old]).rekey, set(bucket.names("")) - {chunk.name}))
 
 
 def test_key_rotation_covers_objects_missing_from_the_listing(

@@ -405,12 +405,11 @@ class StoreOperator(User):
                 await past._write(connect, machine, world.oracle.objects_at(promise.place), outcome)
         except ClientError:
             return False
-        except ValueLost as error:
-            if promise in world.oracle.kept_promises() and error.number not in world.oracle.given_up:
-                raise Violation("recoverability", f"a revert to entry {promise.index}: {error}") from None
-            return bool(world.oracle.given_up)
+        if promise not in world.oracle.kept_promises():  # Its values may have been deleted meanwhile.
+            return False
         then = Since(since.log, sum(each.number <= machine.revision for each in since.log))
-        differing = [key for key in KEYS if then.values(key)[0] not in since.values(key)]
+        possible = (key for key in KEYS if not world.oracle.is_given_up(machine.lookup(key.encode())))
+        differing = [key for key in possible if then.values(key)[0] not in since.values(key)]
         if len(differing) > outcome.left_alone:
             raise Violation("revert", f"{differing} were not reverted to entry {promise.index}")
         world.counts["reverted key"] += outcome.written
