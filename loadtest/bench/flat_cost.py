@@ -41,7 +41,7 @@ JOURNAL_SHARE = 0.8  # of the keys that can be overwritten before the next snaps
 
 AMPLIFICATION_MAX = 3.5
 CPU_RATIO_MAX = 1.2
-MEMORY_RATIO_MAX = 1.1
+MEMORY_RATIO_MAX = 1.0
 RESTART_RATIO_MAX = 8.0
 
 PARTS = ("writes", "restart", "small-values", "large-values", "batch-lines")

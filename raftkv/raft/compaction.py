@@ -32,7 +32,7 @@ log = logging.getLogger("raftkv.snapshot")
 # Reading one page blocks the event loop for about 0.1 ms.
 PAGE_RECORDS = 250
 # This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if a follower is
-# waiting, if the disk is nearly full, or if the log outgrows its limits in the meantime.
+# waiting, if disk or memory is nearly full, or if the log outgrows its limits in the meantime.
 RECORDS_PER_TICK = 2_000
 NO_ARCHIVE = 1 << 62
 DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
@@ -117,6 +117,8 @@ class Compaction:
         self._wanted_first = 0  # where the log would start if nobody needed older entries
         self._next_drop_at = float("-inf")
         self._room_bytes: int | None = None  # see `save_space`
+        # A snapshot keeps the old records of all keys that change before it has read them.
+        self.memory_is_tight = False
         self._has_listed = False  # until then, `kept` may lack an older snapshot
         self.archived: Callable[[], int] = lambda: NO_ARCHIVE  # the last index that is backed up
         self.served: Callable[[], Collection[str]] = lambda: ()  # the snapshots that followers are fetching
@@ -323,7 +325,7 @@ class Compaction:
             return
         assert image is not None
         assert writer is not None
-        is_urgent = self._urgent or self._room_bytes is not None
+        is_urgent = self._urgent or self.memory_is_tight or self._room_bytes is not None
         if self._records_left <= 0 and not is_urgent and not self._outgrown:
             self._paused = True
             return

@@ -17,6 +17,9 @@ from raftkv.service.kv_service import KVService
 
 CAPACITY_POLL_S: Final = 1.0
 TIGHT_POLL_S: Final = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
+# Tiny keys fill the memory long before the quota. A full node still accepts overwrites and deletes, whose old
+# records stay in the history and in a running snapshot, so `--memory-bytes-max` leaves room for those.
+RESERVED_BYTES_PER_KEY: Final = 16
 
 
 class CapacityCheck:
@@ -33,6 +36,8 @@ class CapacityCheck:
         reading = await asyncio.to_thread(
             resources.read, self._data_dir, memory_bytes_max=self._memory_bytes_max
         )
+        if self._memory_bytes_max:
+            reading = replace(reading, memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys)
         try:
             if space is not None:
                 room = await space.measure(capacity.room_bytes_min)
@@ -46,6 +51,8 @@ class CapacityCheck:
         if space is not None:
             now = asyncio.get_running_loop().time()
             self._history_cut.check(now, space.low_rooms_of_others, space.spaces_of_full_members)
+        if self._raft.engine is not None:
+            self._raft.engine.compaction.memory_is_tight = capacity.memory_is_tight
         is_tight = capacity.memory_is_tight or capacity.disk_is_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
 

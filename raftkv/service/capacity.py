@@ -65,6 +65,7 @@ class Reading:
     room: Room | None = None
     followers_room_bytes: int | None = None  # if this leader depends on a follower whose disk is low
     least_room_of_others: int | None = None
+    memory_reserved: int = 0  # must stay available too, on top of the minimum
 
 
 def memory_of(machine: Machine) -> int:
@@ -106,6 +107,8 @@ class Capacity:
             )
         available, minimum = reading.memory_available, self.memory_available_bytes_min
         reusable = min(self._reusable_bytes(data_bytes), int(minimum * REUSABLE_SHARE_MAX))
+        if available is not None:
+            available = max(0, available - reading.memory_reserved)
         if self._is_low("memory", None if available is None else available + reusable, minimum):
             self._low["memory"] = (
                 f"the node has {available} bytes of memory left; below {minimum} "

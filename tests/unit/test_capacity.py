@@ -231,6 +231,14 @@ def test_deleting_is_enough_on_a_volume_that_is_little_larger_than_the_minimum()
     assert not capacity.refusing(0)
 
 
+@pytest.mark.parametrize(("reserved", "accepted"), [(50, True), (51, False)])
+def test_reserved_memory_is_not_available_for_new_keys(reserved: int, accepted: bool) -> None:
+    capacity = Capacity(memory_available_bytes_min=100)
+    capacity.read(Reading(memory_available=150, memory_reserved=reserved))
+
+    assert fits(capacity, machine_with(), Put(b"k", b"v")) == accepted
+
+
 def test_memory_is_tight_well_before_writes_are_rejected() -> None:
     capacity = Capacity(memory_available_bytes_min=100)
     capacity.read(Reading(memory_available=1000))

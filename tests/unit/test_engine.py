@@ -1011,6 +1011,20 @@ def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: p
     assert results[0].keys == 30
 
 
+def test_snapshot_is_not_throttled_while_memory_is_tight(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.raft.compaction.PAGE_RECORDS", 2)
+    monkeypatch.setattr("raftkv.raft.compaction.RECORDS_PER_TICK", 4)
+    leader = trio.elect()
+    for number in range(30):
+        leader.put(b"%d" % number)
+        trio.settle()
+    results: list[Any] = []
+    leader.engine.compaction.memory_is_tight = True
+    leader.engine.compaction.request(results.append)
+    trio.wait(0.02)
+    assert results[0].keys == 30
+
+
 def test_large_values_are_applied_over_several_iterations(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
