@@ -19,8 +19,9 @@ from hypothesis import HealthCheck, Phase, settings
 from tests.authorities import single_ca_bundle
 from tests.ceph import ceph
 from tests.s3 import s3
+from tests.stores import in_ceph, in_radosgw, radosgw, stores
 
-__all__ = ["ceph", "s3"]
+__all__ = ["ceph", "in_ceph", "in_radosgw", "radosgw", "s3", "stores"]
 
 # A shell makes background jobs ignore SIGINT, and child processes would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -7,153 +7,47 @@ is left, and that every acknowledged value can be read.
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import random
-import shlex
 import shutil
 import socket
-import tempfile
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from cluster.backups.comparison import items_of
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.recovery import Target, recover
+from raftkv.backup.recovery import History, Target, recover
 from raftkv.backup.store import BackupStore
 from raftkv.client import ClientError, SyncClient
-from tests.ceph import Ceph
+from raftkv.model import Item
+from raftkv.values.copying import read_pieces
+from raftkv.values.objects import Objects
+from tests.cluster.manual import follows
+from tests.cluster.store_site import LARGE_BYTES, SMALL_QUOTA, Site, running, under_writes
 from tests.cluster.test_values_in_store import command
+from tests.volumes import Volume
 from tests.waiting import wait_until
 
-MANUAL = (Path(__file__).parents[2] / "docs" / "values-in-store.md").read_text()
-LARGE_BYTES = (64 << 10) + 1
 soak = pytest.mark.soak
-
-
-class Site(LocalCluster):
-    """A cluster whose nodes can have different flags. `values` has what they have acknowledged."""
-
-    def __init__(self, directory: Path, nodes: int, *flags: str) -> None:
-        arguments = ("--values-in-store", "--value-bytes-max", "64KiB", *flags)
-        super().__init__(
-            directory / "nodes", nodes=nodes, base_port=find_base_port(nodes), extra_args=arguments
-        )
-        self.root = directory
-        self.flags = dict.fromkeys(self.names, self.flags_for(self.url("store"), self.url("mirror")))
-        self.values: dict[str, bytes] = {}
-
-    def url(self, name: str) -> str:
-        return (self.root / name).as_uri()
-
-    def lose(self, *names: str) -> None:
-        """Takes these stores away at once, even while a node writes there."""
-        for path in (self.root / name for name in names):
-            if path.exists():
-                path.rename(tempfile.mkdtemp(prefix="lost-", dir=self.root))
-
-    @staticmethod
-    def flags_for(store: str, mirror: str, *others: str) -> tuple[str, ...]:
-        return ("--snapshots", store, "--mirror", mirror, *others)
-
-    def command(self, name: str) -> list[str]:
-        return [*super().command(name), *self.flags[name]]
-
-    def client(self) -> SyncClient:
-        return SyncClient(self.api_urls(), timeout_s=60)
-
-    def restart(self, flags: tuple[str, ...], *names: str) -> None:
-        for name in names or self.names:
-            self.stop(name)
-            self.flags[name] = flags
-            self.start(name)
-            self.wait_ready([name])
-
-    def put(self, key: str, size: int = LARGE_BYTES) -> int:
-        value = random.Random(key).randbytes(size)
-        with self.client() as client:
-            revision = client.put(key, io.BytesIO(value) if size >= LARGE_BYTES else value).revision
-        self.values[key] = value
-        return revision
-
-    def alarms(self) -> dict[str, str]:
-        statuses = [wait_until(lambda name=name: self.status(name)) for name in self.names]
-        return {alarm["name"]: alarm["detail"] for status in statuses for alarm in status["alarms"]}
-
-    def alarm(self, name: str, advice: str = "") -> str:
-        return wait_until(lambda: advice in (detail := self.alarms().get(name, "")) and detail, f"no {name}")
-
-    def follow(self, name: str) -> str:
-        """Runs the command at the end of the alarm, and returns its output."""
-        return command(*shlex.split(self.alarm(name, ": raftkv backup ").rpartition(": raftkv ")[2])).output
-
-    def raftkv(self, *arguments: object, code: int = 0) -> str:
-        return command(*arguments, "--endpoints", ",".join(self.api_urls()), code=code).output
-
-    def wait_mirrored(self, mirror: str) -> str:
-        """Returns the id of a snapshot that has everything so far."""
-        with self.client() as client:
-            snapshot = client.create_snapshot()["id"]
-        wait_until(lambda: self.status(self.wait_leader())["mirror"]["lag_s"] is not None)
-        wait_until(lambda: snapshot in command("snapshot", "list", "--from", mirror, code=None).output)
-        return snapshot
-
-    def is_well(self) -> None:
-        wait_until(lambda: not self.alarms(), "an alarm stays")
-        with self.client() as client:
-            for key, value in self.values.items():
-                with client.open(key) as file:
-                    assert file.read() == value, key
-
-
-@contextmanager
-def running(directory: Path, *flags: str, nodes: int = 1) -> Iterator[Site]:
-    with Site(directory, nodes, *flags) as site:
-        site.start_all()
-        site.wait_ready()
-        wait_until(lambda: (site.status("n1") or {}).get("scrub"), "values are not in the store")
-        site.put("first")
-        yield site
-
-
-@contextmanager
-def under_writes(site: Site) -> Iterator[None]:
-    """Uploads values until the block ends. None may fail."""
-    stopped, failures = threading.Event(), []
-
-    def write() -> None:
-        try:
-            while not stopped.wait(0.2):
-                site.put(f"load/{len(site.values)}")
-        except ClientError as error:
-            failures.append(error)
-
-    writer = threading.Thread(target=write)
-    writer.start()
-    try:
-        yield
-    finally:
-        stopped.set()
-        writer.join()
-    assert failures == []
-
-
-def documented(line: str, url: str, code: int | None = 0) -> str:
-    """Runs a command of the manual with another store."""
-    assert f"    {line}\n" in MANUAL
-    return command(*(url if "://" in word else word for word in line.split()[1:]), code=code).output
 
 
 def move(site: Site, store: str, mirror: str, *others: str) -> None:
     before = site.status(site.wait_leader())["archive"]["store"]
     site.restart(site.flags_for(store, mirror, *others))
     status = "raftkv backup status --from s3://raftkv-2/prod"
-    wait_until(lambda: f"The move from {before} is finished" in documented(status, store, code=None))
+    wait_until(
+        lambda: (
+            f"The move from {before} is finished"
+            in site.manual(status, names={"s3://raftkv-2/prod": store}, code=None)
+        )
+    )
 
 
 def check_restorable(site: Site, store: str, revision: int) -> None:
@@ -162,8 +56,11 @@ def check_restorable(site: Site, store: str, revision: int) -> None:
     command("restore", "--from", store, "--to-revision", revision, "--data-dir", target, "--nodes", 1)
 
 
-def test_a_move_under_writes_loses_nothing_and_a_forgotten_node_moves_nothing_back(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=3) as site:
+@follows("values-in-store.md: Move to another store", "operations.md: Alert: RaftkvStoreMoveUnfinished")
+def test_a_move_under_writes_loses_nothing_and_a_forgotten_node_moves_nothing_back(
+    tmp_path: Path, stores: str
+) -> None:
+    with running(tmp_path, nodes=3, stores=stores) as site:
         revision = site.put("early")
         with under_writes(site):
             site.restart(site.flags_for(site.url("mirror"), site.url("third")), "n1", "n2")
@@ -186,33 +83,166 @@ def test_a_move_under_writes_loses_nothing_and_a_forgotten_node_moves_nothing_ba
 
 @soak
 def test_a_cluster_moves_from_a_directory_to_ceph_to_s3_and_back(
-    tmp_path: Path, ceph: Ceph, monkeypatch
+    tmp_path: Path, in_ceph: str, in_radosgw: str
 ) -> None:
-    with ceph.s3_gateway() as environment:
-        for name, value in {
-            **environment,
-            "RAFTKV_CEPH_CONF": ceph.conf,
-            "RAFTKV_CEPH_KEYRING": ceph.keyring,
-        }.items():
-            monkeypatch.setenv(name, str(value))
-        import boto3
+    """Each store is deleted as soon as the cluster has left it, and in the end the mirror is too."""
+    with running(tmp_path, *SMALL_QUOTA, nodes=3) as site:
+        with under_writes(site):
+            for old, new in itertools.pairwise(("store", f"{in_ceph}prod", f"{in_radosgw}prod", "back")):
+                site.put_cold_values()
+                move(site, site.url(new), site.url("mirror"))
+                site.lose(old)
+        site.lose("mirror")
+        site.follow("mirror_failing")
+        site.is_well()
+        site.raftkv("backup", "create")
+        check_restorable(site, site.url("back"), site.writes[0][0])
+        with site.bucket("back") as bucket:
+            history = History(BackupStore(bucket), site.status("n1")["cluster_id"])
+            objects, expected = Objects(bucket, history.cluster), {}
+            for revision, key, value in sorted(site.writes):
+                expected[key.encode()] = value
+                machine = history.state(Target(to_revision=revision)).machine
+                assert {
+                    item.key: whole_value(item, objects) for item in items_of(machine.view(b"", None))
+                } == expected
 
-        boto3.session.Session().client("s3").create_bucket(Bucket="moves")
-        with running(tmp_path, nodes=3) as site:
-            revisions = []
-            with under_writes(site):
-                for store in (ceph.new_location().url, "s3://moves/prod", site.url("back")):
-                    revisions.append(site.put(f"before {store}"))
-                    move(site, store, site.url("mirror"))
-                    site.lose("store")
-            site.lose("mirror")
-            site.follow("mirror_failing")
-            site.is_well()
-            for revision in revisions:
-                check_restorable(site, site.url("back"), revision)
+
+def whole_value(item: Item, objects: Objects) -> bytes:
+    return item.value if item.reference is None else b"".join(read_pieces(objects, item.reference))
+
+
+@follows("values-in-store.md: Mirror and scrub")
+@soak
+def test_a_mirror_is_added_and_repairs_the_store(tmp_path: Path, stores: str) -> None:
+    with running(tmp_path, *SMALL_QUOTA, "--scrub-interval", "1s", stores=stores) as site:
+        site.restart(("--snapshots", site.url("store")))
+        site.lose("mirror")
+        site.put_cold_values()
+        with under_writes(site):
+            site.serve(
+                "raftkv serve … --snapshots rados://raftkv/prod --values-in-store --mirror s3://raftkv-mirror/prod"
+            )
+            site.follow("mirror_failing")  # The store remembers that there once was a mirror here.
+            with site.bucket("store") as bucket:
+                first, second, *_ = bucket.names("values.")
+                site.wait_mirrored(site.url("mirror"))
+                bucket.remove([first])
+                bucket.write([(second, b"damaged")])
+            wait_until(lambda: site.status("n1")["scrub"]["repaired"] >= 2, "the scrub repairs nothing")
+            site.manual("raftkv snapshot create")
+            assert "sound" in site.manual("raftkv backup verify --from rados://raftkv/prod")
+        site.is_well()
+
+
+@follows("values-in-store.md: Restore")
+@soak
+def test_a_cluster_is_restored_from_its_mirror_and_recovered_from_a_disk(tmp_path: Path, stores: str) -> None:
+    with running(tmp_path, *SMALL_QUOTA, stores=stores) as site:
+        site.put_cold_values()
+        restored, old = site.successor("restored"), site.status("n1")["cluster_id"]
+        with under_writes(site):
+            site.wait_mirrored(site.url("mirror"))
+        site.wait_mirrored(site.url("mirror"))
+        site.kill_all()
+
+    def recover(name: str, store: str) -> Site:
+        new = site.successor(name)
+        disks = ("--from", site.node_dir("n1"), "--data-dir", new.node_dir("n1"), "--member", *new.members)
+        site.manual("raftkv cluster recover", "--unsafe", *disks, "--snapshots", site.url(store))
+        return new
+
+    recovered = recover("recovered", "third")
+    site.lose("store")
+    site.manual(
+        "raftkv backup restore --from s3://raftkv-mirror/prod --snapshots rados://raftkv/prod-2 "
+        "--data-dir raftkv-data",
+        *("--nodes", 1, "--base-port", restored.base_port),
+        names={"raftkv-data": restored.data_dir},
+    )
+    with recover("from-mirror", "mirror") as new:
+        new.flags["n1"] = ("--snapshots", site.url("mirror"))
+        new.start_all()
+        new.is_well()
+        new.raftkv("backup", "create")
+        move(new, site.url("fourth"), site.url("fifth"))
+        assert f"while you need cluster {old}" in new.raftkv("backup", "status", "--from", site.url("fourth"))
+        new.is_well()
+    site.lose("mirror")
+    recovered.starts_well("--snapshots", site.url("third"))
+    restored.starts_well("--snapshots", site.url("second"))
+
+
+@follows("values-in-store.md: Turn it off")
+@soak
+def test_values_return_to_memory(tmp_path: Path, stores: str) -> None:
+    with running(tmp_path, *SMALL_QUOTA, stores=stores) as site:
+        site.put_cold_values()
+        with under_writes(site, 100):
+            assert "delete them first" in site.manual("raftkv cluster values off", code=2)
+            site.raftkv("kv", "del", "first")
+            del site.values["first"]
+            site.manual("raftkv cluster values off")
+            wait_until(
+                lambda: json.loads(site.manual("raftkv cluster values", "-o", "json"))["mode"] == "off"
+            )
+            site.restart(site.flags["n1"])  # The flag does not turn it on again.
+            site.lose("store", "mirror")
+        assert site.status("n1")["values"]["mode"] == "off"
+        site.check(*site.values)
+
+
+@contextmanager
+def full_directory(
+    request: pytest.FixtureRequest, directory: Path
+) -> Iterator[tuple[str, Callable[[bool], None]]]:
+    with closing(Volume(directory / "volume", 16)) as volume:
+        yield (
+            f"{volume.path.as_uri()}/",
+            lambda full: volume.fill() if full else volume.delete_foreign_files(),
+        )
+
+
+@contextmanager
+def full_pool(
+    request: pytest.FixtureRequest, directory: Path
+) -> Iterator[tuple[str, Callable[[bool], None]]]:
+    def set_full(full: bool) -> None:
+        ratios = [("nearfull", "0.93"), ("backfillfull", "0.94"), ("full", "0.95")]
+        for name, usual in ratios if full else reversed(ratios):
+            request.getfixturevalue("ceph").admin("osd", f"set-{name}-ratio", "0.0001" if full else usual)
+
+    try:
+        yield request.getfixturevalue("in_ceph"), set_full
+    finally:
+        set_full(False)
+
+
+@follows("values-in-store.md: If a store is full")
+@soak
+@pytest.mark.parametrize("filled", [full_directory, full_pool])
+def test_a_full_store_frees_deleted_values(tmp_path: Path, request, monkeypatch, filled) -> None:
+    # A deleted value is also kept for the slowest possible read, which would only make this test longer.
+    (tmp_path / "sitecustomize.py").write_text("from raftkv.values import garbage\ngarbage.GRACE_MS = 0\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    flags = ("--snapshot-interval-seconds", "2")
+    with filled(request, tmp_path) as (stores, set_full), running(tmp_path, *flags, stores=stores) as site:
+        with under_writes(site, 100), site.bucket("store") as bucket:
+            (part,) = bucket.names("values.")
+            site.raftkv("backup", "create")
+            set_full(True)
+            site.alarm("log_archive_failing")
+            site.raftkv("kv", "del", "first")
+            del site.values["first"]
+            site.restart((*site.flags["n1"], "--history-seconds-max", "1m", "--backup-window", "1s"))
+            wait_until(lambda: part not in bucket.names("values."), "nothing is freed")
+            set_full(False)
+        site.put("later")
+        site.is_well()
 
 
 @pytest.mark.advice("mirror_failing")
+@soak
 def test_a_node_without_the_mirror_says_so_until_it_has_it_or_no_member_has(tmp_path: Path) -> None:
     with running(tmp_path, nodes=2) as site:
         with_mirror, without = site.flags["n1"], ("--snapshots", site.url("store"))
@@ -273,22 +303,7 @@ def test_an_outdated_copy_of_the_stores_files_is_adopted_only_with_what_it_lacks
         site.is_well()
 
 
-@soak
-def test_a_move_turns_encryption_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with running(tmp_path) as site:
-        (keys := tmp_path / "keys").touch(0o600)
-        keys.write_text(command("backup", "new-key").stdout)
-        monkeypatch.setenv("RAFTKV_BACKUP_KEY_FILE", str(keys))
-        move(site, site.url("encrypted"), site.url("encrypted-mirror"), "--backup-key-file", str(keys))
-        site.lose("store", "mirror")
-        site.is_well()
-        site.raftkv("snapshot", "create")
-        command("backup", "verify", "--from", site.url("encrypted"))
-        assert (
-            "backups were not copied" in command("backup", "status", "--from", site.url("encrypted")).output
-        )
-
-
+@follows("values-in-store.md: If a store is lost", "operations.md: Alert: RaftkvValuesUnprotected")
 @pytest.mark.parametrize(
     "alarm",
     [
@@ -299,9 +314,11 @@ def test_a_move_turns_encryption_on(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         ),
     ],
 )
-def test_a_lost_store_is_replaced_and_the_mirror_keeps_its_backups(tmp_path: Path, alarm: str) -> None:
+def test_a_lost_store_is_replaced_and_the_mirror_keeps_its_backups(
+    tmp_path: Path, stores: str, alarm: str
+) -> None:
     flags = ("--snapshot-entries-max", "10", "--snapshot-spacing-seconds", "1", "--scrub-interval", "0")
-    with running(tmp_path, *flags) as site:
+    with running(tmp_path, *flags, stores=stores) as site:
         revision = site.put("contract")
         pinned = site.wait_mirrored(site.url("mirror"))
         command("backup", "pin", pinned, "--from", site.url("store"))
@@ -311,7 +328,8 @@ def test_a_lost_store_is_replaced_and_the_mirror_keeps_its_backups(tmp_path: Pat
         site.lose("store")
         for number in range(25):
             site.put(f"small/{number}", 10)
-        site.follow(alarm)
+        with under_writes(site, 100):
+            site.follow(alarm)
 
         site.is_well()
         site.wait_mirrored(site.url("mirror"))
@@ -327,31 +345,28 @@ def test_a_lost_store_is_replaced_and_the_mirror_keeps_its_backups(tmp_path: Pat
         check_restorable(site, site.url("mirror"), revision)
 
 
-def test_a_switch_to_a_mirror_that_lacks_a_value_lists_its_key_and_waits(tmp_path: Path) -> None:
-    with running(tmp_path) as site:
+def test_a_switch_to_a_mirror_that_lacks_a_value_lists_its_key_and_waits(tmp_path: Path, stores: str) -> None:
+    with running(tmp_path, stores=stores) as site:
         site.wait_mirrored(site.url("mirror"))
-        (tmp_path / "mirror").rename(tmp_path / "unmounted")
         site.put("unmirrored")
+        site.wait_mirrored(site.url("mirror"))
         site.stop("n1")
+        with site.bucket("mirror") as bucket:
+            bucket.remove(bucket.names("values.")[-1:])
         site.lose("store")
-        (tmp_path / "unmounted").rename(tmp_path / "mirror")
         site.restart(site.flags_for(site.url("mirror"), site.url("third")))
 
         site.alarm("store_mismatch", "lacks the values of 1 keys")
-        assert (
-            documented("raftkv backup accept-loss --from s3://raftkv-mirror/prod", site.url("mirror"))
-            == "lost: unmirrored\n"
-        )
+        assert site.manual("raftkv backup accept-loss --from s3://raftkv-mirror/prod") == "lost: unmirrored\n"
 
         site.alarm("values_lost")
         site.raftkv("snapshot", "create")
-        assert "lost: unmirrored\n" in documented(
-            "raftkv backup verify --from rados://raftkv/prod", site.url("mirror"), 1
-        )
+        assert "lost: unmirrored\n" in site.raftkv("backup", "verify", "--from", site.url("mirror"), code=1)
         site.put("unmirrored")
         site.is_well()
 
 
+@follows("values-in-store.md: While a store is down", "operations.md: Alert: RaftkvValuesAtRisk")
 @soak
 def test_values_leave_memory_without_the_mirror_only_when_it_is_full(tmp_path: Path) -> None:
     with running(tmp_path, "--quota-bytes", "1MiB") as site:
@@ -393,16 +408,16 @@ def test_a_gap_in_the_stored_log_is_closed_once_the_store_is_back(tmp_path: Path
         check_restorable(site, site.url("store"), revision)
 
 
+@follows("values-in-store.md: If nodes start from older disks")
 @soak
-def test_a_node_from_an_older_disk_changes_nothing_and_moves_to_an_empty_store(tmp_path: Path) -> None:
-    def files() -> dict[Path, bytes]:
-        return {
-            path: path.read_bytes()
-            for name in ("store", "mirror")
-            for path in (tmp_path / name).glob("objects/*")
-        }
+def test_a_node_from_an_older_disk_changes_nothing_and_moves_to_an_empty_store(
+    tmp_path: Path, stores: str
+) -> None:
+    def files() -> list[dict[str, bytes]]:
+        with site.bucket("store") as store, site.bucket("mirror") as mirror:
+            return [{name: each.load(name).data for name in each.names("")} for each in (store, mirror)]
 
-    with running(tmp_path) as site:
+    with running(tmp_path, stores=stores) as site:
         site.stop("n1")
         shutil.copytree(site.node_dir("n1"), tmp_path / "yesterday")
         site.restart(site.flags["n1"])

@@ -1,0 +1,60 @@
+"""The manual's pages on stores and backups, as their tests read them.
+
+`test_store_manual.py` checks that every section has a test that `follows` it, and that every command stands
+in a test as it stands on the page. Fenced examples are left to `test_documentation.py` and `test_readme.py`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+T = TypeVar("T")
+
+DOCS = Path(__file__).parents[2] / "docs"
+# page -> which of its headings are about stores
+PAGES = {
+    "values-in-store.md": "",
+    "backup-and-restore.md": "",
+    "ceph.md": "",
+    "operations.md": "Alert: Raftkv(Backup|Drill|Values|Store)",
+    "security.md": "Change the key",
+}
+
+
+def _sections() -> dict[str, str]:
+    """Returns the text of each section, by `page: heading`."""
+    sections = {}
+    for page, wanted in PAGES.items():
+        text = re.sub(r"(?ms)^```.*?^```$", "", (DOCS / page).read_text())
+        for section in re.split(r"(?m)^#+ ", text)[1:]:
+            heading, _, body = section.partition("\n")
+            if re.match(wanted, heading):
+                sections[f"{page}: {heading}"] = body
+    return sections
+
+
+def _commands(text: str) -> set[str]:
+    """Finds the indented lines, and the `raftkv` commands within sentences."""
+    lines = re.findall(r"(?m)^ {4,}(\S.*?)(?: +# .*)?$", text.replace("\\\n", ""))
+    return {" ".join(line.split()) for line in (*lines, *re.findall(r"`(raftkv\s[^`]+)`", text))}
+
+
+SECTIONS = _sections()
+COMMANDS = set().union(*map(_commands, SECTIONS.values()))
+
+
+def follows(*sections: str) -> Callable[[T], T]:
+    """Marks a test as doing what these sections say."""
+    assert set(sections) <= SECTIONS.keys(), "the manual has no such section"
+    return lambda test: test
+
+
+def quoted(line: str, replacements: dict[str, object]) -> str:
+    """Returns a command of the manual, with the test's own names in the place of the page's."""
+    assert line in COMMANDS, "the manual has no such command"
+    longest_first = sorted(replacements, key=len, reverse=True)
+    pattern = rf"(?<![\w-])(?:{'|'.join(map(re.escape, longest_first))})(?![\w-])"
+    return re.sub(pattern, lambda found: str(replacements[found[0]]), line) if replacements else line

@@ -1,0 +1,35 @@
+"""Every procedure of the manual's pages on stores and backups has a test, which quotes its commands."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+from tests.cluster.manual import COMMANDS, SECTIONS
+
+TESTS = ("test_store_procedures.py", "test_backup_procedures.py", "test_ceph_procedures.py")
+WITHOUT_PROCEDURE = {
+    "values-in-store.md: Values in the store",
+    "backup-and-restore.md: How much you can lose",
+    "backup-and-restore.md: What is in the store",
+    "backup-and-restore.md: Corruption checks",
+    "ceph.md: Snapshots in Ceph",
+}
+FENCED = {"ceph.md: Try it"}  # `test_readme.py` runs it.
+NEEDS_KUBERNETES = {
+    "kubectl logs -l app.kubernetes.io/instance=kv,app.kubernetes.io/component=drill --tail=50"
+}
+
+
+def strings_in_tests() -> set[str]:
+    """Reads the source, so that it also sees the tests that this run leaves out."""
+    trees = (ast.parse(Path(__file__).with_name(name).read_text()) for name in TESTS)
+    return {node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)}
+
+
+def test_every_section_is_followed_by_a_test() -> None:
+    assert SECTIONS.keys() - strings_in_tests() == WITHOUT_PROCEDURE | FENCED
+
+
+def test_every_command_is_quoted_by_a_test() -> None:
+    assert COMMANDS - strings_in_tests() == NEEDS_KUBERNETES
