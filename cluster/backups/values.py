@@ -17,7 +17,7 @@ from raftkv.model import Item
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.loader import load_machine, read_section
 from raftkv.snapshot.store import Reader
-from raftkv.values.copying import copy_values, describe_lost, live_objects, read_pieces
+from raftkv.values.copying import affects_keys, copy_values, describe_lost, live_objects, read_pieces
 from raftkv.values.objects import Objects
 from raftkv.values.store import VALUES_LEVEL
 
@@ -73,7 +73,7 @@ def copy_to_cluster(
     try:
         if lost := copy_values(machine, old, new, bar.show):
             problem = describe_lost(machine, old, lost)
-            if not skip_lost:
+            if not skip_lost and affects_keys(machine, old, lost):
                 raise SnapshotDamaged(
                     f"{problem}. Restore from a mirror or another moment, or add --skip-lost-values to "
                     "restore everything else"

@@ -134,6 +134,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "moved_to": store.successor(cluster) or None,
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
         "move_finished": move.is_finished,
+        "move_finished_at": text_of(move.finished_ms) if move.is_finished else None,
         "move_took_backups": move.took_backups,
         "move_left_behind": list(move.left_behind),
     }
@@ -154,6 +155,8 @@ def _print_summary(document: dict[str, Any]) -> None:
     elif previous := " and ".join(document["moved_from"]):
         state = "is finished" if document["move_finished"] else "is NOT finished: keep that store"
         click.echo(f"The move from {previous} {state}.")
+        if document["move_finished"]:  # A store that was down when the cluster left it still says so.
+            click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
         if not document["move_took_backups"]:
             click.echo("Its backups were not copied, so some earlier moments may be only there.")
         for other in document["move_left_behind"]:
@@ -244,6 +247,8 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
             click.echo(f"lost: {escaped(key_text(key))}")
         if loss.key_count > len(loss.keys):
             click.echo(f"and {loss.key_count - len(loss.keys)} more")
+        if not yes and not sys.stdin.isatty():  # There is no other way to see the list.
+            raise click.UsageError("nothing was given up, since there is no terminal to ask on: add --yes")
         confirm(f"Give up the values of these {loss.key_count} keys?", yes=yes)
         accepted = tuple(sorted({*move.accepted, *loss.objects}))
         save_move(store, cluster, replace(move, accepted=accepted), version)

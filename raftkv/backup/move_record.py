@@ -26,6 +26,7 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     previous: tuple[StoreIdentity, ...] = ()
     is_finished: bool = False
+    finished_ms: int = 0  # Unix time
     took_backups: bool = False  # whether those of the previous store were copied
     left_behind: tuple[str, ...] = ()  # the other clusters in the previous stores, which did not move
     attempt: str = ""  # random, to tell whether two URLs lead to the same place

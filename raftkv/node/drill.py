@@ -29,7 +29,7 @@ from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import write_snapshot
-from raftkv.values.copying import describe_lost, verify_values
+from raftkv.values.copying import affects_keys, describe_lost, verify_values
 from raftkv.values.objects import Objects
 
 NICENESS: Final = 19
@@ -88,7 +88,8 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
                 f"{expected_value}"
             )
     objects = Objects(store.bucket, expected.cluster)
-    if lost := verify_values(recovered.machine, objects, threads=1):
+    lost = verify_values(recovered.machine, objects, threads=1)
+    if affects_keys(recovered.machine, objects, lost):
         return describe_lost(recovered.machine, objects, lost)
     return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
 

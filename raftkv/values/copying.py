@@ -122,6 +122,11 @@ def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:
             yield key
 
 
+def affects_keys(machine: Machine, source: Objects, lost: Lost) -> bool:
+    """Whether a key needs what is lost. If only the history does, there is nothing left to repair."""
+    return bool(lost) and next(lost_keys(machine, source, lost), None) is not None
+
+
 def describe_lost(machine: Machine, source: Objects, lost: Lost) -> str:
     """Names the first lost objects and keys."""
     keys = list(islice(lost_keys(machine, source, lost), EXAMPLES_MAX + 1))

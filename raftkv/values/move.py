@@ -333,7 +333,7 @@ class Move:
     def _mark_finished(self, cluster: str, store: BackupStore, reached: Sequence[BackupStore | None]) -> None:
         record, version = load_move(store, cluster)
         others = {each for old in reached if old is not None for each in old.clusters()} - {cluster}
-        record = replace(record, left_behind=tuple(sorted(others)))
+        record = replace(record, left_behind=tuple(sorted(others)), finished_ms=store.now_ms())
         for old in reached if record.continues_history else ():
             if old is not None and old is not self._stores.mirror:
                 with suppress(StoreUnavailable):  # It may be full, which is a good reason to leave it.

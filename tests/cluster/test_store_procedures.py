@@ -42,6 +42,7 @@ def move(site: Site, store: str, mirror: str, *others: str) -> None:
     before = site.status(site.wait_leader())["archive"]["store"]
     site.restart(site.flags_for(store, mirror, *others))
     status = "raftkv backup status --from s3://raftkv-2/prod"
+    wait_until(lambda: "store_mismatch" not in site.alarms())
     wait_until(
         lambda: (
             f"The move from {before} is finished"
@@ -117,16 +118,16 @@ def whole_value(item: Item, objects: Objects) -> bytes:
 def test_a_mirror_is_added_and_repairs_the_store(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, *SMALL_QUOTA, "--scrub-interval", "1s", stores=stores) as site:
         site.restart(("--snapshots", site.url("store")))
-        site.lose("mirror")
         site.put_cold_values()
         with under_writes(site):
             site.serve(
-                "raftkv serve … --snapshots rados://raftkv/prod --values-in-store --mirror s3://raftkv-mirror/prod"
+                "raftkv serve … --snapshots rados://raftkv/prod --values-in-store "
+                "--mirror s3://raftkv-mirror/prod",
+                {"s3://raftkv-mirror/prod": site.url("added")},
             )
-            site.follow("mirror_failing")  # The store remembers that there once was a mirror here.
             with site.bucket("store") as bucket:
                 first, second, *_ = bucket.names("values.")
-                site.wait_mirrored(site.url("mirror"))
+                site.wait_mirrored(site.url("added"))
                 bucket.remove([first])
                 bucket.write([(second, b"damaged")])
             wait_until(lambda: site.status("n1")["scrub"]["repaired"] >= 2, "the scrub repairs nothing")
@@ -357,13 +358,17 @@ def test_a_switch_to_a_mirror_that_lacks_a_value_lists_its_key_and_waits(tmp_pat
         site.restart(site.flags_for(site.url("mirror"), site.url("third")))
 
         site.alarm("store_mismatch", "lacks the values of 1 keys")
-        assert site.manual("raftkv backup accept-loss --from s3://raftkv-mirror/prod") == "lost: unmirrored\n"
+        accept = "raftkv backup accept-loss --from s3://raftkv-mirror/prod"
+        assert "lost: unmirrored\n" in site.manual(accept, code=2)
+        assert site.manual(accept, "--yes") == "lost: unmirrored\n"
 
         site.alarm("values_lost")
         site.raftkv("snapshot", "create")
         assert "lost: unmirrored\n" in site.raftkv("backup", "verify", "--from", site.url("mirror"), code=1)
-        site.put("unmirrored")
+        revision = site.put("unmirrored")
         site.is_well()
+        site.raftkv("backup", "create")
+        check_restorable(site, site.url("mirror"), revision)  # although its history has the lost value
 
 
 @follows("values-in-store.md: While a store is down", "operations.md: Alert: RaftkvValuesAtRisk")

@@ -58,6 +58,7 @@ async def test_a_move_copies_values_and_backups_and_marks_the_old_store(leader: 
     assert leader.store(OLD).successor(CLUSTER) == ""
     assert await status_after_round(leader) is None
 
+    assert record_in(leader, NEW).finished_ms
     assert (leader.store(OLD).successor(CLUSTER), record_in(leader, NEW).needed) == (NEW, ())
     assert leader.objects(NEW).read(number, 0, len(value)) == value
     restored = recover(leader.store(NEW), Target())

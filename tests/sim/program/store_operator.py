@@ -119,9 +119,12 @@ class StoreOperator(User):
     async def _follow_advice(self) -> dict[str, str]:
         """Runs the commands that the alarms show, and returns the alarms."""
         alarms = await self.alarms()
-        for line in dict.fromkeys(_COMMAND.findall(" ".join(alarms.values()))):
-            self.command(line)
+        self._run_commands_in(" ".join(alarms.values()))
         return alarms
+
+    def _run_commands_in(self, text: str) -> None:
+        for line in dict.fromkeys(_COMMAND.findall(text)):
+            self.command(f"{line} --yes" if line.startswith("accept-loss") else line)
 
     async def settle(self) -> None:
         """Follows the alarms' advice until none is left, and checks that every value is in both stores."""
@@ -196,9 +199,7 @@ class StoreOperator(User):
         async def is_finished() -> bool:
             if but is not None and world.leader is but:  # Only a leader with the new flags moves the cluster.
                 await self.send("POST", "/v1/cluster/leader")
-            mismatch = (await self.alarms()).get("store_mismatch", "")
-            for line in _COMMAND.findall(mismatch):
-                self.command(line)
+            self._run_commands_in((await self.alarms()).get("store_mismatch", ""))
             finished = f"The move from {before.store.url} is finished"
             if world.committed.store.url != store.url:
                 return False
