@@ -211,7 +211,8 @@ class Links:
             assert self._witness is not None
             engine.handle(partial(self._witness.on_marks, message))
         elif type(message) is Removed:
-            self._on_removed(_excluded(self._name, message.membership, "unknown_name"))
+            if peer.name == engine.core.leader:  # Only a leader speaks for a majority.
+                self._on_removed(_excluded(self._name, message.membership, "unknown_name"))
         else:
             engine.receive(peer.name, peer.instance, message)
 

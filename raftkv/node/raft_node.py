@@ -582,9 +582,11 @@ class RaftNode:
         await self._waiting.until(lambda: not core.is_leader and core.leader is not None, deadline)
         if core.is_leader:
             later = ". It may still take over when it responds" if core.timeout_now_sent else ""
+            defects = ", ".join(sorted(engine.fitness.reasons_of(to or "") or ()))
+            cause = f"it is unfit ({defects})" if defects else "it was not caught up or did not respond"
             raise TransferFailed(
-                f"{to or 'no other member'} did not take over within an election timeout, since it was not "
-                f"caught up or did not respond: {self._settings.name} remains the leader{later}"
+                f"{to or 'no other member'} did not take over within an election timeout, since {cause}: "
+                f"{self._settings.name} remains the leader{later}"
             )
 
     # --- status and metrics -------------------------------------------------------------------------------

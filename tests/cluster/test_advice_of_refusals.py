@@ -93,9 +93,10 @@ def test_a_node_on_the_directory_of_another_cluster_gets_its_own(operator: Opera
         foreign = other.cluster.node_dir("n3")
     cluster.stop("n3")
     cluster.flags["n3"] = ("--data-dir", foreign)
-    operator.start_fails("n3", "correct the members or the data directory")
-    cluster.flags["n3"] = ()
     cluster.start("n3")
+    operator.sees_logged("n3", "correct the members or the data directory")
+    cluster.flags["n3"] = ()
+    operator.restart("n3")
     operator.finds_all_well()
 
 

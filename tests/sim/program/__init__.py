@@ -22,7 +22,7 @@ The modules:
     clients.py        clients for specific faults and scenarios
     library.py        clients that use raftkv's Python client
     administrator.py  membership changes, snapshots and rolling restarts
-    planned_work.py   an operator who restarts, moves and clones nodes while nothing else goes wrong
+    planned_work.py   an operator who restarts, moves, removes and copies nodes while nothing else goes wrong
     unfit.py          nodes that are alive, but unfit
     service.py        the oracles for service and readiness, in those two scenarios
     faults.py         fault injection
