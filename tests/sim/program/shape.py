@@ -33,16 +33,7 @@ SCENARIOS = {
 # These take a share of the seeds from the others, and run a plot: see `unfit.py`, `planned_work.py` and
 # `small_volumes.py`.
 PLOTTED_SCENARIOS = {"unfit": 0.05, "planned work": 0.05, "small volumes": 0.02}
-AILMENTS = (
-    "low_disk",
-    "full_disk",
-    "low_memory",
-    "slow_disk",
-    "no_store",
-    "failing_job",
-    "blocked_api",
-    "blocked_raft",
-)
+AILMENTS = ("low_disk", "full_disk", "low_memory", "slow_disk", "no_store", "failing_job", "blocked_api")
 TASKS = (
     "hand_over",
     "restart_in_turn",
@@ -148,8 +139,8 @@ def _plot(rng: random.Random) -> tuple[str, tuple[str, ...]] | None:
     match rng.choices([*PLOTTED_SCENARIOS, None], weights)[0]:
         case "unfit":
             ailment = rng.choice(AILMENTS)
-            if ailment == "blocked_raft":  # On all nodes, that is no cluster at all.
-                return "unfit", (ailment, rng.choice(("leader", "follower")))
+            if ailment == "blocked_api" and rng.random() < 0.5:  # The other port, but never of all nodes.
+                return "unfit", ("blocked_raft", rng.choice(("leader", "follower")))
             hardest = "all" if ailment == "full_disk" else "leader"
             return "unfit", (ailment, rng.choice((hardest, "leader", "follower", "all")))
         case "planned work":
