@@ -892,6 +892,15 @@ def test_notes_describe_exposure_and_access() -> None:
     assert "WARNING" not in notes
     assert 'curl --cacert ca.crt -H "Authorization: Bearer $TOKEN"' in notes
     assert "raftkv backup status" in render(CEPH)["raftkv/templates/NOTES.txt"]
+
+
+def test_a_restore_with_a_generated_token_warns_that_it_needs_the_old_one() -> None:
+    def notes(secret: str) -> str:
+        values = {**RESTORE, "auth": {"enabled": True, "existingSecret": secret}}
+        return render(values)["raftkv/templates/NOTES.txt"]
+
+    assert "auth.existingSecret=NAME" in notes("")
+    assert "auth.existingSecret=NAME" not in notes("old-token")
     assert "no member may be lost" in render({"replicas": 1})["raftkv/templates/NOTES.txt"]
 
 
