@@ -42,6 +42,7 @@ class KnownMembers:
         self.committed = joined
         self.effective: Membership | None = None  # the newest in this node's own log, committed or not
         self._departing: dict[str, Member] = {}  # by disk; see `raft/departures.py`
+        self._last_departing: dict[str, str] = {}  # by name, the process that was last told to stop
         self._initial = initial
         self._joining = joining
         self._inbound: dict[str, Hello] = {}  # the latest Hello from each peer that dialed us
@@ -62,6 +63,7 @@ class KnownMembers:
         """Keeps the connections to these former members. Call it before their removal is recorded here."""
         known = {member.name: member for member in self.dialed}
         self._departing = {disk: known[name] for name, disk in disks.items() if name in known}
+        self._last_departing |= {name: self._outbound[name].process for name in disks.keys() & self._outbound}
 
     def joined(self, membership: Membership | None) -> None:
         """Records the membership by which this node has just become a member."""
@@ -209,7 +211,9 @@ class KnownMembers:
         if instance == "":
             # Only a live connection counts, because an earlier Hello may name a disk that is gone.
             hello = self._outbound.get(name)
-            return None if hello is None else Bind(name, hello.instance)
+            if hello is None or hello.process == self._last_departing.get(name):
+                return None  # A member that is replaced while it runs is about to stop.
+            return Bind(name, hello.instance)
         announced = self._announced(name, instance)
         if announced is None:
             return None

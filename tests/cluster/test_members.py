@@ -23,6 +23,7 @@ from raftkv.client import SyncClient
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import AdmissionState
 from raftkv.peers.transport import split_address
+from tests.cluster.advice import operating
 from tests.unit.raft_port import BarePeer
 from tests.waiting import wait_until
 
@@ -165,6 +166,16 @@ def test_follower_answers_the_request_that_removes_it(tmp_path: Path) -> None:
         with SyncClient([cluster.api_url(follower)]) as client:
             assert follower not in client.remove_member(follower)["after"]["voters"]
         assert cluster.wait_stopped(follower) == 1
+
+
+def test_a_member_that_is_replaced_while_it_runs_can_return_with_an_empty_disk(tmp_path: Path) -> None:
+    with operating(tmp_path, "--drain-seconds", 1, nodes=3) as operator:
+        operator.run("member", "replace", "n3")
+        operator.sees_exit("n3", "n3 was removed")
+        shutil.rmtree(operator.cluster.node_dir("n3"))
+        operator.cluster.joining.add("n3")
+        operator.cluster.start("n3")
+        operator.finds_all_well()
 
 
 def test_members_exchange_their_addresses(tmp_path: Path) -> None:

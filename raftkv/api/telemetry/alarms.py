@@ -157,7 +157,9 @@ def _security_alarms(security: Security) -> Iterator[Alarm]:
         days = first.seconds_left() / 86_400
         yield Alarm(
             "certificate_expiring",
-            f"{first.file} expires in {days:.1f} days" if days > 0 else f"{first.file} has expired",
+            f"{first.file} expires in {days:.1f} days"
+            if days > 0
+            else f"{first.file} has expired: replace the file, and don't restart the node before that",
         )
     if security.problems:
         yield Alarm("certificate_reload_failing", "; ".join(security.problems))
