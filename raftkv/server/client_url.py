@@ -81,7 +81,8 @@ async def _request(url: str, tls: ssl.SSLContext | None, resolver: Resolver) -> 
     )
     try:
         rest = f" HTTP/1.1\r\nHost: {parts.netloc}\r\n"
-        writer.write(f"HEAD /docs{rest}\r\nGET /livez?verbose=true{rest}Connection: close\r\n\r\n".encode())
+        writer.write(f"HEAD /console/icon.svg{rest}\r\n".encode())
+        writer.write(f"GET /livez?verbose=true{rest}Connection: close\r\n\r\n".encode())
         response = b""
         while len(response) < RESPONSE_BYTES_MAX and (chunk := await reader.read(RESPONSE_BYTES_MAX)):
             response += chunk

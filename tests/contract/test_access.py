@@ -25,11 +25,13 @@ from raftkv.api.routes import BY_QUERY, ROUTES, Route
 from raftkv.config.limits import Limits
 from raftkv.http import app
 from raftkv.kv.tokens import TOKENS_MAX
-from raftkv.model import Item
+from raftkv.model import Item, Member
+from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.rest import ranges, watch
 from raftkv.rest.tokens import TOKENS_KEPT
+from raftkv.server.client_url import probe
 from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.responses import EVENTS, Response, envelope
 from tests.contract.conftest import Node, start_node
@@ -843,6 +845,12 @@ async def test_tokens_can_be_created_before_auth_is_required(node: Node) -> None
 
 
 # --- The audit log ---------------------------------------------------------------------------------------
+
+
+async def test_a_node_that_checks_its_own_client_url_is_not_denied(guarded: Node) -> None:
+    install_token(make_token(("admin", b"")), guarded)
+    await probe(Member("n1", "127.0.0.1:1", f"http://127.0.0.1:{guarded.api.port}"), "", None, Resolver())
+    assert not any(guarded.api.pipeline.admission.audit.denials.values())
 
 
 async def test_denials_and_admin_actions_are_audited_by_route_only(

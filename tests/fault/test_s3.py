@@ -277,7 +277,7 @@ def test_doctor_fails_a_bucket_whose_lifecycle_rule_deletes_objects(s3: S3Server
 def test_without_boto3_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "raftkv.backup.s3")
     monkeypatch.setitem(sys.modules, "boto3", None)
-    with pytest.raises(ConfigError, match=r"boto3.*pip install 'raftkv\[s3\]'"):
+    with pytest.raises(ConfigError, match=r"boto3.*pip install '\.\[s3\]'"):
         open_bucket("s3://raftkv/prod", {})
 
 

@@ -180,7 +180,7 @@ def test_missing_tracing_dependencies_are_named_in_the_error(monkeypatch: pytest
         },
         {"RAFTKV_SECRET": "x" * 32},
     )
-    with pytest.raises(ConfigError, match=re.escape("pip install 'raftkv[otel]'")):
+    with pytest.raises(ConfigError, match=re.escape("pip install '.[otel]'")):
         spans_of(config, situation=lambda: ("leader", 1))
 
 

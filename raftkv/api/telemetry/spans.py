@@ -1,4 +1,4 @@
-"""Exports requests as OpenTelemetry spans over OTLP/HTTP. Requires `pip install 'raftkv[otel]'`.
+"""Exports requests as OpenTelemetry spans over OTLP/HTTP. Requires the extra `otel`.
 
 Each request is one span, a child of the caller's if it sent a `traceparent`. A relayed request has a span
 here and a child span at the leader. Spans are created when a request ends, and the library's thread sends
