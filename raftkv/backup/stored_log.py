@@ -348,7 +348,7 @@ def other_history(url: str, detail: str) -> StoreUnavailable:
     return StoreUnavailable(
         f"the log in {url} {detail}. Either another cluster runs under the same id, perhaps from copied "
         "disks: stop it. Or the disks were rolled back to an older copy: restore the newer state from the "
-        "store, or give --snapshots another, empty store. Nothing is sent until then",
+        "store, or give --snapshots another, empty store, and any --mirror too. Nothing is sent until then",
         reason=OTHER_HISTORY,
     )
 

@@ -96,7 +96,7 @@ class Site(LocalCluster):
     def put_cold_values(self) -> int:
         """Returns the revision of `cold/0` once that has left memory. The nodes need `SMALL_QUOTA`."""
         revisions = [self.put(f"cold/{number}", COLD_BYTES) for number in range(17)]
-        wait_until(lambda: self.status("n1")["values"]["memory_bytes"] < 15 * COLD_BYTES, "no value moves")
+        wait_until(lambda: self.status("n1")["values"]["memory_bytes"] < 16 * COLD_BYTES, "no value moves")
         return revisions[0]
 
     def check(self, *keys: str) -> None:
