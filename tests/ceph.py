@@ -94,9 +94,10 @@ class Ceph:
     @contextmanager
     def s3_gateway(self) -> Iterator[dict[str, str]]:
         """Runs radosgw, and yields the environment with which AWS tools reach it over TLS."""
-        authority = Authority.generate()
-        (ca := self.directory / "gateway-ca.pem").write_bytes(authority.pair.certificate)
-        certificate, key = authority.node("gateway").write(self.directory, "gateway")
+        authority, ca = Authority.generate(), self.directory / "gateway-ca.pem"
+        has_run = ca.exists()
+        ca.write_bytes(authority.pair.certificate)
+        certificate, key = authority.node("gateway").write(self.directory, f"gateway-{secrets.token_hex(4)}")
         port = find_base_port(1)
         options = [
             *("--conf", str(self.directory / "ceph.conf"), "--name", "client.admin"),
@@ -104,7 +105,8 @@ class Ceph:
             *("--rgw-gc-max-objs=1", "--rgw-lc-max-objs=1", "--rgw-data-log-num-shards=1"),
         ]
         user = ["user", "create", "--uid=test", "--display-name=test", "--access-key=test", "--secret=secret"]
-        subprocess.run(["radosgw-admin", *options, *user], check=True, capture_output=True)
+        if not has_run:
+            subprocess.run(["radosgw-admin", *options, *user], check=True, capture_output=True)
         frontend = f"beast ssl_endpoint=127.0.0.1:{port} ssl_certificate={certificate} ssl_private_key={key}"
         serve = ["radosgw", "-f", f"--rgw-frontends={frontend}", "--rgw-thread-pool-size=8"]
         files = [f"--log-file={self.directory}/log/gateway.log", f"--rgw-data={self.directory}/run"]
