@@ -390,7 +390,9 @@ async def test_check_identifies_the_misconfiguration(site: Site, mistake: Mistak
 
 
 @pytest.mark.parametrize("change", HARMLESS)
-async def test_everything_works_and_every_check_passes(site: Site, change: str) -> None:
+async def test_everything_works_and_every_check_passes(
+    site: Site, change: str, caplog: pytest.LogCaptureFixture
+) -> None:
     HARMLESS[change](site)
     assert await check_errors(site) == []
     async with running(site), site.client(*NAMES) as both, asyncio.timeout(HANG_S):
@@ -398,6 +400,7 @@ async def test_everything_works_and_every_check_passes(site: Site, change: str) 
         while (await reported_problems(both))[0]:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         assert await check_errors(site) == []  # The check also passes while the nodes run.
+    assert 'denied who=- what="HEAD' not in caplog.text, "a node's check of its own URL fills the audit log"
 
 
 @pytest.mark.parametrize(("url", "cause"), UNREACHABLE_URLS.values(), ids=UNREACHABLE_URLS)
@@ -431,8 +434,8 @@ async def test_correcting_the_setting_is_enough(site: Site, mistake: Mistake) ->
     """The mistake must leave nothing in the data directories that outlasts it."""
     right = copy.deepcopy((site.settings, site.urls, site.peers))
     mistake.make(site)
-    async with running(site):
-        pass
+    async with running(site), site.client(*NAMES) as client:
+        await reported_problems(client)
     site.settings, site.urls, site.peers = right
     assert await check_errors(site) == []
     async with running(site), asyncio.timeout(HANG_S):
