@@ -1,0 +1,66 @@
+"""Starts the members that the tests ask for: `python -m …launcher SOCKET [ETCD]` runs raftkv, or that etcd.
+
+A test connects, and sends one line of JSON with etcd's flags. It receives the member's process id, and then
+its output. The member joins the test's process group, so that the runner can end both.
+
+The launcher imports raftkv once and forks, because the tests start more than a thousand nodes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import json
+import os
+import socket
+import socketserver
+import struct
+import sys
+from pathlib import Path
+from typing import Any
+
+import raftkv.server.main  # noqa: F401 (the members inherit it)
+from cluster.commands.etcd_config import etcd_config
+from cluster.commands.serve import serve
+
+SECRET = "the secret of etcd's test suite"
+
+
+class Launcher(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
+    max_children = request_queue_size = 1_000
+
+
+class Member(socketserver.StreamRequestHandler):
+    def handle(self) -> None:
+        request = json.loads(self.rfile.readline())
+        test, _, _ = struct.unpack("3i", self.request.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        os.setpgid(0, test)
+        os.chdir(f"/proc/{test}/cwd")
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(self.request.fileno(), stream.fileno())
+        print(os.getpid(), flush=True)
+        if etcd := sys.argv[2:]:
+            os.execv(etcd[0], etcd + request["flags"])
+        _run_raftkv(request)
+
+
+def _run_raftkv(request: dict[str, Any]) -> None:
+    """Does what an operator would: `raftkv etcd-config`, and then `raftkv serve`."""
+    flags = dict(flag.split("=", 1) for flag in request["flags"])
+    directory = Path(flags["--data-dir"])
+    directory.mkdir(exist_ok=True)
+    members, secret, config = (directory / name for name in ("members.json", "secret", "raftkv.toml"))
+    members.write_text(json.dumps({"members": request["members"]}))
+    secret.touch(mode=0o600)
+    secret.write_text(SECRET)
+    options = [f"--member-list={members}", f"--secret-file={secret}", f"--data-dir={directory / 'raftkv'}"]
+    with config.open("w") as file, contextlib.redirect_stdout(file):
+        etcd_config.main([*options, "--", *request["flags"]], standalone_mode=False)
+    serve.main([f"--config={config}", *(["--join"] if request["joins"] else [])])
+
+
+if __name__ == "__main__":
+    gc.freeze()
+    with Launcher(sys.argv[1], Member) as launcher:
+        print("listening", flush=True)
+        launcher.serve_forever()

@@ -1,0 +1,161 @@
+// This file joins a copy of etcd's test framework. It forwards a member's listeners to its process, and makes
+// partitions by closing the connections between two members.
+
+package integration
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+)
+
+// processes has every running *Process as a key.
+var processes sync.Map
+
+type links struct {
+	mutex   sync.Mutex
+	open    map[io.Closer]bool // listeners and connections; true for a connection from another member
+	cut     map[types.ID]bool
+	isAlone bool
+	isOver  bool
+}
+
+func (p *Process) forward(listener net.Listener, target string) {
+	if !p.track(listener, false) {
+		return
+	}
+	p.tasks.Go(func() {
+		for {
+			connection, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			p.tasks.Go(func() { p.relay(connection, target) })
+		}
+	})
+}
+
+func (p *Process) relay(inbound net.Conn, target string) {
+	defer p.forget(inbound)
+	isPeer := target == p.peerAddress
+	if !p.track(inbound, isPeer) || isPeer && p.blocks(inbound) {
+		return
+	}
+	outbound, err := net.Dial("tcp", target)
+	if err != nil {
+		return
+	}
+	p.tasks.Go(func() {
+		io.Copy(outbound, inbound)
+		outbound.Close()
+	})
+	io.Copy(inbound, outbound)
+}
+
+// track returns false, and closes the link, if the process has ended.
+func (l *links) track(link io.Closer, isPeer bool) bool {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if l.isOver {
+		link.Close()
+		return false
+	}
+	if l.open == nil {
+		l.open = map[io.Closer]bool{}
+	}
+	l.open[link] = isPeer
+	return true
+}
+
+func (l *links) forget(link io.Closer) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	delete(l.open, link)
+	link.Close()
+}
+
+func (l *links) closeLinks() {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	l.isOver = true
+	for link := range l.open {
+		link.Close()
+	}
+}
+
+func (p *Process) CutPeer(id types.ID)  { p.change(func() { p.cut[id] = true }) }
+func (p *Process) MendPeer(id types.ID) { p.change(func() { delete(p.cut, id) }) }
+func (p *Process) PauseSending()        { p.change(func() { p.isAlone = true }) }
+func (p *Process) ResumeSending()       { p.change(func() { p.isAlone = false }) }
+
+// change edits the partitions, and closes every connection that now crosses one.
+func (p *Process) change(edit func()) {
+	p.mutex.Lock()
+	if p.cut == nil {
+		p.cut = map[types.ID]bool{}
+	}
+	edit()
+	p.mutex.Unlock()
+	for key := range processes.Range {
+		receiver := key.(*Process)
+		for _, connection := range receiver.peerConnections() {
+			if receiver.blocks(connection) {
+				connection.Close()
+			}
+		}
+	}
+}
+
+func (l *links) peerConnections() (connections []net.Conn) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	for link, isPeer := range l.open {
+		if isPeer {
+			connections = append(connections, link.(net.Conn))
+		}
+	}
+	return connections
+}
+
+// blocks says whether an accepted connection crosses a partition.
+func (p *Process) blocks(connection net.Conn) bool {
+	for key := range processes.Range {
+		other := key.(*Process)
+		if (p.avoids(other) || other.avoids(p)) && other.dialed(connection) {
+			return true
+		}
+	}
+	return false
+}
+
+func (p *Process) avoids(other *Process) bool {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	return p.isAlone || p.cut[types.ID(other.id.Load())]
+}
+
+// dialed says whether the process has the other end of an accepted connection. Asking the kernel works for any
+// protocol, also under TLS.
+func (p *Process) dialed(connection net.Conn) bool {
+	inProc := func(address net.Addr) string { return fmt.Sprintf("0100007F:%04X", address.(*net.TCPAddr).Port) }
+	table, _ := os.ReadFile("/proc/self/net/tcp")
+	_, row, found := strings.Cut(string(table), inProc(connection.RemoteAddr())+" "+inProc(connection.LocalAddr()))
+	if !found {
+		return false
+	}
+	row, _, _ = strings.Cut(row, "\n")
+	socket := "socket:[" + strings.Fields(row)[6] + "]" // The inode is the seventh column after the addresses.
+	descriptors, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", p.pid))
+	for _, descriptor := range descriptors {
+		if target, _ := os.Readlink(descriptor); target == socket {
+			return true
+		}
+	}
+	return false
+}
