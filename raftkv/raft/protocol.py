@@ -25,6 +25,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         members remember how far each other's logs have reached (`node.witness`)
         a member that is removed stops gracefully (`raft.departures`)
         tokens of users that expire (`access.sign_ins`)
+        lock claims that may be repeated, and releases in one step (`kv.operations.locks`)
         object numbers that never repeat, and members that name their stores (`kv.operations.values`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases

@@ -16,12 +16,14 @@ from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import permit_renewal, write
 from raftkv.errors import BadRequest, LockHeld, ValueNotInline
 from raftkv.kv import record
-from raftkv.kv.operations import Condition, Delete, EndLease, Put
+from raftkv.kv.operations import Command, Condition, Delete, EndLease, Put, ReleaseLock
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded
+from raftkv.kv.operations.locks import has_own_lease
 from raftkv.model import Item
 from raftkv.rest import schemas
 from raftkv.service.coordination import claim_of, claims, lock_prefix, was_released
+from raftkv.service.kv_service import KVService
 from raftkv.service.locks import LockRequest, acquire
 from raftkv.service.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
@@ -134,21 +136,24 @@ async def release_lock(request: Request) -> Response:
     request.check_writable()
     await linearizable_read(request)
     await lock_turn(request, prefix)
-    machine = request.service.machine
-    claim = claim_of(machine, prefix, token)
-    if claim is None:  # this may be a retry after a lost response
-        released = await was_released(machine, prefix, token)
-        return json_response(200, schemas.LockReleased(revision=machine.revision, released=released))
-    item = claim.item
-    lease = machine.leases.get(item.lease)
-    request.permit(Put(item.key, b""))
-    is_only_key = lease is not None and lease.keys == 1 and item.key == prefix + b"%x" % item.lease
-    result = await write(
-        request,
-        EndLease(item.lease) if is_only_key else Delete(item.key, Condition(revision=item.mod_revision)),
-    )
-    assert isinstance(result, LeaseEnded | Deleted)
-    return json_response(200, schemas.LockReleased(revision=result.revision, released=True))
+    claim = claim_of(request.service.machine, prefix, token)
+    if claim is not None:
+        request.permit(Put(claim.item.key, b""))
+        result = await write(request, _release(request.service, claim.item))
+        assert isinstance(result, LeaseEnded | Deleted)
+        if result.deleted:
+            return json_response(200, schemas.LockReleased(revision=result.revision, released=True))
+    machine = request.service.machine  # This may be a retry after a lost response.
+    released = await was_released(machine, prefix, token)
+    return json_response(200, schemas.LockReleased(revision=machine.revision, released=released))
+
+
+def _release(service: KVService, claim: Item) -> Command:
+    if service.leadership.level >= ReleaseLock.since:
+        return ReleaseLock(claim.key, claim.create_revision)
+    if has_own_lease(service.machine, claim.key, claim.lease):
+        return EndLease(claim.lease)
+    return Delete(claim.key, Condition(revision=claim.mod_revision))
 
 
 def _claim(item: Item) -> schemas.Claim:

@@ -48,6 +48,7 @@ from raftkv.kv.operations import (
     EndLease,
     GrantLease,
     LeasedPut,
+    RepeatableClaim,
     Transaction,
 )
 from raftkv.kv.operations.leases import LeaseRefused
@@ -183,8 +184,8 @@ class _Waiter:
     def abandon(self) -> Command:
         """Returns the command that removes the claim."""
         request = self._request
-        # Nobody else knows the lease of a client that won't repeat the request. `AbandonLock` would spare it
-        # if this request had sent its claim twice.
+        # Nobody else knows the lease of a client that won't repeat the request. Below level 6, `AbandonLock`
+        # would spare it if this request had sent its claim twice.
         if self._id and (request.repeats or not request.ttl_ms):
             return AbandonLock(request.key, request.lease, self._id, revokes=bool(request.ttl_ms))
         if request.ttl_ms:
@@ -216,7 +217,8 @@ class _Waiter:
     async def _claim_in_one_write(self) -> Result:
         request = self._request
         self._id = self._id or secrets.token_bytes(8)
-        claim = ClaimLock(
+        kind = RepeatableClaim if self._service.leadership.level >= RepeatableClaim.since else ClaimLock
+        claim = kind(
             request.key,
             request.value,
             lease=request.lease,

@@ -334,6 +334,14 @@ async def test_while_the_store_is_down_only_requests_for_uncached_values_fail():
             assert (await stream.lines(1))[0]["code"] == "store_unavailable"
 
 
+async def test_hashkv_waits_for_a_slow_store_only_until_its_timeout():
+    async with running_node() as node:
+        node.store.paused = True
+        async with asyncio.timeout(resolver.STREAM_FETCH_S / 2):
+            reply = await node.http("POST", "/v3/maintenance/hashkv?timeout=50ms", b"{}")
+        assert (reply.status, reply.json["code"]) == (503, Code.UNAVAILABLE)
+
+
 async def test_head_and_not_modified_do_not_read_the_store():
     async with running_node() as node:
         for key in (b"k/00", b"long"):

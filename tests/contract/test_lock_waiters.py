@@ -21,6 +21,7 @@ from raftkv.kv.operations import (
     DeletePrefix,
     EndLease,
     GrantLease,
+    LeasedPut,
     Put,
     RenewLeases,
 )
@@ -218,10 +219,12 @@ async def test_a_client_that_can_resume_leaves_a_partitioned_node(
     assert (type(second.exception()), queue(node)) == (NoLeader, [b"jobs/1", b"jobs/4"])
 
 
+@pytest.mark.parametrize(("level", "lease", "ttl_ms"), [(5, 4, 60_000), (6, 4, 60_000), (6, 3, 0)])
 async def test_a_failed_request_frees_a_lock_that_it_claimed_twice(
-    node: Node, monkeypatch: pytest.MonkeyPatch
+    node: Node, monkeypatch: pytest.MonkeyPatch, level: int, lease: int, ttl_ms: int
 ) -> None:
     """Both claims commit after their timeouts. The third attempt is rejected, which settles nothing."""
+    node.consensus.leadership = replace(node.consensus.leadership, level=level)
     errors, commit = [Overloaded("busy"), CommitTimeout("late"), CommitTimeout("late")], node.service.write
 
     async def write_late(command: Any, **options: Any) -> None:
@@ -231,5 +234,30 @@ async def test_a_failed_request_frees_a_lock_that_it_claimed_twice(
 
     monkeypatch.setattr(node.service, "write", write_late)
     with pytest.raises(CommitTimeout, match="may still be applied"):
-        await start_acquire(node, 4, ttl_ms=60_000)
-    assert (queue(node), node.service.machine.leases.get(4)) == ([], None)
+        await start_acquire(node, lease, ttl_ms=ttl_ms)
+    assert (queue(node), node.service.machine.leases.count) == ([], 3)  # The client's own lease stays.
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "remaining"),
+    [
+        ([LeasedPut(b"jobs/mail/1", b"", lease=1)], [b"jobs/mail/1"]),
+        ([Delete(b"jobs/1"), LeasedPut(b"jobs/1", b"", lease=1)], [b"jobs/1"]),
+        ([EndLease(1), GrantLease(60_000, 1), LeasedPut(b"jobs/1", b"", lease=1)], [b"jobs/1"]),
+    ],
+    ids=["the lease takes another lock", "the lock is taken again", "the lease is granted again"],
+)
+async def test_a_slow_release_frees_only_its_own_claim(
+    node: Node, monkeypatch: pytest.MonkeyPatch, meanwhile: list[Any], remaining: list[bytes]
+) -> None:
+    node.consensus.leadership = replace(node.consensus.leadership, level=6)
+    token, commit = (await start_acquire(node, 1)).item.create_revision, node.service.write
+
+    async def write_after_others(command: Any, **options: Any) -> Any:
+        for other in meanwhile:
+            await commit(other, deadline=deadline_in(20))
+        return await commit(command, **options)
+
+    monkeypatch.setattr(node.service, "write", write_after_others)
+    reply = await node.http("DELETE", f"/v1/locks/jobs?token={token}")
+    assert (reply.json["released"], queue(node)) == (True, remaining)

@@ -30,7 +30,7 @@ from raftkv.kv.operations.get import Get, GetRange
 from raftkv.kv.operations.history import Adopt, BeginTerm, Compact, KeepHistory, MakeHistoryLast
 from raftkv.kv.operations.increment import Increment
 from raftkv.kv.operations.leases import EndLease, GrantLease, RenewLeases
-from raftkv.kv.operations.locks import AbandonLock, ClaimLock
+from raftkv.kv.operations.locks import AbandonLock, ClaimLock, ReleaseLock, RepeatableClaim
 from raftkv.kv.operations.operation import Condition, Idempotency
 from raftkv.kv.operations.put import LeasedPut, Put
 from raftkv.kv.operations.tokens import (
@@ -76,7 +76,9 @@ __all__ = [
     "Put",
     "RangeCompare",
     "RangeTransaction",
+    "ReleaseLock",
     "RenewLeases",
+    "RepeatableClaim",
     "RevokeToken",
     "SetRole",
     "Step",
@@ -103,6 +105,8 @@ Command = (
     | RenewLeases
     | EndLease
     | ClaimLock
+    | RepeatableClaim
+    | ReleaseLock
     | AbandonLock
     | TokenCommand
     | KeepHistory

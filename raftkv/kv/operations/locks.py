@@ -12,7 +12,7 @@ from typing import ClassVar
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.leases import EndLease, GrantLease, LeaseEnded, LeaseRefused
-from raftkv.kv.operations.operation import ClusterOperation, Idempotency
+from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operation, Rights
 from raftkv.kv.operations.put import LeasedPut, Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
@@ -49,6 +49,53 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
             holds = old is not None and machine.holder(prefix) == record.revisions(old)[0]
             machine.leases.set_waiter(self.lease, self.key, b"" if holds else self.waiter)
         return result
+
+
+class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
+    """A `ClaimLock` that may be applied twice, as after a timeout. The second `ClaimLock` of a request would
+    take the first for an earlier request's, and the request could then no longer abandon the lock."""
+
+    since: ClassVar[int] = 6
+
+    def write(
+        self, machine: Machine, block: Block, old: Record | None, revision: int
+    ) -> Written | LeaseRefused:
+        is_repeated = machine.leases.waiter(self.lease, self.key) == self.waiter
+        result = super().write(machine, block, old, revision)
+        if is_repeated:
+            machine.leases.set_waiter(self.lease, self.key, self.waiter)
+        return result
+
+
+class ReleaseLock(Operation, frozen=True, tag="L-"):
+    """Deletes the claim `key` if its fencing token is `token`, and its lease if that has no other key.
+
+    Both are decided here, because a client may use the lease for another lock, or claim this one again, while
+    the release is on its way."""
+
+    since: ClassVar[int] = 6
+
+    key: Key
+    token: int
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> LeaseEnded | LeaseRefused:
+        stored = machine.lookup(self.key)
+        if stored is None or record.revisions(stored)[0] != self.token:
+            return LeaseEnded(machine.revision, 0)
+        if has_own_lease(machine, self.key, record.lease(stored)):
+            return EndLease(record.lease(stored)).apply(machine, revision)
+        machine.remove(self.key, revision)
+        return LeaseEnded(revision, 1)
+
+    def permit(self, caller: Rights) -> None:
+        caller.check_key("write", self.key)
+
+
+def has_own_lease(machine: Machine, key: Key, lease: int) -> bool:
+    """Returns whether the claim is named after its lease, and is that lease's only key."""
+    entry = machine.leases.get(lease)
+    return entry is not None and entry.keys == 1 and key.endswith(b"/%x" % lease)
 
 
 class AbandonLock(ClusterOperation, frozen=True, tag="A"):
