@@ -131,6 +131,8 @@ class Metrics:
         name = ""
         for metric in self._with_derived():
             text = generate_latest(_Collected((metric,)))
+            if not metric.name.startswith("raftkv_"):  # Scripts that were written for etcd expect 1, not 1.0.
+                text = text.replace(b".0\n", b"\n")
             if metric.name == name:
                 text = text.split(b"\n", 2)[2]  # HELP and TYPE may appear only once per metric
             name = metric.name

@@ -23,6 +23,7 @@ from raftkv.errors import ConfigError
 CLIENT_URL: Final = "http://localhost:2379"  # etcd's defaults
 PEER_URL: Final = "http://localhost:2380"
 AUTH_TOKEN_TTL: Final = "300"
+QUOTA_BYTES: Final = 2 << 30
 
 # Settings whose value means the same under another name.
 _RENAMED: Final = {
@@ -31,6 +32,7 @@ _RENAMED: Final = {
     "quota-backend-bytes": "quota_bytes",
     "snapshot-count": "snapshot_entries_max",
     "warning-unary-request-duration": "slow_request_ms",
+    "watch-progress-notify-interval": "watch_progress_interval",
 }
 _LOG_LEVELS: Final = {"warn": "warning", "panic": "error", "fatal": "error"}
 _OFF: Final = ("", "false", "f", "0")
@@ -56,13 +58,13 @@ _REMARKS: Final = {
     "client-cert-file": "raftkv never calls its own API port",
     "client-key-file": "raftkv never calls its own API port",
     "enable-v2": "raftkv has only the v3 API",
+    "force-new-cluster": "to continue with one member's data, run `raftkv cluster recover`",
     "initial-cluster-token": "the cluster's secret and id keep clusters apart",
     "peer-client-cert-file": "members connect with peer-cert-file, so that needs the usage clientAuth",
     "peer-client-key-file": "members connect with peer-key-file",
     "peer-skip-client-san-verification": "a member's certificate must have its name or its host",
     "self-signed-cert-validity": "raftkv does not generate its certificates",
     "tls-max-version": "raftkv also offers TLS 1.3",
-    "watch-progress-notify-interval": "raftkv reports progress at least every 10 seconds",
 }
 
 
@@ -261,6 +263,8 @@ class _Translator:
             self._set("auto-compaction-retention", "history_seconds_max", duration)
 
     def tuning(self) -> None:
+        if self._etcd.get("quota-backend-bytes", "0") == "0":  # Alerts compare the size with this quota.
+            self._settings["quota_bytes"] = QUOTA_BYTES
         for source, key in _RENAMED.items():
             if (value := self._take(source, "0")) != "0":  # 0 selects etcd's default
                 self._set(source, key, value)

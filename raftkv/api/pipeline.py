@@ -60,6 +60,7 @@ from raftkv.kv.operations import Put
 from raftkv.kv.record import Record, is_reference
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
+from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import seconds_until
@@ -75,6 +76,7 @@ log = logging.getLogger("raftkv.http")
 
 ONE_KEY: Final = frozenset({"read_key", "write_key", "read_lock"})  # values of `Route.access`
 DENIED: Final = frozenset({401, 403, 429})  # these statuses have an audit event of their own
+HISTORY_POLL_S: Final = 0.01
 PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost more time than it saves.
 
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
@@ -150,11 +152,19 @@ class Pipeline:
                 return False  # It waits for the next leader in a task.
             command = writes.fenced(request, plan.command) if request.parsed.values else plan.command
             # It must go into the log, and need no turn.
-            return type(command) is Put or not (command.only_reads or request.many_range_keys(command))
+            return type(command) is Put or not (
+                command.only_reads or request.many_range_keys(command) or self._awaits_history()
+            )
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision
             return revision is None or revision <= self.service.machine.revision
         return False
+
+    def _awaits_history(self) -> bool:
+        """Whether the cluster has a history, but this node has yet to apply the entry that begins it. That is
+        so just after a start, and it would reject every write but a plain put."""
+        consensus = self._consensus
+        return consensus.machine.open_history.window is None and consensus.leadership.level >= WITH_HISTORY
 
     def _count_and_authorize(self, request: Request, plan: Write | Lookup) -> None:
         if request.caller is not request.connection.caller:
@@ -343,6 +353,10 @@ class Pipeline:
         consensus, effect = self._consensus, request.route.effect
         if effect == "write" and consensus.leadership_moves:
             await consensus.wait_for_leader(deadline=request.deadline)
+        while effect == "write" and self._awaits_history() and seconds_until(request.deadline):
+            if consensus.leadership.leader is None:
+                break
+            await asyncio.sleep(HISTORY_POLL_S)
         try:
             return await request.serve()
         except NoLeader:

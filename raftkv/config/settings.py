@@ -89,6 +89,9 @@ class _Serving:
         0.0,
         "How long to keep serving after SIGTERM while /readyz returns 503, so that load balancers notice.",
     )
+    watch_progress_interval: float = _setting(
+        duration(0.1, 10), 10.0, "The longest time between two progress messages to an idle watch."
+    )
     allow_host: tuple[str, ...] = _setting(
         kinds.HOSTS,
         (),

@@ -19,12 +19,10 @@ Placeholders = tuple[tuple[str, str], ...]
 
 def header(service: KVService, revision: int | None = None) -> ResponseHeader:
     """Returns the header for `revision`, by default the store's. It is cached, so don't modify it."""
-    machine = service.machine
     if revision is None:
-        revision = machine.revision
+        revision = service.machine.revision
     leadership = service.leadership
-    cluster = machine.open_history.cluster
-    return _header(cluster, service.name, leadership.placeholders, revision, leadership.term)
+    return _header(leadership.cluster, service.name, leadership.placeholders, revision, leadership.term)
 
 
 @lru_cache(maxsize=16)
@@ -38,7 +36,7 @@ def _header(cluster: str, name: str, placeholders: Placeholders, revision: int, 
 
 
 def member_id(service: KVService, name: str) -> int:
-    return _member_id(service.machine.open_history.cluster, name, service.leadership.placeholders)
+    return _member_id(service.leadership.cluster, name, service.leadership.placeholders)
 
 
 @lru_cache

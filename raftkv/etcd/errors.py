@@ -75,6 +75,7 @@ PEER_URL_EXISTS: Final = "etcdserver: Peer URLs already exists"
 NOT_A_LEARNER: Final = "etcdserver: can only promote a learner member"
 LEARNER_NOT_READY: Final = "etcdserver: can only promote a learner member which is in sync with leader"
 TOO_FEW_STARTED: Final = "etcdserver: re-configuration failed due to not enough started members"
+UNHEALTHY: Final = "etcdserver: unhealthy cluster"
 NO_LEADER: Final = "etcdserver: no leader"
 NO_MEMBER: Final = "etcdserver: member not found"
 BAD_TRANSFEREE: Final = "etcdserver: bad leader transferee"
@@ -107,6 +108,7 @@ _REFUSALS: Final[dict[str, Code]] = {
     FUTURE_REVISION: Code.OUT_OF_RANGE,
     COMPACTED: Code.OUT_OF_RANGE,
     TTL_TOO_LARGE: Code.OUT_OF_RANGE,
+    UNHEALTHY: Code.UNAVAILABLE,
     STALE_MEMBER: Code.UNAVAILABLE,
     CREDENTIALS_CHANGED: Code.UNAVAILABLE,
     NO_MEMBER: Code.NOT_FOUND,

@@ -7,8 +7,9 @@ gzip; responses never are. The authority is not checked, since no web page can m
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, suppress
 from functools import partial
 from time import monotonic
 from typing import Final, Protocol, TypeVar, cast
@@ -28,7 +29,7 @@ from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, Watch
 from raftkv.etcd.methods import OBSERVE, WATCH, methods
 from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.etcd.responses import MESSAGE
-from raftkv.etcd.watching import WatchStream
+from raftkv.etcd.watching import RECHECK_S, WatchStream
 from raftkv.kv.operations import GetRange
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
@@ -123,10 +124,10 @@ class EtcdGrpc:
         _send_status(stream, status)
 
     def _on_request(self, endpoint: Endpoint, stream: Stream, body: bytes) -> None:
-        self.metrics.started[endpoint.label] += 1
+        self.metrics.start(endpoint.label, stream.received.headers)
         try:
-            if "hasleader" in stream.received.headers and not self._pipeline.service.consensus.expects_leader:
-                raise NoLeader("the call requires a leader, and this node knows none")
+            if "hasleader" in stream.received.headers:
+                self._check_leader()
             message, compressed = grpc.only_message(body)
             request = self._request(endpoint, stream, message, stream.began)
         except RaftkvError as error:
@@ -135,6 +136,18 @@ class EtcdGrpc:
         pipeline = self._pipeline
         if compressed or len(message) > LONG_BYTES or endpoint.decode is None or not pipeline.start(request):
             pipeline.spawn(self._respond(request, stream, compressed=compressed))
+
+    def _check_leader(self) -> None:
+        if not self._pipeline.service.consensus.expects_leader:
+            raise NoLeader("the call requires a leader, and this node knows none")
+
+    async def _read_while_led(self, stream: Stream) -> bytes:
+        """Like `Stream.read`, but raises NoLeader when the leader is lost, even if the client is silent."""
+        while True:
+            self._check_leader()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RECHECK_S):
+                    return await stream.read()
 
     async def _respond(self, request: Request, stream: Stream, *, compressed: bool) -> None:
         try:
@@ -236,7 +249,7 @@ class EtcdGrpc:
         if not self.metrics.knows(stream.path):
             _send_status(stream, Status(Code.UNIMPLEMENTED, f"unknown method {stream.path}"))
             return
-        self.metrics.started[stream.path] += 1
+        self.metrics.start(stream.path, stream.headers)
         serve = {WATCH: self._watch, OBSERVE: self._observe}.get(stream.path, self._keep_alive)
         status = Status(Code.CANCELLED, "")
         try:
@@ -261,7 +274,8 @@ class EtcdGrpc:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
         pipeline, which authenticates the caller and measures the call."""
         headers_sent = False
-        async for batch in _message_batches(stream):
+        read = partial(self._read_while_led, stream) if "hasleader" in stream.headers else stream.read
+        async for batch in _message_batches(stream, read):
             while batch:
                 request, response = await self._exchange(stream, batch.pop(0))
                 if response.status != 200:
@@ -363,11 +377,13 @@ def _decode(kind: type[M], message: bytes) -> M:
         raise BadRequest(f"a message of the stream is not a {kind.DESCRIPTOR.name} ({error})") from error
 
 
-async def _message_batches(stream: Stream) -> AsyncIterator[list[bytes]]:
+async def _message_batches(
+    stream: Stream, read: Callable[[], Awaitable[bytes]]
+) -> AsyncIterator[list[bytes]]:
     """Yields the messages that have arrived together. Raises BadRequest, NotImplementedHere, StreamEnded."""
     too_large = partial(BadRequest, f"a message on this stream may have {MESSAGE_BYTES_MAX} bytes")
     rest = b""
-    while data := await stream.read():
+    while data := await read():
         messages, rest = grpc.split_messages(rest + data, MESSAGE_BYTES_MAX)
         batch: list[bytes] = []
         inflated = 0
@@ -385,7 +401,7 @@ async def _message_batches(stream: Stream) -> AsyncIterator[list[bytes]]:
 
 
 async def _messages(stream: Stream) -> AsyncIterator[bytes]:
-    async for batch in _message_batches(stream):
+    async for batch in _message_batches(stream, stream.read):
         for message in batch:
             yield message
 

@@ -81,7 +81,9 @@ async def _change(request: Request, change: Change, *, dry_run: bool = False) ->
     except NotCaughtUp as error:
         raise Refused(errors.LEARNER_NOT_READY) from error
     except QuorumAtRisk as error:
-        raise Refused(errors.TOO_FEW_STARTED) from error
+        peers = request.service.consensus.status().peers
+        is_down = any(peer.role != "learner" and not peer.reachable for peer in peers)
+        raise Refused(errors.UNHEALTHY if is_down else errors.TOO_FEW_STARTED) from error
 
 
 def _members(service: KVService) -> list[pb.Member]:
@@ -89,11 +91,14 @@ def _members(service: KVService) -> list[pb.Member]:
 
 
 def _member(service: KVService, peer: PeerStatus) -> pb.Member:
-    """As in etcd, a member that has not started has neither a name nor a client URL."""
+    """As in etcd, a member that has not started has neither a name nor a client URL.
+
+    The Raft port does not speak HTTP, but tools such as kubeadm look a member up by its whole URL."""
+    scheme = "https" if service.has_peer_tls else "http"
     return pb.Member(
         ID=member_id(service, peer.name),
         name=peer.name if peer.client_url else "",
-        peerURLs=[f"http://{peer.peer}"],
+        peerURLs=[f"{scheme}://{peer.peer}"],
         clientURLs=[peer.client_url] if peer.client_url else [],
         isLearner=peer.role == "learner",
     )

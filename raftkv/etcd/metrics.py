@@ -5,6 +5,7 @@ Most are raftkv's own metrics under a second name. `docs/etcd.md` lists those th
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
@@ -15,7 +16,7 @@ from prometheus_client.samples import Sample
 from raftkv.api.routes import Route
 from raftkv.etcd.cluster import VERSION
 from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
+from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
 
 _ALIASES: Final = {
     "etcd_server_has_leader": "raftkv_has_leader",
@@ -42,6 +43,8 @@ _ALIASES: Final = {
     },
 }
 _GRPC_LABELS: Final = ("grpc_service", "grpc_method", "grpc_type")
+_API_VERSION: Final = re.compile(r"\d\.\d{1,2}", re.ASCII)
+API_VERSIONS_MAX: Final = 16  # Clients choose this label, so its values are limited.
 
 Families = Mapping[str, list[Metric]]
 
@@ -50,7 +53,8 @@ class EtcdMetrics:
     """Counts gRPC calls by path, and derives everything else at scrape time. `routes` are both APIs'."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
-        self.started: Counter[str] = Counter()
+        self._started: Counter[tuple[str, str]] = Counter()  # by path, and the version of the client's API
+        self._api_versions: set[str] = {"unknown"}
         self.handled: Counter[tuple[str, Code]] = Counter()
         self._writes = {(route.template, route.method) for route in routes if route.effect == "write"}
         self._grpc_types = {method.path: _grpc_type(method) for method in methods()}
@@ -59,6 +63,15 @@ class EtcdMetrics:
     def knows(self, path: str) -> bool:
         """Only known methods may be counted, or clients could create any number of labels."""
         return path in self._grpc_types
+
+    def start(self, path: str, metadata: Mapping[str, str]) -> None:
+        version = metadata.get("client-api-version", "unknown")
+        if version not in self._api_versions:
+            if _API_VERSION.fullmatch(version) and len(self._api_versions) < API_VERSIONS_MAX:
+                self._api_versions.add(version)
+            else:
+                version = "unknown"
+        self._started[path, version] += 1
 
     def derive(self, families: Families) -> Iterator[Metric]:
         for alias, name in _ALIASES.items():
@@ -76,26 +89,42 @@ class EtcdMetrics:
         yield from self._grpc_families(families)
 
     def _grpc_families(self, families: Families) -> Iterator[Metric]:
+        by_path = Counter({path: 0 for path, kind in self._grpc_types.items() if kind == "bidi_stream"})
+        by_client: Counter[tuple[str, str]] = Counter()
+        for (path, version), count in self._started.items():
+            by_path[path] += count
+            by_client["unary" if self._grpc_types[path] == "unary" else "stream", version] += count
+        requests = CounterMetricFamily(
+            "etcd_server_client_requests", "gRPC calls started.", labels=("type", "client_api_version")
+        )
+        for labels, count in by_client.items():
+            requests.add_metric(labels, count)
+        yield requests
         started = CounterMetricFamily("grpc_server_started", "gRPC calls started.", labels=_GRPC_LABELS)
-        for path, count in self.started.items():
+        for path, count in by_path.items():
             started.add_metric(self._labels(path), count)
         yield started
-        labels = (*_GRPC_LABELS, "grpc_code")
-        handled = CounterMetricFamily("grpc_server_handled", "gRPC calls completed.", labels=labels)
-        for (path, code), count in self.handled.items():
-            handled.add_metric((*self._labels(path), _code_name(code)), count)
-        yield handled
+        for path in by_path:
+            handled = CounterMetricFamily(
+                "grpc_server_handled", "gRPC calls completed.", labels=(*_GRPC_LABELS, "grpc_code")
+            )
+            for code in Code:  # Zeros too, because `rate` misses the first value of a new series.
+                handled.add_metric((*self._labels(path), _code_name(code)), self.handled[path, code])
+            yield handled
+        yield from self._duration_families(families)
+
+    def _duration_families(self, families: Families) -> Iterator[Metric]:
+        ranges = []
         for family in families.get("raftkv_http_request_seconds", ()):
             path = family.samples[0].labels["route"]
             if self._grpc_types.get(path) == "unary":
-                grpc = dict(zip(_GRPC_LABELS, self._labels(path), strict=True))
-                samples = [
-                    bucket._replace(
-                        labels=grpc | ({"le": bucket.labels["le"]} if "le" in bucket.labels else {})
-                    )
-                    for bucket in family.samples
-                ]
+                samples = _relabelled(family, dict(zip(_GRPC_LABELS, self._labels(path), strict=True)))
                 yield _renamed(family, "grpc_server_handling_seconds", "Duration of unary calls.", samples)
+            if path == RANGE:
+                ranges.append(family)
+        for family in ranges:
+            name = "etcd_server_range_duration_seconds"
+            yield _renamed(family, name, "Duration of Range calls.", _relabelled(family, {}))
 
     def _labels(self, path: str) -> tuple[str, str, str]:
         _, service, method = path.split("/")
@@ -136,6 +165,13 @@ def _health_families(families: Families) -> Iterator[Metric]:
 
 def _samples(families: Families, name: str) -> Iterator[Sample]:
     return (sample for family in families.get(name, ()) for sample in family.samples)
+
+
+def _relabelled(histogram: Metric, labels: dict[str, str]) -> list[Sample]:
+    return [
+        sample._replace(labels=labels | ({"le": sample.labels["le"]} if "le" in sample.labels else {}))
+        for sample in histogram.samples
+    ]
 
 
 def _renamed(family: Metric, name: str, documentation: str, samples: Iterable[Sample]) -> Metric:

@@ -24,6 +24,7 @@ from raftkv.system.clock import Deadline
 from raftkv.values.resolver import blank, stream_deadline
 from raftkv.wire.problems import NotImplementedHere
 
+FIRST_STREAMED_KEYS: Final = 10  # as in etcd, so that a client of `RangeStream` can begin early
 PART_BYTES: Final = 512 << 10  # of a response, encoded in one step
 BUFFERED_PARTS_MAX: Final = 4  # a response with more is streamed
 
@@ -111,12 +112,15 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
 async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerator[bytes, None]:
     """Yields encoded `RangeStreamResponse` messages. Only the last has the header, `more` and `count`."""
     query = get_range(message)
-    if query.order != "key" or query.descending:
+    if query.descending or (query.order != "key" and message.sort_order != RangeRequest.NONE):
         raise NotImplementedHere("RangeStream does not support custom sort orders")
-    if not query.takes_first_keys:
+    if any((*query.create_revisions, *query.mod_revisions)):
         raise NotImplementedHere("RangeStream does not support revision filters")
     with request.service.holds.reading():
         summary, parts, _ = await _read(request, message)
+        if parts and (rows := parts[0].rows).stop > FIRST_STREAMED_KEYS:
+            halves = slice(0, FIRST_STREAMED_KEYS), slice(FIRST_STREAMED_KEYS, rows.stop)
+            parts[:1] = [parts[0]._replace(rows=half) for half in halves]
         deadline = request.deadline  # for the first message
         for part in parts[:-1]:
             yield range_stream_response(b"".join(await part.encode(deadline)))

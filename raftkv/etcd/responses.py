@@ -22,18 +22,18 @@ class LargeMessage:
     holds: int = 0
 
 
-# The header without its revision, and the leadership and cluster that it was encoded for.
-_encoded_ids: list[tuple[object, str, bytes]] = [(None, "", b"")]
+# The header without its revision, and the leadership that it was encoded for.
+_encoded_ids: list[tuple[object, bytes]] = [(None, b"")]
 
 
 def header_field(service: KVService, revision: int) -> bytes:
     """Returns `conversions.header`, encoded as the first field of any response. Only the revision changes
     often, so it is appended to the other fields: protobuf allows any order."""
     consensus = service.consensus
-    leadership, cluster, ids = _encoded_ids[0]
-    if leadership is not consensus.leadership or cluster != consensus.machine.open_history.cluster:
+    leadership, ids = _encoded_ids[0]
+    if leadership is not consensus.leadership:
         ids = header(service, 0).SerializeToString()
-        _encoded_ids[0] = consensus.leadership, consensus.machine.open_history.cluster, ids
+        _encoded_ids[0] = consensus.leadership, ids
     number = varint(revision)
     # The header's tag and length, its other fields, and the revision's tag and value.
     return b"\x0a%c%b\x18%b" % (len(ids) + 1 + len(number), ids, number)

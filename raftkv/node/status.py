@@ -52,7 +52,10 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
     leader = None if core.leader is None else links.known.member(core.leader)
     role: Role = core.role if core.is_voter or core.role != "follower" else "learner"
     url = None if leader is None else leader.client_url
-    return Leadership(role, core.term, core.leader, url, core.membership.level, core.membership.placeholders)
+    membership = core.membership
+    return Leadership(
+        role, core.term, core.leader, url, membership.level, membership.placeholders, membership.cluster
+    )
 
 
 def peer_statuses(name: str, leadership: Leadership, links: Links) -> tuple[PeerStatus, ...]:

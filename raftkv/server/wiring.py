@@ -216,6 +216,8 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         # Without a quota, the marks follow from the one that the machine's memory would give.
         marks=Marks.of(limits.quota_bytes or within_memory(resources.memory_limit())["quota_bytes"]),
         requires_token=config.auth == "tokens",
+        has_peer_tls=config.peer_tls_cert is not None,
+        progress_s=config.watch_progress_interval,
         capacity=Capacity(
             quota_bytes=limits.quota_bytes,
             disk_free_bytes_min=limits.disk_free_bytes_min,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -63,6 +64,8 @@ class KVService:
         values: ValueStore | None = None,
         marks: Marks = NO_MARKS,
         requires_token: bool = False,
+        progress_s: float = math.inf,
+        has_peer_tls: bool = False,
     ) -> None:
         """With `requires_token`, the node is not ready until the cluster has a token."""
         self.name = name
@@ -70,6 +73,7 @@ class KVService:
         self.values = values  # None if the node has no store
         self.resolver = Resolver(None if values is None else values.cache)
         self.retiring = False
+        self.has_peer_tls = has_peer_tls
         self.list_bytes_max = list_bytes_max
         self._long_read = asyncio.Lock()
         self._requires_token = requires_token
@@ -101,6 +105,7 @@ class KVService:
             lambda seconds, callback: asyncio.get_running_loop().call_later(seconds, callback),
             lambda done, timeout_s: consensus.read_soon(done, deadline=deadline_in(timeout_s)),
             self.resolver,
+            progress_s,
         )
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these.

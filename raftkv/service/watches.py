@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
@@ -51,7 +52,8 @@ class Watches:
     """All watchers of one node.
 
     `soon(callback)` runs a callback in the next iteration of the loop, and `later(seconds, callback)` after a
-    delay. `read_barrier(done, timeout_s)` is `Consensus.read_soon`.
+    delay. `read_barrier(done, timeout_s)` is `Consensus.read_soon`. `progress_s` shortens the time between
+    progress messages.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class Watches:
         later: Callable[[float, Callback], object],
         read_barrier: Barrier,
         resolver: Resolver | None = None,
+        progress_s: float = math.inf,
     ) -> None:
         self.closing = False
         self.count = 0
@@ -77,8 +80,10 @@ class Watches:
         self._due: deque[tuple[Feed, Watcher]] = deque()
         self._read: dict[Feed, None] = {}  # feeds that were read since the queue was last empty
         self._turning = False
-        # One group of watchers for each second between two progress messages. The first group is next.
-        self._groups: deque[dict[Watcher, Feed]] = deque({} for _ in range(PROGRESS_S))
+        self._tick_s = min(TICK_S, progress_s)
+        # One group of watchers for each tick between two progress messages. The first group is next.
+        ticks = int(min(PROGRESS_S, progress_s) / self._tick_s)
+        self._groups: deque[dict[Watcher, Feed]] = deque({} for _ in range(ticks))
         self._progress_due: deque[tuple[Watcher, Feed]] = deque()
         self._ticking = False
         self._unconfirmed_ticks = 0
@@ -193,13 +198,13 @@ class Watches:
     def _tick_later(self) -> None:
         if not self._ticking:
             self._ticking = True
-            self._later(TICK_S, self._tick)
+            self._later(self._tick_s, self._tick)
 
     def _tick(self) -> None:
         self._ticking = False
         history = self._machine().history
         self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
-        if self._overflow_ticks * TICK_S >= OVERFLOW_S:
+        if self._overflow_ticks * self._tick_s >= OVERFLOW_S:
             history.drop_overflow()
         if self.count or history.overflow:
             self._tick_later()
@@ -209,7 +214,7 @@ class Watches:
             self._unconfirmed_ticks = 0
 
     def check_freshness(self) -> None:
-        """Starts the read barrier that is due every `TICK_S`."""
+        """Starts the read barrier that is due at every tick."""
         if self._machine().frozen:
             return  # every node is busy with the same long entry, so no other one is further ahead
         self._unconfirmed_ticks += 1
@@ -224,7 +229,7 @@ class Watches:
             self._progress_due += self._groups[0].items()
             self._groups.rotate(-1)
             self._turn_soon()
-        elif self._unconfirmed_ticks * TICK_S >= STALE_S:
+        elif self._unconfirmed_ticks * self._tick_s >= STALE_S:
             stale = NoLeader(
                 f"this node has not been in step with a leader for {STALE_S} s and may be missing changes; "
                 "resume the watch on another node"

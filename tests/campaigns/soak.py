@@ -9,6 +9,7 @@
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
                  those of two etcd clients
+    etcd-suite   tests/campaigns/etcd_suites/etcd: etcd's own tests, against etcd and against raftkv
     etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
     cluster      the other tests that are marked `soak`: real nodes under more kinds of faults
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
@@ -69,6 +70,7 @@ class Campaign:
     name: str
     share: float
     command: Callable[[random.Random, int, float], list[str]]
+    overrun_s: float = ROUND_OVERRUN_S
     rounds: int = 0
     seconds: float = 0.0
     failures: list[str] = field(default_factory=list)
@@ -166,6 +168,7 @@ def campaigns() -> list[Campaign]:
         Campaign("nemesis", 0.15, nemesis),
         Campaign("robustness", 0.05, robustness),
         *(Campaign(name, 0.005, suite(name)) for name in ("kubernetes", "npm", "python")),
+        Campaign("etcd-suite", 0.005, suite("etcd"), overrun_s=2 * 3600),
         Campaign("etcd", 0.01, pytest("-m", "soak", "tests/etcd")),
         Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster")),
         Campaign("objects", 0.01, pytest("-m", "soak", "tests/embedded")),
@@ -215,7 +218,7 @@ def run(campaign: Campaign, minutes: float, rng: random.Random, logs: Path) -> N
         left_s = max(0.0, minutes * 60 - (time.monotonic() - started))
         command = campaign.command(rng, campaign.rounds, left_s / 60)
         log = logs / f"{campaign.name}-{campaign.rounds}.log"
-        failure = _round(command, log, left_s + ROUND_OVERRUN_S)
+        failure = _round(command, log, left_s + campaign.overrun_s)
         campaign.rounds += 1
         campaign.last_line = _last_line(log)
         print(f"{campaign.name} {campaign.rounds}: {campaign.last_line}", flush=True)

@@ -14,18 +14,17 @@ import yaml
 
 from cluster.private_files import write_private
 from tests.campaigns import network
-from tests.etcd.peers import ETCD
+from tests.etcd.programs import newest
 from tests.kubernetes import missing, program
 from tests.kubernetes.control_plane import MISSING, ControlPlane
 from tests.waiting import wait_until
 
-UNAVAILABLE = network.unavailable() or ", ".join([*MISSING, *missing("kubeadm", "etcd", "etcdctl", "curl")])
+UNAVAILABLE = network.unavailable() or ", ".join([*MISSING, *missing("kubeadm", "curl")])
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(bool(UNAVAILABLE), reason=f"missing: {UNAVAILABLE}")]
 
 NAMES = ("cp1", "cp2", "cp3")
 RAFTKV = (sys.executable, "-m", "raftkv")
 CERTIFICATES = ("etcd-server", "etcd-peer", "etcd-healthcheck-client", "apiserver-etcd-client")
-NEWER_FLAGS = ("--feature-gates", "--watch-progress-notify-interval")  # than Debian's etcd
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 
 
@@ -41,7 +40,7 @@ class Machine:
         self.pki.mkdir(parents=True)
 
     def run(self, *command, check=True):
-        variables = {"ETCDCTL_API": "3", "KUBEADM_INIT_DRYRUN_DIR": str(self.manifest.parent)}
+        variables = {"KUBEADM_INIT_DRYRUN_DIR": str(self.manifest.parent)}
         command = [*self.links.command_prefix(self.name), *map(str, command)]
         result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
         assert not (check and result.returncode), result.stdout + result.stderr
@@ -75,10 +74,16 @@ class Machine:
     def etcdctl(self, *arguments, certificate="etcd/healthcheck-client", check=True):
         tls = (f"--cacert={self.pki}/etcd/ca.crt", f"--cert={self.pki}/{certificate}.crt")
         options = (*tls, f"--key={self.pki}/{certificate}.key", "--dial-timeout=20s", "--command-timeout=20s")
-        return self.run("etcdctl", "--endpoints=https://127.0.0.1:2379", *options, *arguments, check=check)
+        return self.run(
+            newest("etcdctl"), "--endpoints=https://127.0.0.1:2379", *options, *arguments, check=check
+        )
+
+    def administer(self, *arguments):
+        """Runs etcdctl with the member's certificate, whose user has the role root."""
+        return self.etcdctl(*arguments, certificate="etcd/server").stdout
 
     def follows(self):
-        status = json.loads(self.etcdctl("endpoint", "status", "-w", "json").stdout)[0]["Status"]
+        status = json.loads(self.administer("endpoint", "status", "-w", "json"))[0]["Status"]
         return status["leader"] != status["header"]["member_id"]
 
     def is_healthy(self):
@@ -92,7 +97,7 @@ class Machine:
 
     def start_etcd(self):
         _, *flags = yaml.safe_load(self.manifest.read_text())["spec"]["containers"][0]["command"]
-        self.start(ETCD, *(flag for flag in flags if not flag.startswith(NEWER_FLAGS)))
+        self.start(newest("etcd"), *flags)
 
     def start_raftkv(self):
         self.start(*RAFTKV, "serve", "--config", self.directory / "raftkv.toml")
@@ -128,7 +133,7 @@ def install_etcd(machines):
 
 def move(machines, directory):
     members, snapshot = directory / "members.json", directory / "etcd.db"
-    members.write_text(machines[0].etcdctl("member", "list", "-w", "json").stdout)
+    members.write_text(machines[0].administer("member", "list", "-w", "json"))
     write_private(directory / "secret", secrets.token_hex(32).encode())
     for machine in machines:
         files = ("--file", machine.manifest, "--member-list", members, "--secret-file", directory / "secret")
@@ -136,7 +141,7 @@ def move(machines, directory):
     leader, *followers = sorted(machines, key=Machine.follows)
     for machine in followers:
         machine.stop()
-    leader.etcdctl("snapshot", "save", snapshot, certificate="etcd/server")
+    leader.administer("snapshot", "save", snapshot)
     leader.stop()
     restore = ("backup", "restore", "--from", snapshot, "--new-cluster-id", secrets.token_hex(16))
     for machine in machines:
@@ -147,21 +152,34 @@ def move(machines, directory):
 
 
 def assert_monitoring_works(machines):
+    """Runs the manifest's probes, a metrics scrape and a snapshot job. It is the same for both servers."""
     for machine in machines:
-        machine.etcdctl("endpoint", "health")
-        machine.etcdctl("endpoint", "status")
-        machine.etcdctl("alarm", "list")
-        assert len(json.loads(machine.etcdctl("member", "list", "-w", "json").stdout)["members"]) == len(
-            NAMES
-        )
+        container = yaml.safe_load(machine.manifest.read_text())["spec"]["containers"][0]
+        ports = {port["name"]: port["containerPort"] for port in container.get("ports", ())}
+        for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
+            probe = container[kind]["httpGet"]
+            port = ports.get(probe["port"], probe["port"])
+            machine.run("curl", "-f", f"http://{probe['host']}:{port}{probe['path']}")
+        machine.administer("endpoint", "health")
         assert "permission denied" in machine.etcdctl("get", "key", check=False).stderr
-        for path in ("livez", "readyz"):
-            machine.run("curl", "-f", f"http://127.0.0.1:2381/{path}")
         pair = machine.pki / "etcd/healthcheck-client"
         tls = ("--cacert", machine.pki / "etcd/ca.crt", "--cert", f"{pair}.crt", "--key", f"{pair}.key")
-        assert "etcd_server_has_leader 1" in machine.run("curl", "-f", *tls, f"{machine.url}/metrics").stdout
-    machines[0].etcdctl("snapshot", "save", machines[0].directory / "job.db", certificate="etcd/server")
-    machines[0].etcdctl("--user=root:password", "put", "key", "value")
+        assert (
+            "etcd_server_has_leader 1\n" in machine.run("curl", "-f", *tls, f"{machine.url}/metrics").stdout
+        )
+    first = machines[0]
+    first.administer("snapshot", "save", first.directory / "job.db")
+    first.run(newest("etcdutl"), "snapshot", "status", first.directory / "job.db")
+    first.etcdctl("--user=root:password", "put", "key", "value")
+    members = json.loads(first.administer("member", "list", "-w", "json"))["members"]
+    assert {member["name"]: member["peerURLs"] for member in members} == {
+        name: [f"https://{host}:2380"] for name, host in first.links.addresses.items()
+    }
+
+
+def assert_health_checks_need_no_user(machine):
+    for command in ("endpoint health", "endpoint status", "alarm list", "member list"):
+        machine.etcdctl(*command.split())
 
 
 def restart_in_turn(machines):
@@ -180,6 +198,8 @@ async def is_watched(kubernetes, name):
 
 
 async def test_etcd_is_replaced_under_a_running_api_server(tmp_path):
+    for name in ("etcd", "etcdctl", "etcdutl"):
+        newest(name)  # Inside the namespace, Go could not download them.
     with network.Network(NAMES) as links, links.entered(), ExitStack() as stack:
         machines = [Machine(name, tmp_path, links) for name in NAMES]
         for machine in machines:
@@ -198,10 +218,12 @@ async def test_etcd_is_replaced_under_a_running_api_server(tmp_path):
             tmp_path / "kubernetes", [machine.url for machine in machines], tls
         ) as kubernetes:
             assert await is_watched(kubernetes, "before")
+            await asyncio.to_thread(assert_monitoring_works, machines)
             await asyncio.to_thread(move, machines, tmp_path)
             assert await is_watched(kubernetes, "after")
             assert (await kubernetes.request("GET", f"{CONFIG_MAPS}/before"))["kind"] == "ConfigMap"
             await asyncio.to_thread(assert_monitoring_works, machines)
+            await asyncio.to_thread(assert_health_checks_need_no_user, machines[0])
 
             # The move itself makes the API server list everything again, because the history is not moved.
             with (tmp_path / "kubernetes" / "kube-apiserver.log").open() as log:

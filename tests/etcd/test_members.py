@@ -1,12 +1,20 @@
-"""Membership changes through etcd's API, on real nodes."""
+"""Members and their changes through etcd's API."""
 
 import asyncio
 import subprocess
 import sys
 
+import pytest
+
 from cluster.local import LocalCluster, find_base_port
+from raftkv.config.limits import Limits
+from raftkv.errors import QuorumAtRisk
 from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.api import etcd_api
+from raftkv.etcd.conversions import member_id
+from raftkv.etcd.methods import CLUSTER, LEASE
+from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
 from tests.waiting import HANG_S
 
@@ -26,12 +34,51 @@ class Cluster:
                 if result[0] != errors.Code.UNAVAILABLE and "one at a time" not in result[1]:
                     return result[1]
 
-    async def member(self, member_id, condition=lambda member: True):
+    async def member(self, wanted, condition=lambda member: True):
         async with asyncio.timeout(HANG_S):
             while True:
                 for entry in (await self.call("MemberList", linearizable=True)).members:
-                    if member_id == entry.ID and condition(entry):
+                    if wanted == entry.ID and condition(entry):
                         return entry
+
+
+@pytest.fixture
+async def node():
+    """Provides a leader in this process. Of its followers, n2 is reachable and n3 is not."""
+    node = await start_node(Limits(), other=etcd_api())
+    node.etcd = Caller(node.api.port)
+    yield node
+    await node.etcd.close()
+    await node.close()
+
+
+@pytest.mark.parametrize(("has_peer_tls", "scheme"), [(False, "http"), (True, "https")])
+async def test_peer_urls_say_whether_members_use_tls(node, has_peer_tls, scheme):
+    node.service.has_peer_tls = has_peer_tls
+    listed = await node.etcd.call(f"/{CLUSTER}/MemberList", pb.MemberListRequest(), pb.MemberListResponse)
+    assert {url for member in listed.members for url in member.peerURLs} == {f"{scheme}://127.0.0.1:1"}
+
+
+async def test_a_removal_that_a_stopped_member_prevents_reports_an_unhealthy_cluster(node, monkeypatch):
+    async def reject(change, **options):
+        raise QuorumAtRisk("n3 does not respond")
+
+    monkeypatch.setattr(node.service, "change_membership", reject)
+    request = pb.MemberRemoveRequest(ID=member_id(node.service, "n2"))
+    result = await node.etcd.call(f"/{CLUSTER}/MemberRemove", request, pb.MemberRemoveResponse)
+    assert result == (errors.Code.UNAVAILABLE, "etcdserver: unhealthy cluster")
+
+
+async def test_an_idle_keepalive_stream_that_requires_a_leader_ends_without_one(node, monkeypatch):
+    monkeypatch.setattr("raftkv.etcd.grpc.RECHECK_S", 0.01)
+    node.consensus.keep_history()
+    node.etcd.require_leader()
+    call = node.etcd.stream(f"/{LEASE}/LeaseKeepAlive", pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse)
+    async with asyncio.timeout(HANG_S):
+        await call.write(pb.LeaseKeepAliveRequest(ID=1))
+        await call.read()
+        node.consensus.follow(None, None)
+        assert await call.details() == errors.NO_LEADER
 
 
 async def test_member_is_added_by_address_and_keeps_its_id(tmp_path):

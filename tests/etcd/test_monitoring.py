@@ -7,6 +7,7 @@ from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import PUT, RANGE, WATCH
+from raftkv.etcd.metrics import API_VERSIONS_MAX, EtcdMetrics
 from raftkv.service.capacity import Reading
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
@@ -75,6 +76,26 @@ async def test_metrics_count_grpc_calls_by_method_and_code(node):
     assert total("etcd_mvcc_db_total_size_in_bytes") == len(b"keyvalue")
     assert total("etcd_server_has_leader") == 1
     assert total("etcd_server_quota_backend_bytes") > 0
+    assert total("etcd_server_range_duration_seconds_count") == 1
+    assert "\netcd_server_has_leader 1\n" in text
+    assert "\nraftkv_has_leader 1.0\n" in text
+    assert text.count("# TYPE grpc_server_handled_total") == 1
+    assert any(
+        sample.labels.get("grpc_method") == "LeaseKeepAlive"
+        and sample.labels.get("grpc_code") == "Unavailable"
+        for sample in samples
+    )
+
+
+def test_requests_are_counted_by_a_limited_number_of_client_versions():
+    metrics = EtcdMetrics(())
+    for version in ("3.7", "3.7", 'x"', *(f"4.{minor}" for minor in range(99))):
+        metrics.start(PUT, {"client-api-version": version})
+    metrics.start(WATCH, {})
+    (family,) = (family for family in metrics.derive({}) if family.name == "etcd_server_client_requests")
+    counts = {tuple(sample.labels.values()): sample.value for sample in family.samples}
+    assert (counts["unary", "3.7"], counts["stream", "unknown"], sum(counts.values())) == (2, 1, 103)
+    assert len({version for _, version in counts}) == API_VERSIONS_MAX
 
 
 async def test_hash_of_a_revision_does_not_change_with_later_writes(node):
@@ -145,8 +166,8 @@ async def test_metrics_count_health_checks(node):
     node.consensus.ready = False
     await statuses(node, "/health")
     metrics = (await node.http("GET", "/metrics")).body
-    assert b"\netcd_server_health_success 2.0\n" in metrics
-    assert b"\netcd_server_health_failures 1.0\n" in metrics
+    assert b"\netcd_server_health_success 2\n" in metrics
+    assert b"\netcd_server_health_failures 1\n" in metrics
 
 
 async def test_an_empty_store_has_a_hash_and_its_snapshot_a_version(limited):

@@ -169,6 +169,25 @@ async def test_range_stream_rejects_what_etcd_does(client: Caller, options: dict
     assert code == Code.UNIMPLEMENTED
 
 
+async def test_range_stream_takes_a_sort_target_without_an_order(node: Node, client: Caller) -> None:
+    for key, value in (("a", b"2"), ("b", b"1")):
+        await node.http("PUT", f"/v1/kv/{key}", value)
+    request = etcd.RangeRequest(key=b"a", range_end=b"c", sort_target="VALUE")
+    message = await client.first(f"{KV}/RangeStream", request, etcd.KeyValue)
+    assert [item.key for item in etcd.RangeResponse.FromString(message.key).kvs] == [b"b", b"a"]
+
+
+@pytest.mark.parametrize(("count", "pieces"), [(10, [10]), (25, [10, 15])])
+async def test_range_stream_begins_with_a_small_piece(
+    node: Node, client: Caller, count: int, pieces: list[int]
+) -> None:
+    await fill(node, count, b"v")
+    call = client.stream(f"{KV}/RangeStream", etcd.RangeRequest, etcd.KeyValue)
+    await call.write(etcd.RangeRequest(key=b"p/", range_end=b"p0"))
+    await call.done_writing()
+    assert [len(etcd.RangeResponse.FromString(message.key).kvs) async for message in call] == pieces
+
+
 async def test_the_first_write_through_etcds_api_makes_the_history_last(node: Node, client: Caller) -> None:
     await reach_level_5(node)
     await node.http("PUT", "/v1/kv/a", b"")

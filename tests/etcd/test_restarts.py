@@ -6,12 +6,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any
 
 import aiohttp
 import grpc
 import pytest
 
+from raftkv.api import pipeline
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
 from raftkv.etcd import leader_wait
@@ -19,6 +21,8 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import NO_LEADER, STALE_MEMBER, Code
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH
+from raftkv.kv.operations import Adopt
+from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
 from tests.waiting import HANG_S, until
@@ -125,6 +129,37 @@ async def test_a_node_that_lost_its_leader_long_ago_rejects_only_what_requires_o
     assert await caller.call(RANGE, read, etcd.RangeResponse) == (Code.UNAVAILABLE, NO_LEADER)
     node.consensus.is_between_leaders = True
     assert (await caller.call(RANGE, read, etcd.RangeResponse)).count == 0
+
+
+@pytest.mark.parametrize("method", ["Lease/LeaseGrant", "KV/Txn"])
+async def test_a_write_waits_for_a_node_that_has_not_applied_its_log(
+    node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    node.consensus.leadership = replace(node.consensus.leadership, level=5)
+    polls = []
+    monkeypatch.setattr(pipeline, "seconds_until", lambda deadline: polls.append(1) or 1.0)
+    message, kind = {
+        "Lease/LeaseGrant": (etcd.LeaseGrantRequest(TTL=60), etcd.LeaseGrantResponse),
+        "KV/Txn": (etcd.TxnRequest(success=[{"request_put": {"key": b"a"}}]), etcd.TxnResponse),
+    }[method]
+    writing = asyncio.create_task(caller.call(f"/etcdserverpb.{method}", message, kind))
+    await until(lambda: polls or writing.done())
+    node.consensus.keep_history(level=5)
+    assert isinstance(await writing, kind)
+
+
+async def test_ids_are_final_before_a_node_has_applied_its_log(node: Node, caller: Caller) -> None:
+    async def ids() -> tuple[int, int, int]:
+        status = await caller.call(
+            "/etcdserverpb.Maintenance/Status", etcd.StatusRequest(), etcd.StatusResponse
+        )
+        return status.header.cluster_id, status.header.member_id, status.leader
+
+    node.consensus.leadership = replace(node.consensus.leadership, cluster="c" * 32)
+    before = await ids()
+    node.consensus.keep_history()
+    await node.service.write(Adopt("c" * 32, 0), deadline=deadline_in(HANG_S))
+    assert await ids() == before
 
 
 async def test_a_node_that_has_not_applied_its_log_sends_a_watch_elsewhere(

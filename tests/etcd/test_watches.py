@@ -24,6 +24,7 @@ from raftkv.kv.operations import Adopt, Compact, DeletePrefix, Put, Transaction
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
+from tests.unit.test_watches import Loop, Reader, prefix, start_watches
 from tests.waiting import until
 
 PROGRESS = etcd.WatchRequest(progress_request={})
@@ -82,6 +83,23 @@ async def test_a_watch_gets_no_progress_before_its_start_revision(node: Node) ->
         reading = asyncio.create_task(stream.read())
         await write(node, Put(b"a", b"early"), Put(b"a", b"in time"))
         assert [event.kv.value for event in (await reading).events] == [b"in time"]
+
+
+@pytest.mark.parametrize(("interval_s", "ticks"), [(0.2, [0.2]), (5, [1] * 5), (10, [1] * 9)])
+def test_progress_arrives_within_the_configured_interval(interval_s: float, ticks: list[float]) -> None:
+    machine, _, _ = start_watches()
+    loop, waited = Loop(), []
+
+    def later(seconds: float, callback: Any) -> None:
+        waited.append(seconds)
+        loop.timers.append(callback)
+
+    hub = watches.Watches(lambda: machine, loop.soon, later, lambda done, _: done(None), None, interval_s)
+    reader = Reader(hub, (prefix(b""),), 1)
+    loop.settle()
+    while not reader.progressed:
+        loop.pass_seconds(1)  # fires the timers, whatever their delay
+    assert waited[:-1] == ticks
 
 
 async def test_progress_follows_the_events_of_a_client_that_is_behind(node: Node) -> None:

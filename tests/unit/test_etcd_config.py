@@ -47,6 +47,7 @@ EXPECTED = {
     "peer_tls_key": "p.key",
     "peer_tls_ca": "ca",
     "sign_in_ttl": 300,
+    "quota_bytes": 2 << 30,
     "snapshot_entries_max": 10_000,
     "secret_file": "/etc/raftkv/secret",
 }
@@ -96,6 +97,7 @@ def test_a_node_loads_the_result() -> None:
     [
         ("--election-timeout=2500", {"election_timeout_ms_min": 2500, "election_timeout_ms_max": 5000}),
         ("--heartbeat-interval=300", {"heartbeat_ms": 300, "election_timeout_ms_min": 1000}),
+        ("--experimental-watch-progress-notify-interval=5s", {"watch_progress_interval": "5s"}),
         ("--quota-backend-bytes=8589934592", {"quota_bytes": 8 << 30}),
         ("--auto-compaction-retention=2", {"history_seconds_max": "2h"}),
         ("--auto-compaction-retention=5000 --auto-compaction-mode=revision", {"history_changes_max": 5000}),

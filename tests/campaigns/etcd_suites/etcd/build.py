@@ -46,7 +46,7 @@ def build(directory: Path) -> None:
     shutil.copytree(json.loads(download)["Dir"], copy)
     subprocess.run(["chmod", "-R", "u+w", copy], check=True)
     _adapt(copy)
-    flags = ["-mod=mod", "-vet=off", "-buildvcs=false", "-tags=integration"]
+    flags = ["-mod=mod", "-vet=off", "-buildvcs=false", "-ldflags=-s -w", "-tags=integration"]
     packages = [f"./{package}" for package in PACKAGES]
     subprocess.run(["go", "test", "-c", *flags, "-o", f"{directory}/", *packages], cwd=copy, check=True)
 

@@ -1,7 +1,7 @@
 """Starts the members that the tests ask for: `python -m …launcher SOCKET [ETCD]` runs raftkv, or that etcd.
 
 A test connects, and sends one line of JSON with etcd's flags. It receives the member's process id, and then
-its output. The member joins the test's process group, so that the runner can end both.
+its output. The member is killed when the connection closes.
 
 The launcher imports raftkv once and forks, because the tests start more than a thousand nodes.
 """
@@ -9,13 +9,17 @@ The launcher imports raftkv once and forks, because the tests start more than a 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
 import json
 import os
+import select
+import signal
 import socket
 import socketserver
 import struct
 import sys
+import traceback
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +27,7 @@ import raftkv.server.main  # noqa: F401 (the members inherit it)
 from cluster.commands.etcd_config import etcd_config
 from cluster.commands.serve import serve
 
+PR_SET_PDEATHSIG = 1
 SECRET = "the secret of etcd's test suite"
 
 
@@ -33,9 +38,23 @@ class Launcher(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
 class Member(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         request = json.loads(self.rfile.readline())
+        if pid := os.fork():
+            select.select([self.request, os.pidfd_open(pid)], [], [])  # until the test or the member ends
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+            return
+        try:
+            self._become_member(request)
+        except (Exception, SystemExit):  # noqa: BLE001 (the test shows it)
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+    def _become_member(self, request: dict[str, Any]) -> None:
         test, _, _ = struct.unpack("3i", self.request.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        os.setpgid(0, test)
         os.chdir(f"/proc/{test}/cwd")
+        os.setsid()
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # in case the launcher is killed
         for stream in (sys.stdout, sys.stderr):
             os.dup2(self.request.fileno(), stream.fileno())
         print(os.getpid(), flush=True)

@@ -8,9 +8,11 @@ import (
 	"io"
 	"net"
 	"os"
-	"path/filepath"
-	"strings"
+	"strconv"
 	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 )
@@ -44,7 +46,11 @@ func (p *Process) forward(listener net.Listener, target string) {
 func (p *Process) relay(inbound net.Conn, target string) {
 	defer p.forget(inbound)
 	isPeer := target == p.peerAddress
-	if !p.track(inbound, isPeer) || isPeer && p.blocks(inbound) {
+	if !p.track(inbound, isPeer) {
+		return
+	}
+	if isPeer && p.blocks(inbound) {
+		time.Sleep(5 * pollInterval) // or etcd would dial in a tight loop
 		return
 	}
 	outbound, err := net.Dial("tcp", target)
@@ -143,19 +149,29 @@ func (p *Process) avoids(other *Process) bool {
 // dialed says whether the process has the other end of an accepted connection. Asking the kernel works for any
 // protocol, also under TLS.
 func (p *Process) dialed(connection net.Conn) bool {
-	inProc := func(address net.Addr) string { return fmt.Sprintf("0100007F:%04X", address.(*net.TCPAddr).Port) }
-	table, _ := os.ReadFile("/proc/self/net/tcp")
-	_, row, found := strings.Cut(string(table), inProc(connection.RemoteAddr())+" "+inProc(connection.LocalAddr()))
-	if !found {
+	process, err := unix.PidfdOpen(p.pid, 0)
+	if err != nil {
 		return false
 	}
-	row, _, _ = strings.Cut(row, "\n")
-	socket := "socket:[" + strings.Fields(row)[6] + "]" // The inode is the seventh column after the addresses.
-	descriptors, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", p.pid))
-	for _, descriptor := range descriptors {
-		if target, _ := os.Readlink(descriptor); target == socket {
+	defer unix.Close(process)
+	entries, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", p.pid))
+	for _, entry := range entries {
+		number, _ := strconv.Atoi(entry.Name())
+		descriptor, err := unix.PidfdGetfd(process, number, 0)
+		if err != nil {
+			continue
+		}
+		local, _ := unix.Getsockname(descriptor)
+		remote, _ := unix.Getpeername(descriptor)
+		unix.Close(descriptor)
+		if samePort(local, connection.RemoteAddr()) && samePort(remote, connection.LocalAddr()) {
 			return true
 		}
 	}
 	return false
+}
+
+func samePort(socket unix.Sockaddr, address net.Addr) bool {
+	inet, ok := socket.(*unix.SockaddrInet4)
+	return ok && inet.Port == address.(*net.TCPAddr).Port
 }

@@ -4,6 +4,7 @@
 package integration
 
 import (
+	"cmp"
 	"fmt"
 	"net"
 	"os"
@@ -13,6 +14,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/testutil"
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3rpc"
 )
 
 var portsUsed atomic.Int32
@@ -109,7 +111,8 @@ func (m *Member) flags(process *Process) []string {
 		"snapshot-catchup-entries":       m.SnapshotCatchUpEntries,
 		"strict-reconfig-check":          m.StrictReconfigCheck,
 		"force-new-cluster":              m.ForceNewCluster,
-		"watch-progress-notify-interval": m.WatchProgressNotifyInterval,
+		"watch-progress-notify-interval": cmp.Or(m.WatchProgressNotifyInterval, v3rpc.GetProgressReportInterval()),
+		"corrupt-check-time":             m.CorruptCheckTime,
 		"metrics":                        m.Metrics,
 		"log-level":                      "info",
 	}

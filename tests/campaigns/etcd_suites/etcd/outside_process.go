@@ -21,8 +21,10 @@ import (
 	"github.com/coreos/go-semver/semver"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -48,6 +50,7 @@ type Process struct {
 	pid            int
 	connection     *grpc.ClientConn
 	id, leader     atomic.Uint64
+	earlierLeader  uint64 // before a restart
 	ready, stopped chan struct{}
 	tasks          sync.WaitGroup
 }
@@ -64,6 +67,7 @@ func newProcess(m *Member) *Process {
 	p.clientAddress, p.peerAddress, p.metricsAddress = newAddress(), newAddress(), newAddress()
 	if m.Server != nil {
 		p.id.Store(m.Server.id.Load())
+		p.earlierLeader = m.Server.leader.Load()
 	}
 	return p
 }
@@ -158,6 +162,9 @@ func (p *Process) status() *pb.StatusResponse {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	response, err := pb.NewMaintenanceClient(p.connection).Status(ctx, &pb.StatusRequest{})
+	if code := status.Code(err); code == codes.InvalidArgument || code == codes.Unauthenticated {
+		p.leader.CompareAndSwap(0, p.earlierLeader) // The adapter knows no password.
+	}
 	if err != nil {
 		return nil
 	}

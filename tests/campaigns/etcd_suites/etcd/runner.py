@@ -6,7 +6,6 @@ import contextlib
 import enum
 import os
 import queue
-import signal
 import subprocess
 import sys
 import tempfile
@@ -42,7 +41,8 @@ class Case:
 def cases(directory: Path) -> Iterator[Case]:
     for package in build.PACKAGES:
         command = [build.program(directory, package), "-test.list=^Test"]
-        names = subprocess.check_output(command, cwd=build.source(directory, package), text=True)
+        where = build.source(directory, package)
+        names = subprocess.check_output(command, cwd=where, stderr=subprocess.STDOUT, text=True)
         yield from (Case(package, name) for name in names.split() if name.startswith("Test"))
 
 
@@ -89,19 +89,20 @@ def _launcher(etcd: str | None) -> Iterator[str]:
 def _run(directory: Path, case: Case, variables: dict[str, str], log: Path) -> Outcome:
     program = build.program(directory, case.package)
     command = [program, "-test.v", f"-test.run=^{case.name}$", f"-test.timeout={TIMEOUT_SECONDS}s"]
-    with tempfile.TemporaryDirectory(prefix="suite-") as scratch, log.open("w") as output:
-        test = subprocess.Popen(
+    with (
+        tempfile.TemporaryDirectory(prefix="suite-", ignore_cleanup_errors=True) as scratch,
+        log.open("w") as output,
+    ):
+        test = subprocess.run(
             command,
             cwd=build.source(directory, case.package),
             env={**os.environ, **variables, "TMPDIR": scratch},
             stdout=output,
             stderr=output,
-            process_group=0,
+            start_new_session=True,
+            check=False,
         )
-        os.waitid(os.P_PID, test.pid, os.WEXITED | os.WNOWAIT)  # Until it is reaped, the id stays ours.
-        os.killpg(test.pid, signal.SIGKILL)
-        exit_code = test.wait()
     text = log.read_text(errors="replace")
     if "outside member " not in text or f"--- SKIP: {case.name} " in text:
         return Outcome.LEFT_OUT
-    return Outcome.FAILED if exit_code else Outcome.PASSED
+    return Outcome.FAILED if test.returncode else Outcome.PASSED
