@@ -54,6 +54,8 @@ OWN_SETTINGS = {
     "tls_ca",
     "peer_tls_cert",
     "peer_tls_key",
+    "peer_tls_client_cert",
+    "peer_tls_client_key",
     "peer_tls_ca",
     "snapshots",
     "backup_key_file",

@@ -60,8 +60,6 @@ _REMARKS: Final = {
     "enable-v2": "raftkv has only the v3 API",
     "force-new-cluster": "to continue with one member's data, run `raftkv cluster recover`",
     "initial-cluster-token": "the cluster's secret and id keep clusters apart",
-    "peer-client-cert-file": "members connect with peer-cert-file, so that needs the usage clientAuth",
-    "peer-client-key-file": "members connect with peer-key-file",
     "peer-skip-client-san-verification": "a member's certificate must have its name or its host",
     "self-signed-cert-validity": "raftkv does not generate its certificates",
     "tls-max-version": "raftkv also offers TLS 1.3",
@@ -213,6 +211,9 @@ class _Translator:
                 )
             self._settings |= zip(("peer_tls_cert", "peer_tls_key", "peer_tls_ca"), files, strict=True)
             self._etcd.pop("peer-auto-tls", None)
+            for part in ("cert", "key"):
+                if file := self._take(f"peer-client-{part}-file"):
+                    self._settings[f"peer_tls_client_{part}"] = file
 
     def metrics_port(self) -> None:
         urls = self._listen_urls("listen-metrics-urls")

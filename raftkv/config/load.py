@@ -221,11 +221,15 @@ def _check_tls_consistency(config: Config) -> None:
     peer = (config.peer_tls_cert, config.peer_tls_key, config.peer_tls_ca)
     if None in peer and peer != (None, None, None):
         raise ConfigError("--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be set together")
+    if (config.peer_tls_client_cert is None) != (config.peer_tls_client_key is None):
+        raise ConfigError("--peer-tls-client-cert and --peer-tls-client-key must be set together")
+    if config.peer_tls_client_cert is not None and config.peer_tls_cert is None:
+        raise ConfigError("--peer-tls-client-cert needs --peer-tls-cert, --peer-tls-key and --peer-tls-ca")
 
 
 def _tls_warnings(config: Config) -> list[str]:
     warnings = []
-    for key in dict.fromkeys((config.tls_key, config.peer_tls_key)):
+    for key in dict.fromkeys((config.tls_key, config.peer_tls_key, config.peer_tls_client_key)):
         try:
             mode = key.stat().st_mode & 0o777 if key is not None else 0
         except OSError:

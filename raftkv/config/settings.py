@@ -90,7 +90,9 @@ class _Serving:
         "How long to keep serving after SIGTERM while /readyz returns 503, so that load balancers notice.",
     )
     watch_progress_interval: float = _setting(
-        duration(0.1, 10), 10.0, "The longest time between two progress messages to an idle watch."
+        duration(0.1, 3600),
+        10.0,
+        "The longest time between two progress messages to an idle watch. It is never more than 10 s.",
     )
     allow_host: tuple[str, ...] = _setting(
         kinds.HOSTS,
@@ -128,6 +130,15 @@ class _Tls:
     )
     peer_tls_key: Path | None = _setting(PEM_FILE, None, "Unencrypted private key for --peer-tls-cert.")
     peer_tls_ca: Path | None = _setting(PEM_FILE, None, "CA that verifies all members on the Raft port.")
+    peer_tls_client_cert: Path | None = _setting(
+        PEM_FILE,
+        None,
+        "Certificate with which this node connects to the other members, if --peer-tls-cert lacks the usage "
+        "clientAuth.",
+    )
+    peer_tls_client_key: Path | None = _setting(
+        PEM_FILE, None, "Unencrypted private key for --peer-tls-client-cert."
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

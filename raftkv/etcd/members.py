@@ -91,16 +91,18 @@ def _members(service: KVService) -> list[pb.Member]:
 
 
 def _member(service: KVService, peer: PeerStatus) -> pb.Member:
-    """As in etcd, a member that has not started has neither a name nor a client URL.
+    """As in etcd, a member that has not started has neither a name nor a client URL, and has the role
+    that it was added with.
 
     The Raft port does not speak HTTP, but tools such as kubeadm look a member up by its whole URL."""
+    is_future_voter = not peer.client_url and peer.name in service.leadership.promoting
     scheme = "https" if service.has_peer_tls else "http"
     return pb.Member(
         ID=member_id(service, peer.name),
         name=peer.name if peer.client_url else "",
         peerURLs=[f"{scheme}://{peer.peer}"],
         clientURLs=[peer.client_url] if peer.client_url else [],
-        isLearner=peer.role == "learner",
+        isLearner=peer.role == "learner" and not is_future_voter,
     )
 
 

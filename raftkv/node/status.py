@@ -54,7 +54,14 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
     url = None if leader is None else leader.client_url
     membership = core.membership
     return Leadership(
-        role, core.term, core.leader, url, membership.level, membership.placeholders, membership.cluster
+        role,
+        core.term,
+        core.leader,
+        url,
+        level=membership.level,
+        placeholders=membership.placeholders,
+        promoting=membership.promoting,
+        cluster=membership.cluster,
     )
 
 

@@ -36,6 +36,7 @@ class Leadership:
     leader_url: str | None
     level: int = 1
     placeholders: tuple[tuple[str, str], ...] = ()  # as in that membership
+    promoting: tuple[str, ...] = ()  # as in that membership
     cluster: str = ""  # its id, which a node knows before it has applied any entry
 
 

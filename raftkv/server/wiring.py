@@ -120,7 +120,15 @@ def security_of(config: Config) -> Security:
         security.api = Credentials("api", files)
     if config.peer_tls_cert and config.peer_tls_key and config.peer_tls_ca:
         host, _ = parse_address(config.member.peer)
-        peer = PeerFiles(config.name, config.peer_tls_cert, config.peer_tls_key, config.peer_tls_ca, host)
+        cert, key = config.peer_tls_client_cert, config.peer_tls_client_key
+        peer = PeerFiles(
+            config.name,
+            config.peer_tls_cert,
+            config.peer_tls_key,
+            config.peer_tls_ca,
+            host,
+            client_pair=(cert, key) if cert and key else None,
+        )
         security.peer = Credentials("peer", peer)
     return security
 

@@ -93,6 +93,10 @@ async def test_member_is_added_by_address_and_keeps_its_id(tmp_path):
         taken = [f"http://{local.raft_address('n1')}"]
         assert await cluster.call("MemberAdd", peerURLs=taken) == errors.PEER_URL_EXISTS
 
+        voter = (await cluster.call("MemberAdd", peerURLs=[f"http://{api}"])).member
+        assert not voter.isLearner
+        await cluster.call("MemberRemove", ID=voter.ID)
+
         added = (await cluster.call("MemberAdd", peerURLs=[f"http://{api}"], isLearner=True)).member
         assert (added.name, list(added.clientURLs), added.isLearner) == ("", [], True)
         assert await cluster.call("MemberPromote", ID=added.ID) == errors.LEARNER_NOT_READY

@@ -350,6 +350,18 @@ def test_members_require_tls_1_3(files: PeerFiles) -> None:
         assert context.verify_mode == ssl.CERT_REQUIRED
 
 
+def test_a_member_may_connect_with_a_second_certificate(certificates: Certificates) -> None:
+    def files(name: str) -> PeerFiles:
+        client = certificates.named(name, alternatives=[x509.DNSName(name)])
+        return PeerFiles(NAME, *server, certificates.ca, "127.0.0.1", certificates.write(name, client))
+
+    server = certificates.write("server", certificates.server_only(NAME))
+    credentials = Credentials("peer", files(NAME))
+    assert [certificate.use for certificate in credentials.certificates] == ["peer", "peer_client", "peer_ca"]
+    with pytest.raises(ConfigError, match=f"--peer-tls-client-cert .* must name {NAME}"):
+        files("another").load()
+
+
 def test_an_intermediate_ca_is_trusted_without_its_root_and_its_siblings(tmp_path: Path) -> None:
     root = issue(None, ["root"], is_ca=True)
     ours, sibling = (issue(root, [name], is_ca=True) for name in ("ours", "sibling"))

@@ -102,6 +102,10 @@ def test_a_node_loads_the_result() -> None:
         ("--auto-compaction-retention=2", {"history_seconds_max": "2h"}),
         ("--auto-compaction-retention=5000 --auto-compaction-mode=revision", {"history_changes_max": 5000}),
         ("--auth-token=jwt,pub-key=a,priv-key=b,ttl=10m", {"sign_in_ttl": "10m"}),
+        (
+            "--peer-client-cert-file=c.crt --peer-client-key-file=c.key",
+            {"peer_tls_client_cert": "c.crt", "peer_tls_client_key": "c.key"},
+        ),
         ("--auth-token-ttl=60", {"sign_in_ttl": 60}),
         ("--log-level=warn --log-format=json", {"log_level": "warning", "log_format": "json"}),
         ("--cors=https://a.example", {"allow_origin": ["https://a.example"]}),

@@ -73,6 +73,11 @@ class Loaded:
     refused: str = ""
     by_host: bool = False
 
+    @property
+    def own(self) -> list[Certificate]:
+        """The node's certificates, without those of CAs."""
+        return [certificate for certificate in self.certificates if not certificate.use.endswith("_ca")]
+
 
 # --- contexts ----------------------------------------------------------------------------------------------
 
@@ -131,17 +136,19 @@ class ApiFiles:
 @dataclass(frozen=True, slots=True)
 class PeerFiles:
     """The files of the raft port: this member's certificate, and the CA of all members' certificates.
-    `host` is where the other members reach it."""
+    `host` is where the other members reach it. `client_pair` is a second certificate and its key, with which
+    this member connects to the others."""
 
     name: str
     cert: Path
     key: Path
     ca: Path
     host: str = ""
+    client_pair: tuple[Path, Path] | None = None
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        return (self.cert, self.key, self.ca)
+        return (self.cert, self.key, self.ca, *(self.client_pair or ()))
 
     def load(self) -> Loaded:
         """Raises ConfigError."""
@@ -150,7 +157,11 @@ class PeerFiles:
         for context in (server, client):
             harden(context)
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            load_pair(context, "--peer-tls-cert", self.cert, "--peer-tls-key", self.key)
+            if context is client and self.client_pair is not None:
+                cert, key = self.client_pair
+                load_pair(context, "--peer-tls-client-cert", cert, "--peer-tls-client-key", key)
+            else:
+                load_pair(context, "--peer-tls-cert", self.cert, "--peer-tls-key", self.key)
             load_ca(context, "--peer-tls-ca", self.ca)
         _require_certificates(server)
         own = _certificates("peer", "--peer-tls-cert", self.cert)[0]
@@ -161,11 +172,22 @@ class PeerFiles:
                 f"certificate of {self.name} has {self.name}{PEER_SUFFIX} or {self.name} as a DNS name. A "
                 f"certificate from etcd may have the host of its Raft address instead, {self.host}"
             )
-        _check_handshake(
-            server, client, f"--peer-tls-cert {self.cert}", f"a peer with --peer-tls-ca {self.ca}"
-        )
+        subject, dialing = f"--peer-tls-cert {self.cert}", []
+        if self.client_pair is not None:
+            subject += f" or --peer-tls-client-cert {self.client_pair[0]}"
+            dialing = [self._client_certificate(self.client_pair[0], by_host=by_host)]
+        _check_handshake(server, client, subject, f"a peer with --peer-tls-ca {self.ca}")
         ca = _first_to_expire(_certificates("peer_ca", "--peer-tls-ca", self.ca))
-        return Loaded(server, client, (own, ca), by_host=by_host)
+        return Loaded(server, client, (own, *dialing, ca), by_host=by_host)
+
+    def _client_certificate(self, path: Path, *, by_host: bool) -> Certificate:
+        own = _certificates("peer_client", "--peer-tls-client-cert", path)[0]
+        if not (names_member(own.names, self.name) or (by_host and names_host(own.names, self.host))):
+            raise ConfigError(
+                f"--peer-tls-client-cert {path}: the certificate names {', '.join(own.names) or 'nobody'}; "
+                f"like --peer-tls-cert, it must name {self.host if by_host else self.name}"
+            )
+        return own
 
 
 def _require_certificates(server: ssl.SSLContext) -> None:
@@ -273,9 +295,9 @@ class Credentials:
         return self._loaded.certificates
 
     def expired_files(self) -> list[str]:
-        """Returns this port's own certificate if it has expired. A file of CAs does not count, because it may
-        hold an expired CA beside the one in use."""
-        return [own.file for own in self.certificates[:1] if own.seconds_left() <= 0]
+        """Returns this port's own certificates that have expired. A file of CAs does not count, because it
+        may hold an expired CA beside the one in use."""
+        return [own.file for own in self._loaded.own if own.seconds_left() <= 0]
 
     @property
     def expected_rejection(self) -> str:
@@ -296,14 +318,17 @@ class Credentials:
         if loaded.refused and not self._loaded.refused:
             return ConfigError(loaded.refused)
         now = datetime.now(UTC)
-        own = loaded.certificates[0]
         if loaded.by_host and not self.accepts_hosts:
-            return ConfigError(f"{own.file}: unlike the old certificate, it lacks the member's name")
-        if own.not_before > now >= self.certificates[0].not_before:
-            self._usable_from = own.not_before
-            return ConfigError(f"{own.file}: the certificate is not valid before {time_text(own.not_before)}")
-        if own.seconds_left(now) <= 0 < self.certificates[0].seconds_left(now):
-            return ConfigError(f"{own.file}: the certificate expired at {time_text(own.not_after)}")
+            return ConfigError(
+                f"{loaded.own[0].file}: unlike the old certificate, it lacks the member's name"
+            )
+        for new, old in zip(loaded.own, self._loaded.own, strict=True):
+            if new.not_before > now >= old.not_before:
+                self._usable_from = new.not_before
+                begins_at = time_text(new.not_before)
+                return ConfigError(f"{new.file}: the certificate is not valid before {begins_at}")
+            if new.seconds_left(now) <= 0 < old.seconds_left(now):
+                return ConfigError(f"{new.file}: the certificate expired at {time_text(new.not_after)}")
         return loaded
 
     def take(self, outcome: Loaded | ConfigError) -> None:

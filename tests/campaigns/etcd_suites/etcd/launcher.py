@@ -23,7 +23,9 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-import raftkv.server.main  # noqa: F401 (the members inherit it)
+import cryptography.x509  # noqa: F401 (the members inherit these two)
+
+import raftkv.server.main  # noqa: F401
 from cluster.commands.etcd_config import etcd_config
 from cluster.commands.serve import serve
 
