@@ -56,7 +56,8 @@ class MembershipChanges:
             )
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
         cut_off = change.name if isinstance(change, Redirect) and len(after.voters) > 1 else ""
-        check_quorum(core.membership, after, core.reachable, cut_off)
+        # A new leader takes every member for responsive at first, even one that it has no connection to.
+        check_quorum(core.membership, after, core.reachable & {core.name, *core.connected}, cut_off)
         if isinstance(change, Promote):
             self._check_caught_up(change.name)
         return after

@@ -342,6 +342,13 @@ def test_a_leader_rejects_a_change_that_would_lose_quorum(leader: Node) -> None:
     assert len(leader.engine.membership.voters) == 3
 
 
+def test_a_member_that_has_just_disconnected_does_not_count_for_the_quorum(leader: Node) -> None:
+    reachable, stopped = (name for name in leader.bench.nodes if name != leader.name)
+    leader.engine.peer_disconnected(stopped)
+    with pytest.raises(QuorumAtRisk):
+        propose(leader, Remove(reachable))
+
+
 def test_a_leader_does_not_remove_itself(leader: Node) -> None:
     with pytest.raises(NoLeader, match="transfers leadership"):
         propose(leader, Remove(leader.name))
