@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -18,13 +19,14 @@ EtcdSettings = dict[str, str]
 
 # The sections of etcd's YAML file, and the prefix that their keys have as flags.
 _SECTIONS = {"client-transport-security": "", "peer-transport-security": "peer-"}
+_FLAG = re.compile(r"\s*--?[a-z]")
 
 
 def from_flags(words: Sequence[str]) -> EtcdSettings:
     """`words` may begin with the program. etcd has only flags, so a word after a flag is its value."""
     settings, name = {}, None
     for number, word in enumerate(words):
-        if re.match(r"--?[a-z]", word):
+        if _FLAG.match(word):
             flag, equals, value = word.lstrip("-").partition("=")
             settings[_name(flag)] = value if equals else "true"
             name = None if equals else _name(flag)
@@ -36,17 +38,41 @@ def from_flags(words: Sequence[str]) -> EtcdSettings:
 
 
 def from_environment(environment: Mapping[str, str | None]) -> EtcdSettings:
-    return {
-        _name(variable.removeprefix("ETCD_").lower().replace("_", "-")): value
-        for variable, value in environment.items()
-        if variable.startswith("ETCD_") and value
+    """Also reads the flags that units pass on from variables, such as `ETCD_OPTS` and `DAEMON_ARGS`."""
+    settings: EtcdSettings = {}
+    flags: EtcdSettings = {}
+    for variable, value in environment.items():
+        if not value or not (variable.startswith("ETCD_") or variable == "DAEMON_ARGS"):
+            continue
+        if _FLAG.match(value):
+            flags |= from_flags(shlex.split(value))
+        elif variable.startswith("ETCD_"):
+            settings[_name(variable.removeprefix("ETCD_").lower().replace("_", "-"))] = value
+    return settings | flags
+
+
+def _from_variables_file(text: str) -> EtcdSettings:
+    """The file is only about etcd, so flags in a variable of any name are etcd's."""
+    variables = {
+        f"ETCD_{name}" if _FLAG.match(value or "") else name: value
+        for name, value in dotenv_values(stream=io.StringIO(text), interpolate=False).items()
     }
+    settings = from_environment(variables)
+    for name, value in settings.items():
+        if re.search(r"\$[{(\w]", value):
+            raise ValueError(f"{name} is {value!r}, which refers to a variable; write out its value")
+    return settings
 
 
 def from_file(text: str) -> EtcdSettings:
     """Reads etcd's YAML file, the manifest of a Pod that runs etcd, or a file of `ETCD_*` variables."""
-    if re.search(r"(?m)^\s*(export\s+)?ETCD_\w+=", text):
-        return from_environment(dotenv_values(stream=io.StringIO(text), interpolate=False))
+    if re.search(r"(?m)^\[(Unit|Service)\]", text):
+        raise ValueError(
+            "it is a systemd unit. Give its EnvironmentFile as --file, set the variables of its Environment "
+            "lines, and put the flags of its ExecStart after --"
+        )
+    if re.search(r"(?m)^\s*(export\s+)?(ETCD_\w+|DAEMON_ARGS)=", text):
+        return _from_variables_file(text)
     try:
         document = yaml.safe_load(text)
     except yaml.YAMLError as error:

@@ -83,6 +83,25 @@ def test_every_source_gives_the_same_settings() -> None:
         assert translated("--file", file) == EXPECTED
 
 
+@pytest.mark.parametrize("variable", ["DAEMON_ARGS", "ETCD_OPTS", "OPTIONS"])
+def test_flags_in_a_variable_of_the_file_count(variable: str) -> None:
+    Path("default").write_text(f'ETCD_NAME=other\n{variable}="{" ".join(FLAGS)}"\n')
+    assert translated("--file", "default") == EXPECTED
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("[Service]\nEnvironment=ETCD_NAME=a\n", "it is a systemd unit"),
+        ('ETCD_LISTEN_CLIENT_URLS="http://${IP}:2379"\n', "refers to a variable"),
+    ],
+)
+def test_a_file_that_only_another_program_can_complete_is_rejected(text: str, advice: str) -> None:
+    Path("file").write_text(text)
+    result = run("--file", "file")
+    assert (result.exit_code, advice in result.output) == (2, True)
+
+
 def test_a_node_loads_the_result() -> None:
     Path("secret").write_text("s" * 32)
     Path("raftkv.toml").write_text(
