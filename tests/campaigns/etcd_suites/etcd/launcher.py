@@ -18,10 +18,12 @@ import signal
 import socket
 import socketserver
 import struct
+import subprocess
 import sys
 import traceback
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import cryptography.x509  # noqa: F401 (the members inherit these two)
 
@@ -66,7 +68,7 @@ class Member(socketserver.StreamRequestHandler):
 
 
 def _run_raftkv(request: dict[str, Any]) -> None:
-    """Does what an operator would: `raftkv etcd-config`, and then `raftkv serve`."""
+    """Does what an operator would: runs `raftkv etcd-config`, follows its advice, and runs `raftkv serve`."""
     flags = dict(flag.split("=", 1) for flag in request["flags"])
     directory = Path(flags["--data-dir"])
     directory.mkdir(exist_ok=True)
@@ -77,7 +79,17 @@ def _run_raftkv(request: dict[str, Any]) -> None:
     options = [f"--member-list={members}", f"--secret-file={secret}", f"--data-dir={directory / 'raftkv'}"]
     with config.open("w") as file, contextlib.redirect_stdout(file):
         etcd_config.main([*options, "--", *request["flags"]], standalone_mode=False)
+    if flags["--force-new-cluster"] == "true":
+        _recover(directory, flags)
     serve.main([f"--config={config}", *(["--join"] if request["joins"] else [])])
+
+
+def _recover(directory: Path, flags: dict[str, str]) -> None:
+    old = (directory / "raftkv").rename(directory / "old")
+    peer = urlsplit(flags["--initial-advertise-peer-urls"]).netloc
+    member = f"{flags['--name']}={peer},{flags['--advertise-client-urls']}"
+    options = ["--unsafe", f"--from={old}", f"--data-dir={directory / 'raftkv'}", f"--member={member}"]
+    subprocess.run([sys.executable, "-m", "raftkv", "cluster", "recover", *options], check=True)
 
 
 if __name__ == "__main__":

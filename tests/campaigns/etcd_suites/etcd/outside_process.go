@@ -65,7 +65,7 @@ type launchRequest struct {
 func newProcess(m *Member) *Process {
 	p := &Process{Cfg: m.ServerConfig, member: m, ready: make(chan struct{}), stopped: make(chan struct{})}
 	p.clientAddress, p.peerAddress, p.metricsAddress = newAddress(), newAddress(), newAddress()
-	if m.Server != nil {
+	if m.Server != nil && !m.ForceNewCluster {
 		p.id.Store(m.Server.id.Load())
 		p.earlierLeader = m.Server.leader.Load()
 	}
@@ -96,14 +96,19 @@ func (p *Process) start(request launchRequest) error {
 		close(p.stopped)
 		p.closeLinks()
 	})
+	if err := p.connect(); err != nil {
+		p.HardStop()
+		return err
+	}
 	for deadline := time.Now().Add(startTimeout); !p.listens(); {
-		if !p.pause() || time.Now().After(deadline) {
+		runs := p.pause()
+		if !runs && p.id.Load() != 0 {
+			return nil // A member that was removed may learn that, and exit, before it listens.
+		}
+		if !runs || time.Now().After(deadline) {
 			p.HardStop()
 			return fmt.Errorf("the member did not start: %s", log.String())
 		}
-	}
-	if err := p.connect(); err != nil {
-		return err
 	}
 	p.tasks.Go(func() {
 		for p.Lead() == 0 || p.id.Load() == 0 {
