@@ -47,7 +47,10 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     except ValueError as error:
         raise SnapshotDamaged(f"{path} is not a usable etcd snapshot: {error}") from error
     if not loaded.verified:
-        report(f"WARNING: {path} has no hash at its end, so damaged values would go unnoticed")
+        report(
+            f"WARNING: {path} has no hash at its end, so damaged values would go unnoticed. If it is from "
+            "the data directory of an etcd that crashed or still runs, it may lack the last writes"
+        )
     machine = loaded.machine
     if machine.tokens.enabled:
         report(f"authentication is enabled, with {len(machine.tokens.users)} users")

@@ -5,20 +5,23 @@ A new member is always a learner first. If it was added as a voter, it is promot
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 from raftkv.api.request import Request
-from raftkv.errors import NotCaughtUp, QuorumAtRisk
+from raftkv.errors import ChangeInFlight, NotCaughtUp, QuorumAtRisk
 from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, member_id
 from raftkv.etcd.errors import Refused
+from raftkv.etcd.leader_wait import RETRY_S
 from raftkv.net.addresses import parse_peer
 from raftkv.raft.membership import Change, Promote, Redirect, Remove, Reserve
 from raftkv.raft.status import PeerStatus
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.system.clock import seconds_until
 
 
 async def list_members(request: Request, message: pb.MemberListRequest) -> pb.MemberListResponse:
@@ -77,13 +80,28 @@ async def move_leader(request: Request, message: pb.MoveLeaderRequest) -> pb.Mov
 
 async def _change(request: Request, change: Change, *, dry_run: bool = False) -> None:
     try:
-        await request.service.change_membership(change, dry_run=dry_run, deadline=request.deadline)
+        await _change_in_turn(request, change, dry_run=dry_run)
     except NotCaughtUp as error:
         raise Refused(errors.LEARNER_NOT_READY) from error
     except QuorumAtRisk as error:
         peers = request.service.consensus.status().peers
         is_down = any(peer.role != "learner" and not peer.reachable for peer in peers)
         raise Refused(errors.UNHEALTHY if is_down else errors.TOO_FEW_STARTED) from error
+
+
+async def _change_in_turn(request: Request, change: Change, *, dry_run: bool) -> None:
+    """Waits for an earlier change. etcd's clients can't know of it if it is a promotion that they never asked
+    for, and they don't retry."""
+    while True:
+        try:
+            await request.service.change_membership(change, dry_run=dry_run, deadline=request.deadline)
+        except ChangeInFlight:
+            if seconds_until(request.deadline) <= RETRY_S:
+                raise
+            await asyncio.sleep(RETRY_S)
+            request.admission.recheck_token(request.caller)
+        else:
+            return
 
 
 def _members(service: KVService) -> list[pb.Member]:

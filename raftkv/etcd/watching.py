@@ -191,6 +191,8 @@ class WatchStream:
         position = start - 1 if start else machine.revision
         if history.is_whole:  # nothing was compacted, so an earlier start has missed nothing
             position = max(position, history.floor)
+        if any(start == first for _, first in history.gaps):  # A restore began here, and changed no key.
+            position = start
         watch = Watch(self, created.watch_id, position, message)
         if not history.has(position):
             self._send_compacted(watch)

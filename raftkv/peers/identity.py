@@ -83,7 +83,7 @@ def load_or_create(directory: Path, name: str, *, draw: Callable[[], str] = draw
         if (directory / FILE).exists():
             return _load(directory / FILE, name)
         _refuse_data_without_identity(directory)
-        refuse_etcd_directory(directory)
+        refuse_foreign_directory(directory)
         stored = Stored(Identity(name, draw(), ""), None)
         _write(directory, stored)
     except OSError as error:
@@ -240,6 +240,18 @@ def _load(path: Path, name: str) -> Stored:
     cluster = file.founding.cluster if file.founding is not None else ""
     joined = None if isinstance(file.joined, msgspec.UnsetType) else file.joined
     return Stored(Identity(name, file.instance, cluster), file.founding, joined)
+
+
+def refuse_foreign_directory(directory: Path) -> None:
+    """Raises ConfigError if a new node would found an empty cluster beside the data that it was meant for."""
+    if (directory / FILE).exists():
+        return
+    refuse_etcd_directory(directory, for_one_node=True)
+    if (directory / "up.json").exists():
+        raise ConfigError(
+            f"--data-dir {directory} holds a whole cluster for `raftkv up`, and not one node. Start it with "
+            "that command, or restore again with --config and this node's settings"
+        )
 
 
 def _refuse_data_without_identity(directory: Path) -> None:

@@ -22,6 +22,7 @@ from raftkv.model import Member
 from raftkv.net.addresses import Address, both_families, parse_address
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
+from raftkv.peers.identity import refuse_foreign_directory
 from raftkv.server.client_url import TIMEOUT_S, ProbeFailed, connect, describe, probe
 from raftkv.server.wiring import issuers_of, security_of
 
@@ -35,8 +36,10 @@ class Findings:
 
 
 def check(config: Config) -> Findings:
-    """Changes no file. Raises ConfigError if a certificate or key can't be loaded."""
+    """Changes no file. Raises ConfigError for a certificate, a key or a data directory that can't be used."""
     security = security_of(config)
+    with suppress(OSError):  # `_data_directory_errors` reports that
+        refuse_foreign_directory(config.data_dir)
     findings = Findings(list(_certificate_errors(security)), list(config.warnings))
     if tries_this_machine(config):
         findings.errors += _data_directory_errors(config)
@@ -55,7 +58,7 @@ def tries_this_machine(config: Config) -> bool:
 def _certificate_errors(security: Security) -> Iterator[str]:
     """Skips CA files: they may rightly keep an expired CA beside its successor."""
     now = datetime.now(UTC)
-    own = {port.certificates[0].file: port.certificates[0] for port in security.ports}
+    own = {certificate.file: certificate for port in security.ports for certificate in port.own}
     for file, certificate in own.items():
         if now > certificate.not_after:
             yield f"the certificate {file} expired at {certificate.not_after}"

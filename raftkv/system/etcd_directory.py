@@ -14,11 +14,18 @@ def etcd_database(directory: Path) -> Path | None:
     return next((path for path in candidates if path.is_file()), None)
 
 
-def refuse_etcd_directory(directory: Path) -> None:
+def refuse_etcd_directory(directory: Path, *, for_one_node: bool = False) -> None:
     """Raises ConfigError. A new cluster there would look healthy, but have no keys and no authentication."""
-    if (database := etcd_database(directory)) is not None:
-        raise ConfigError(
-            f"--data-dir {directory} holds the data of an etcd member, which raftkv can't run on. Stop etcd "
-            f"cleanly, run `raftkv restore --from {shlex.quote(str(database))} --data-dir NEW_DIRECTORY`, "
-            "and start raftkv there. For a new, empty cluster, choose another --data-dir"
+    if (database := etcd_database(directory)) is None:
+        return
+    command = f"raftkv restore --from {shlex.quote(str(database))} --data-dir NEW_DIRECTORY"
+    advice = f"run `{command}`, and start raftkv there"
+    if for_one_node:
+        advice = (
+            f"run `{command} --config FILE --new-cluster-id ID` with this node's settings, and start it "
+            "there. All members need the same database and the same id: see docs/moving-from-etcd.md"
         )
+    raise ConfigError(
+        f"--data-dir {directory} holds the data of an etcd member, which raftkv can't run on. Stop etcd "
+        f"cleanly, {advice}. For a new, empty cluster, choose another --data-dir"
+    )

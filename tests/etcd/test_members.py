@@ -8,7 +8,7 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.config.limits import Limits
-from raftkv.errors import QuorumAtRisk
+from raftkv.errors import ChangeInFlight, QuorumAtRisk
 from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.api import etcd_api
@@ -24,14 +24,14 @@ class Cluster:
         self.caller = Caller(port)
 
     async def call(self, method, **fields):
-        """Returns the response or the error's message. Retries while an earlier change is in progress."""
+        """Returns the response or the error's message. Retries while the cluster is unavailable."""
         request, response = getattr(pb, f"{method}Request")(**fields), getattr(pb, f"{method}Response")
         async with asyncio.timeout(HANG_S):
             while True:
                 result = await self.caller.call(f"/etcdserverpb.Cluster/{method}", request, response)
                 if not isinstance(result, tuple):
                     return result
-                if result[0] != errors.Code.UNAVAILABLE and "one at a time" not in result[1]:
+                if result[0] != errors.Code.UNAVAILABLE:
                     return result[1]
 
     async def member(self, wanted, condition=lambda member: True):
@@ -67,6 +67,20 @@ async def test_a_removal_that_a_stopped_member_prevents_reports_an_unhealthy_clu
     request = pb.MemberRemoveRequest(ID=member_id(node.service, "n2"))
     result = await node.etcd.call(f"/{CLUSTER}/MemberRemove", request, pb.MemberRemoveResponse)
     assert result == (errors.Code.UNAVAILABLE, "etcdserver: unhealthy cluster")
+
+
+async def test_a_change_waits_for_the_one_before_it(node, monkeypatch):
+    attempts = []
+
+    async def accept_the_third(change, **options):
+        attempts.append(change)
+        if len(attempts) < 3:
+            raise ChangeInFlight("a promotion is not committed yet")
+
+    monkeypatch.setattr(node.service, "change_membership", accept_the_third)
+    request = pb.MemberRemoveRequest(ID=member_id(node.service, "n2"))
+    result = await node.etcd.call(f"/{CLUSTER}/MemberRemove", request, pb.MemberRemoveResponse)
+    assert (type(result), len(attempts)) == (pb.MemberRemoveResponse, 3)
 
 
 async def test_an_idle_keepalive_stream_that_requires_a_leader_ends_without_one(node, monkeypatch):

@@ -220,6 +220,27 @@ def test_a_node_does_not_start_in_the_data_directory_of_etcd(etcd_directory, fol
     assert sorted(etcd_directory.rglob("*")) == before
 
 
+def test_the_advice_for_a_node_leads_to_the_data_of_etcd(etcd_directory, tmp_path):
+    config, secret, new = tmp_path / "raftkv.toml", tmp_path / "secret", tmp_path / "new"
+    secret.write_text("s" * 32)
+    members = '["n1=h:1,http://h:2", "n2=h:3,http://h:4"]'
+    config.write_text(
+        f'name = "n1"\ndata_dir = "{etcd_directory}"\nsecret_file = "{secret}"\nmember = {members}\n'
+    )
+    refusal = CliRunner().invoke(cli, ["serve", "--check", "--config", str(config)])
+    values = {"NEW_DIRECTORY": str(new), "FILE": str(config), "ID": "a" * 32}
+    _, *words = refusal.output.split("`")[1].split()
+    restored = CliRunner().invoke(cli, [values.get(word, word) for word in words])
+    assert " 1 keys" in restored.output
+    assert load_or_create(new, "n1").identity.cluster
+
+
+def test_a_node_does_not_start_in_the_directory_of_a_whole_cluster(etcd_directory, tmp_path):
+    CliRunner().invoke(cli, ["restore", "--from", str(etcd_directory), "--data-dir", str(tmp_path / "up")])
+    with pytest.raises(ConfigError, match="holds a whole cluster"):
+        load_or_create(tmp_path / "up", "n1")
+
+
 def test_a_node_that_already_shares_a_directory_with_etcd_still_starts(etcd_directory, tmp_path):
     stored = load_or_create(tmp_path / "node", "n1")
     (etcd_directory / "member").rename(tmp_path / "node/member")

@@ -163,6 +163,15 @@ async def test_a_watch_from_a_revision_that_a_restore_took_back_is_compacted(nod
         assert (response.canceled, response.compact_revision, len(response.events)) == (True, 1001, 0)
 
 
+async def test_a_watch_may_start_at_the_revision_that_a_restored_cluster_began_with(node: Node) -> None:
+    await write(node, Adopt("old", 0), Adopt("new", 1))
+    first = node.service.machine.revision
+    await write(node, Put(b"a", b""))
+    async with opened(node) as stream:
+        await stream.create(key=b"a", start_revision=first)
+        assert [event.kv.mod_revision for event in (await stream.read()).events] == [first + 1]
+
+
 async def test_a_watch_from_a_negative_revision_is_cancelled(node: Node) -> None:
     async with opened(node) as stream:
         response = await stream.create(key=b"a", start_revision=-1)

@@ -294,6 +294,10 @@ class Credentials:
     def certificates(self) -> tuple[Certificate, ...]:
         return self._loaded.certificates
 
+    @property
+    def own(self) -> list[Certificate]:
+        return self._loaded.own
+
     def expired_files(self) -> list[str]:
         """Returns this port's own certificates that have expired. A file of CAs does not count, because it
         may hold an expired CA beside the one in use."""

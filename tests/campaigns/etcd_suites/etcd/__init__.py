@@ -69,7 +69,7 @@ def surprises(on_raftkv: Mapping[str, Outcome], expected_to_fail: Collection[str
     for name, outcome in sorted(on_raftkv.items()):
         if outcome == Outcome.PASSED and name in expected_to_fail:
             problems.append(f"{name} passes, so remove it from {REASONS.name}")
-        elif outcome != Outcome.PASSED and name not in expected_to_fail:
+        elif outcome == Outcome.FAILED and name not in expected_to_fail:
             problems.append(f"{name} passes on etcd, but not on raftkv")
     return problems
 

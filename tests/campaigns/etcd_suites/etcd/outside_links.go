@@ -58,11 +58,14 @@ func (p *Process) relay(inbound net.Conn, target string) {
 		return
 	}
 	p.tasks.Go(func() {
-		io.Copy(outbound, inbound)
+		pump(outbound, inbound)
 		outbound.Close()
 	})
-	io.Copy(inbound, outbound)
+	pump(inbound, outbound)
 }
+
+// pump hides the sockets from io.Copy, whose splicing leaves finalizers that the tests report as leaks.
+func pump(to io.Writer, from io.Reader) { io.Copy(struct{ io.Writer }{to}, struct{ io.Reader }{from}) }
 
 // track returns false, and closes the link, if the process has ended.
 func (l *links) track(link io.Closer, isPeer bool) bool {

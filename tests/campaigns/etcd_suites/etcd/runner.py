@@ -103,6 +103,7 @@ def _run(directory: Path, case: Case, variables: dict[str, str], log: Path) -> O
             check=False,
         )
     text = log.read_text(errors="replace")
-    if "outside member " not in text or f"--- SKIP: {case.name} " in text:
-        return Outcome.LEFT_OUT
-    return Outcome.FAILED if test.returncode else Outcome.PASSED
+    if test.returncode:
+        return Outcome.FAILED
+    is_left_out = "outside member " not in text or f"--- SKIP: {case.name} " in text
+    return Outcome.LEFT_OUT if is_left_out else Outcome.PASSED

@@ -1,0 +1,24 @@
+"""How the campaign of etcd's own tests compares its outcomes with the reasons in `docs/etcd.md`."""
+
+from tests.campaigns.etcd_suites.etcd import REASONS, explained, surprises
+from tests.campaigns.etcd_suites.etcd.runner import Outcome
+
+
+def test_an_unexplained_failure_and_an_explained_success_are_both_reported():
+    page = "| `a.TestFails`, `a.TestPasses` | unlike `a.TestBreaks`, which is only mentioned |\n"
+    outcomes = {
+        "a.TestBreaks": Outcome.FAILED,
+        "a.TestFails": Outcome.FAILED,
+        "a.TestPasses": Outcome.PASSED,
+        "a.TestWorks": Outcome.PASSED,
+    }
+    assert surprises(outcomes, explained(page)) == [
+        "a.TestBreaks passes on etcd, but not on raftkv",
+        "a.TestPasses passes, so remove it from etcd.md",
+    ]
+
+
+def test_the_page_gives_one_reason_for_each_test():
+    names = explained(REASONS.read_text())
+    assert "clientv3.TestKVForLearner" in names
+    assert len(names) == len(set(names))
