@@ -52,14 +52,16 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
     leader = None if core.leader is None else links.known.member(core.leader)
     role: Role = core.role if core.is_voter or core.role != "follower" else "learner"
     url = None if leader is None else leader.client_url
-    membership = core.membership
+    membership, committed = core.membership, links.known.committed
+    # A node that has just joined knows the membership that added it, and so its etcd id, before its log does.
+    newest = committed if committed is not None and committed.version > membership.version else membership
     return Leadership(
         role,
         core.term,
         core.leader,
         url,
         level=membership.level,
-        placeholders=membership.placeholders,
+        placeholders=newest.placeholders,
         promoting=membership.promoting,
         cluster=membership.cluster,
     )

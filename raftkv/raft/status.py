@@ -35,8 +35,8 @@ class Leadership:
     leader: str | None
     leader_url: str | None
     level: int = 1
-    placeholders: tuple[tuple[str, str], ...] = ()  # as in that membership
-    promoting: tuple[str, ...] = ()  # as in that membership
+    placeholders: tuple[tuple[str, str], ...] = ()  # as in the newest membership that it knows
+    promoting: tuple[str, ...] = ()  # as in the membership in its log
     cluster: str = ""  # its id, which a node knows before it has applied any entry
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,8 @@ from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.conversions import member_id
 from raftkv.etcd.methods import CLUSTER, LEASE
+from raftkv.model import Membership
+from raftkv.node.status import leadership_of
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
 from tests.waiting import HANG_S
@@ -81,6 +84,15 @@ async def test_a_change_waits_for_the_one_before_it(node, monkeypatch):
     request = pb.MemberRemoveRequest(ID=member_id(node.service, "n2"))
     result = await node.etcd.call(f"/{CLUSTER}/MemberRemove", request, pb.MemberRemoveResponse)
     assert (type(result), len(attempts)) == (pb.MemberRemoveResponse, 3)
+
+
+def test_a_new_member_knows_its_id_before_its_log_has_the_entry_that_added_it():
+    founding = Membership("c" * 32, (), ())
+    joined = Membership("c" * 32, (), (), term=1, index=6, placeholders=(("n4", "unstarted-5"),))
+    core = SimpleNamespace(leader=None, role="follower", is_voter=False, term=1, membership=founding)
+    links = SimpleNamespace(known=SimpleNamespace(committed=joined))
+    service = SimpleNamespace(leadership=leadership_of(SimpleNamespace(core=core), links))
+    assert member_id(service, "n4") == member_id(service, "unstarted-5")
 
 
 async def test_an_idle_keepalive_stream_that_requires_a_leader_ends_without_one(node, monkeypatch):
