@@ -53,6 +53,7 @@ def from_environment(environment: Mapping[str, str | None]) -> EtcdSettings:
 
 def _from_variables_file(text: str) -> EtcdSettings:
     """The file is only about etcd, so flags in a variable of any name are etcd's."""
+    text = re.sub(r"(?m)^\s*[#;].*", "", text).replace("\\\n", "")  # systemd's comments and continued lines
     variables = {
         f"ETCD_{name}" if _FLAG.match(value or "") else name: value
         for name, value in dotenv_values(stream=io.StringIO(text), interpolate=False).items()

@@ -258,7 +258,10 @@ class _Translator:
         if retention == "0":
             return
         if mode == "revision":
-            self._set("auto-compaction-retention", "history_changes_max", retention)
+            # `history_changes_max` would keep less, since one revision can have any number of changes.
+            self.result.left_out["auto-compaction-retention"] = (
+                "raftkv counts no revisions: it drops the oldest ones when history_bytes_max is reached"
+            )
         else:  # A plain number is in hours.
             duration = f"{retention}h" if retention.isdigit() else retention
             self._set("auto-compaction-retention", "history_seconds_max", duration)

@@ -119,7 +119,6 @@ def test_a_node_loads_the_result() -> None:
         ("--experimental-watch-progress-notify-interval=5s", {"watch_progress_interval": "5s"}),
         ("--quota-backend-bytes=8589934592", {"quota_bytes": 8 << 30}),
         ("--auto-compaction-retention=2", {"history_seconds_max": "2h"}),
-        ("--auto-compaction-retention=5000 --auto-compaction-mode=revision", {"history_changes_max": 5000}),
         ("--auth-token=jwt,pub-key=a,priv-key=b,ttl=10m", {"sign_in_ttl": "10m"}),
         (
             "--peer-client-cert-file=c.crt --peer-client-key-file=c.key",
@@ -135,6 +134,17 @@ def test_a_node_loads_the_result() -> None:
 )
 def test_values_are_converted(flags: str, expected: dict[str, object]) -> None:
     assert translated("--", *FLAGS, *flags.split()).items() >= expected.items()
+
+
+def test_a_retention_in_revisions_does_not_shorten_the_history() -> None:
+    result = run("--", *FLAGS, "--auto-compaction-mode=revision", "--auto-compaction-retention=1000")
+    assert tomllib.loads(result.stdout) == EXPECTED
+    assert "left out: auto-compaction-retention" in result.stderr
+
+
+def test_a_file_may_have_the_comments_and_continued_lines_of_systemd() -> None:
+    Path("default").write_text("; a comment\nDAEMON_ARGS=" + " \\\n".join(FLAGS) + "\n")
+    assert translated("--file", "default") == EXPECTED
 
 
 def test_what_is_left_out_is_named() -> None:
