@@ -19,7 +19,7 @@ EXPECTED_VIOLATIONS = {
     "mirror-reflects-the-store": "recoverability",
     "old-disks-reuse-numbers": "other history",
     "mover-ignores-the-mirror": "recoverability|no progress: waiting for (the alarms to end|small/)",
-    "leader-forgets-the-mirror": "no progress: waiting for the alarm mirror_failing",
+    "leader-forgets-the-mirror": "recoverability",
     "one-node-moves-the-cluster": "store",
     "unreadable-part-is-an-outage": "no progress: waiting for the (alarms to end|repairs)",
     "full-store-frees-nothing": r"no progress: waiting for \S+ to free space",
