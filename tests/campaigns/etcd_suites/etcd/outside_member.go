@@ -81,6 +81,15 @@ func (m *Member) Close() {
 	m.GRPCBridge, m.ServerClient, m.Closed = nil, nil, true
 }
 
+// CheckLeaderTransition asks once in each round, because two responses of a process may differ.
+func CheckLeaderTransition(m *Member, old uint64) uint64 {
+	for {
+		if leader := m.Server.Lead(); leader != 0 && leader != old {
+			return leader
+		}
+	}
+}
+
 // flags returns etcd's command line for the member.
 func (m *Member) flags(process *Process) []string {
 	state := "existing"
