@@ -5,7 +5,7 @@ and the final check before the switch. `follow` applies etcd's changes as they a
 `align` runs again, so correctness doesn't depend on a stable connection.
 
 A lease keeps its id, so its holder can renew it on raftkv after the switch. Until then it is renewed here for
-as long as etcd has it.
+as long as etcd has it. If it expires on raftkv all the same, as in an outage, its keys are copied again.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class Copy:
         self._end = end
         self._report = report
         self._leases: dict[int, int] = {}  # the TTL in seconds of each lease that raftkv has
+        self._has_lost_keys = False  # through a lease that expired only on raftkv, since `align` began
         self._stopping = asyncio.Event()
 
     def stop(self) -> None:
@@ -57,27 +58,39 @@ class Copy:
 
     async def run(self, *, once: bool) -> Aligned:
         """Raises EtcdFailed and ClientError."""
-        aligned = await self.align()
-        if not once:
-            self._report(f"{aligned.keys} keys are copied, as of etcd's revision {aligned.revision}")
-            await _first(self.follow(aligned.revision), self._keep_leases())
-            aligned = await self.align()
-        await self._renew(self._leases)
+        aligned: Aligned = await _first(self._copy(once=once), self._keep_leases())
         return aligned
+
+    async def _copy(self, *, once: bool) -> Aligned:
+        aligned = await self.align()
+        if once:
+            return aligned
+        self._report(f"{aligned.keys} keys are copied, as of etcd's revision {aligned.revision}")
+        await self.follow(aligned.revision)
+        return await self.align()
 
     # --- comparing ---------------------------------------------------------------------------------
 
     async def align(self) -> Aligned:
         while True:  # each attempt has less to write, so it is faster
+            self._has_lost_keys = False
             try:
-                return await self._align_once()
+                aligned = await self._align_once()
             except Compacted:
                 self._report("etcd has compacted the revision that was compared: comparing all keys again")
+                continue
+            await self._renew(self._leases)
+            if not self._has_lost_keys:
+                return aligned
+            self._report("a lease has expired on raftkv, but not on etcd: comparing all keys again")
 
     async def _align_once(self) -> Aligned:
         revision = await self._etcd.revision(self._start, self._end)
         keys = changed = 0
         async for page in self._etcd.pages(self._start, self._end, revision):
+            await self._grant(
+                page.pairs
+            )  # Keys that an earlier run has copied need their leases renewed too.
             different = await self._differences(page)
             await self._write(different)
             keys += len(page.pairs)
@@ -123,7 +136,7 @@ class Copy:
 
     async def _write(self, pairs: Sequence[Pair]) -> None:
         """Writes the pairs in order. Raises ClientError."""
-        ended = await self._grant({pair.lease for pair in pairs if pair.lease} - self._leases.keys())
+        ended = await self._grant(pairs)
         operations = [
             {"op": "delete", "key": key_text(pair.key)}
             # etcd has already deleted the keys of an expired lease, and its watch will report that.
@@ -132,13 +145,20 @@ class Copy:
             | ({"lease": f"{pair.lease:x}"} if pair.lease else {})
             for pair in pairs
         ]
-        if operations:
-            await self._client.batch(operations, _check)
 
-    async def _grant(self, leases: Iterable[int]) -> set[int]:
-        """Makes sure that raftkv has these leases. Returns those that etcd no longer has."""
+        def check(result: LineResult) -> None:
+            if isinstance(result.error, NotFound) and (lease := pairs[result.number - 1].lease):
+                self._lose(lease)
+            elif result.error is not None:
+                raise result.error
+
+        if operations:
+            await self._client.batch(operations, check)
+
+    async def _grant(self, pairs: Iterable[Pair]) -> set[int]:
+        """Makes sure that raftkv has the leases of these keys. Returns those that etcd no longer has."""
         ended = set()
-        for lease in leases:
+        for lease in {pair.lease for pair in pairs if pair.lease} - self._leases.keys():
             seconds = await self._etcd.lease_seconds(lease)
             if not seconds:
                 ended.add(lease)
@@ -174,12 +194,19 @@ class Copy:
                     return
                 try:
                     await self._client.keep_lease(f"{lease:x}")
-                except NotFound:  # raftkv was unavailable for longer than the TTL
-                    self._leases.pop(lease, None)
+                except NotFound:  # One of the stores was unavailable for longer than the TTL.
+                    self._lose(lease)
 
-        async with asyncio.TaskGroup() as group:
-            for lease in list(leases):
-                group.create_task(renew(lease))
+        try:
+            async with asyncio.TaskGroup() as group:
+                for lease in list(leases):
+                    group.create_task(renew(lease))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    def _lose(self, lease: int) -> None:
+        self._leases.pop(lease, None)
+        self._has_lost_keys = True
 
 
 async def _first(*awaitables: Awaitable[Any]) -> Any:
@@ -192,8 +219,3 @@ async def _first(*awaitables: Awaitable[Any]) -> Any:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     return next(task for task in tasks if task in done).result()
-
-
-def _check(result: LineResult) -> None:
-    if result.error is not None:
-        raise result.error

@@ -155,11 +155,13 @@ class Etcd:
                 if response.status != 200:
                     raise await self._refusal(response)
                 self._headers["Authorization"] = (await response.json())["token"]
+        token = self._headers.get("Authorization")
         async with self._send(path, request, timeout_s=attempt_s) as response:
             if response.status == 200:
                 return msgspec.json.decode(await response.read(), type=Json)
-            if response.status == 401 and self._headers:  # etcd's tokens expire after 5 minutes
-                self._headers.clear()
+            if response.status == 401 and token:  # etcd's tokens end after 5 minutes, or with a restart.
+                if self._headers.get("Authorization") == token:  # Another call may have signed in already.
+                    self._headers.clear()
                 raise aiohttp.ClientError("the token has expired")
             if response.status >= 500:
                 raise aiohttp.ClientError(f"status {response.status}")

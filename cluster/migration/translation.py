@@ -240,6 +240,11 @@ class _Translator:
         if kind == "jwt":
             ttl = next((entry.removeprefix("ttl=") for entry in options if entry.startswith("ttl=")), "5m")
             self.result.left_out["auth-token"] = "raftkv's tokens are valid on every node, but are no JWTs"
+        else:
+            self.result.warnings.append(
+                "unlike in etcd, using a token does not extend it. If a client never signs in again, as "
+                "python-etcd3 doesn't, remove sign_in_ttl"
+            )
         if not self._set("auth-token-ttl", "sign_in_ttl", AUTH_TOKEN_TTL if ttl == "0" else ttl):
             self.result.risks["auth-token-ttl"] = self.result.left_out.pop("auth-token-ttl")
         if _number("bcrypt-cost", self._take("bcrypt-cost", "0")) > BCRYPT_COST:

@@ -223,9 +223,9 @@ class EtcdGrpc:
     def _head(self, stream: Stream) -> Head:
         """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`."""
         metadata = stream.received.headers
-        authorization = (
-            f"Bearer {metadata['token']}" if "token" in metadata else metadata.get("authorization")
-        )
+        authorization = metadata.get("authorization")
+        if "token" in metadata:  # Over TLS, python-etcd3 sends it twice. Like etcd, we take the first.
+            authorization = f"Bearer {metadata['token'].partition(',')[0]}"
         traced = "traceparent" in metadata
         head = None if traced else self._heads.get(authorization)
         if head is not None:

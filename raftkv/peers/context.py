@@ -100,6 +100,8 @@ class PeerContext:
             if names_host(names, host.strip("[]")):
                 return None
             expected += f", or its host {host}"
+        else:
+            expected += " (a host is enough only for a node whose own certificate lacks its name)"
         return Refusal(
             "wrong_certificate",
             f"the certificate presented is not that of {name}: it names {', '.join(names) or 'nobody'}, but "

@@ -193,6 +193,15 @@ async def test_a_password_can_be_set_by_its_bcrypt_hash():
         assert await client.put(b"b") is None
 
 
+async def test_a_token_may_be_sent_twice_as_python_etcd3_does():
+    async with two_clients() as (_, root, _):
+        await root.add_users()
+        await root.do("AuthEnable")
+        await root.sign_in("root")
+        root._metadata *= 2
+        assert "alice" in (await root.do("UserList")).users
+
+
 async def test_a_token_ends_with_its_password_and_its_user():
     async with two_clients() as (node, root, client):
         await root.add_users()

@@ -1,0 +1,108 @@
+"""The copy from etcd, when leases and tokens end at the worst moment. `test_moving.py` uses a real etcd."""
+
+import asyncio
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from cluster.migration import copy
+from cluster.migration.copy import Copy
+from cluster.migration.etcd import Etcd, EtcdFailed, Page, Pair
+from raftkv.client import Client
+from raftkv.config.limits import Limits
+from tests.contract.conftest import start_node
+
+LEASE = 0xA
+
+
+class TwoPages:
+    """An etcd with the keys `a` and `z` on one lease. It awaits `between` before the second page."""
+
+    def __init__(self, between=None, ttl_s=600):
+        self.between, self.ttl_s = between, ttl_s
+        self.asked = asyncio.Event()
+
+    async def revision(self, start, end):
+        return 2
+
+    async def pages(self, start, end, revision):
+        yield Page(b"", b"m", [Pair(b"a", b"1", LEASE)])
+        between, self.between = self.between, None
+        if between is not None:
+            await between()
+        yield Page(b"m", None, [Pair(b"z", b"2", LEASE)])
+
+    async def lease_seconds(self, lease):
+        self.asked.set()
+        if not self.ttl_s:
+            raise EtcdFailed("no response")
+        return self.ttl_s
+
+
+@pytest.fixture
+async def client():
+    node = await start_node(Limits())
+    node.consensus.keep_history()
+    async with Client(f"http://127.0.0.1:{node.api.port}") as client, asyncio.timeout(60):
+        yield client
+    await node.close()
+
+
+async def copied(etcd, client):
+    await Copy(etcd, client, b"", None, lambda message: None).run(once=True)
+    return {item.key: item.value async for item in client.list()}
+
+
+async def test_leases_are_renewed_during_a_comparison(client, monkeypatch):
+    async def until_renewed():
+        etcd.asked.clear()
+        await etcd.asked.wait()
+
+    monkeypatch.setattr(copy, "RENEWALS_PER_TTL", 1e9)
+    etcd = TwoPages(until_renewed)
+    assert await copied(etcd, client) == {"a": b"1", "z": b"2"}
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_keys_that_expire_behind_the_comparison_are_copied_again(client, is_repeated):
+    if is_repeated:
+        await copied(TwoPages(), client)
+    etcd = TwoPages(lambda: client.end_lease(f"{LEASE:x}"))
+    assert await copied(etcd, client) == {"a": b"1", "z": b"2"}
+
+
+async def test_a_failed_renewal_is_reported_as_itself(client):
+    async def fail():
+        etcd.ttl_s = 0
+
+    etcd = TwoPages(fail)
+    with pytest.raises(EtcdFailed):
+        await copied(etcd, client)
+
+
+async def test_concurrent_calls_all_survive_the_end_of_their_token():
+    tokens, both_sent = iter(range(100)), asyncio.Barrier(2)
+    valid = set()
+
+    async def authenticate(request):
+        valid.add(token := str(next(tokens)))
+        return web.json_response({"token": token})
+
+    async def time_to_live(request):
+        if request.headers["Authorization"] in valid:
+            return web.json_response({"TTL": "5", "grantedTTL": "10"})
+        await both_sent.wait()
+        return web.json_response({"message": "etcdserver: invalid auth token"}, status=401)
+
+    app = web.Application()
+    app.router.add_post("/v3/auth/authenticate", authenticate)
+    app.router.add_post("/v3/lease/timetolive", time_to_live)
+    async with TestServer(app) as server:
+        etcd = Etcd([f"http://127.0.0.1:{server.port}"], tls=None, user="root:pw", timeout_s=60)
+        try:
+            await etcd.lease_seconds(1)
+            valid.clear()
+            assert await asyncio.gather(etcd.lease_seconds(1), etcd.lease_seconds(2)) == [10, 10]
+        finally:
+            await etcd.close()
