@@ -36,6 +36,7 @@ log = logging.getLogger("raftkv.node")
 EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
 LEVEL_WITHOUT_LEGACY_SECRET = 5  # at this level, no member reads the secret file the old way
+RELAY_S_MAX = 5.0  # the default timeout of a request
 DUPLICATE_TIMEOUTS = 3  # A connection to a dead process may look alive for up to two peer timeouts.
 
 
@@ -81,6 +82,8 @@ class Links:
         self._on_removed = on_removed
         self._waits_for: tuple[str, ...] = ()
         self._witness: Witness | None = None  # once the engine runs
+        self._addresses: dict[str, str] = {}  # that the transport dials, by member
+        self._dial_by = math.inf  # while it waits to be told new ones
         self._limits = limits
         self._duplicate_since = self._duplicate_at = -math.inf  # the first and last of such refusals in a row
         self._forming = Forming(
@@ -133,6 +136,8 @@ class Links:
         return f"the cluster has not formed yet: {self._name} waits for {waiting}"
 
     def tick(self) -> None:
+        if self._dial_by < math.inf:
+            self._dial()
         if self._witness is None:
             self._log_waiting()
         else:
@@ -194,10 +199,22 @@ class Links:
                 self.transport.drop_legacy_secret()
             self.known.learn(engine.core.committed_membership)
         self._on_members()
-        self.transport.set_members(self.known.dialed)
+        self._dial_by = min(self._dial_by, now_s() + RELAY_S_MAX)
+        self._dial()
         committed = self.known.committed
         if committed is not None:
             self._act(self._forming.membership_committed(committed))
+
+    def _dial(self) -> None:
+        """Waits while a member whose address has changed relays a request, which may be the one that changed
+        it. Its response would be lost with the old connection."""
+        dialed, relaying = self.known.dialed, {peer for peer, _ in self.tunnel.streams}
+        moved = {
+            member.name for member in dialed if self._addresses.get(member.name, member.peer) != member.peer
+        }
+        if moved.isdisjoint(relaying) or now_s() >= self._dial_by:
+            self._dial_by, self._addresses = math.inf, {member.name: member.peer for member in dialed}
+            self.transport.set_members(dialed)
 
     # --- transport callbacks -------------------------------------------------------------------------------
 

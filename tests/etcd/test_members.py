@@ -107,6 +107,23 @@ async def test_an_idle_keepalive_stream_that_requires_a_leader_ends_without_one(
         assert await call.details() == errors.NO_LEADER
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_member_responds_to_the_update_of_its_own_address(tmp_path, role):
+    base = find_base_port(4)
+    with LocalCluster(tmp_path, base_port=base) as local:
+        local.start_all()
+        await asyncio.to_thread(local.wait_ready)
+        leader = await asyncio.to_thread(local.wait_leader)
+        name = leader if role == "leader" else next(name for name in local.names if name != leader)
+        cluster = Cluster(local.api_port(name))
+        own_id = (await cluster.call("MemberList", linearizable=True)).header.member_id
+        request = pb.MemberUpdateRequest(ID=own_id, peerURLs=[f"http://127.0.0.1:{base + 31}"])
+        updated = await cluster.caller.call(f"/{CLUSTER}/MemberUpdate", request, pb.MemberUpdateResponse)
+        await cluster.caller.close()
+        assert not isinstance(updated, tuple), updated
+        assert [member.peerURLs for member in updated.members if own_id == member.ID] == [request.peerURLs]
+
+
 async def test_member_is_added_by_address_and_keeps_its_id(tmp_path):
     base = find_base_port(4)
     api, raft = f"127.0.0.1:{base + 30}", f"127.0.0.1:{base + 31}"

@@ -27,8 +27,6 @@ from tests.campaigns.etcd_suites.etcd.runner import PARALLEL_MAX, REPOSITORY, Ca
 from tests.etcd.programs import newest
 
 REASONS = REPOSITORY / "docs" / "etcd.md"
-# These fail or pass depending on the member that they pick at random. They need a reason too.
-BY_CHANCE = ("clientv3.TestMemberUpdate",)
 
 
 def install(directory: Path) -> None:
@@ -69,7 +67,7 @@ def explained(page: str) -> list[str]:
 def surprises(on_raftkv: Mapping[str, Outcome], expected_to_fail: Collection[str]) -> list[str]:
     problems = []
     for name, outcome in sorted(on_raftkv.items()):
-        if outcome == Outcome.PASSED and name in expected_to_fail and name not in BY_CHANCE:
+        if outcome == Outcome.PASSED and name in expected_to_fail:
             problems.append(f"{name} passes, so remove it from {REASONS.name}")
         elif outcome == Outcome.FAILED and name not in expected_to_fail:
             problems.append(f"{name} passes on etcd, but not on raftkv")
