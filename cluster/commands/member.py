@@ -218,6 +218,10 @@ def replace(
     new = Member(by or name, peer or old.peer, client_url or old.client_url)
     _check_can_be_added(new, [member for member in members.values() if member is not old])
     if not dry_run:
+        if list(client.endpoints) == [old.client_url]:
+            raise click.UsageError(
+                f"{name} stops once it is removed, so give another member as --endpoints. Nothing was changed"
+            )
         _confirm_removal(name, yes)
     change = client.remove_member(name, dry_run=dry_run)
     if dry_run:
@@ -229,7 +233,7 @@ def replace(
         except BaseException:
             arguments = shlex.join([new.name, "--peer", new.peer, "--client-url", new.client_url])
             command = f"raftkv member add {arguments} --auto-promote"
-            advice = f"if `raftkv member list` lacks {new.name}, add it: {command}"
+            advice = f"if `raftkv member list` lacks {new.name}, add it through another member: {command}"
             click.echo(f"raftkv: {advice}", err=True)
             raise
         change["after"] = added["after"]

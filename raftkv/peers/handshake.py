@@ -320,6 +320,7 @@ def check_duplicate(hello: Hello, connected: Hello | None) -> Refusal | None:
         DUPLICATE,
         f"two processes claim to be {hello.name} with the same data directory, and the one{where} is still "
         "connected. If this one runs on a copy, such as a cloned machine, stop it and delete the copy. If "
+        f"the other one is the copy, it has the newer data by now: keep it, or replace {hello.name}. If "
         f"{hello.name} has only moved or restarted, it is admitted once the old connection has timed out",
     )
 

@@ -14,6 +14,7 @@ from raftkv.service import resources
 from raftkv.service.capacity import Reading, memory_of
 from raftkv.service.history_cut import HistoryCut
 from raftkv.service.kv_service import KVService
+from raftkv.service.outcome_expiry import OutcomeExpiry
 
 CAPACITY_POLL_S: Final = 1.0
 TIGHT_POLL_S: Final = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
@@ -29,6 +30,7 @@ class CapacityCheck:
         self._data_dir = config.data_dir
         self._memory_bytes_max = config.limits.memory_bytes_max
         self._history_cut = HistoryCut(service)
+        self._outcome_expiry = OutcomeExpiry(service)
 
     async def run(self) -> float:
         """Returns the seconds until the next check. A hung disk blocks only an executor thread."""
@@ -51,6 +53,7 @@ class CapacityCheck:
         if space is not None:
             now = asyncio.get_running_loop().time()
             self._history_cut.check(now, space.low_rooms_of_others, space.spaces_of_full_members)
+        self._outcome_expiry.check(self._raft.log_time_ms())
         if self._raft.engine is not None:
             self._raft.engine.compaction.memory_is_tight = capacity.memory_is_tight
         is_tight = capacity.memory_is_tight or capacity.disk_is_tight

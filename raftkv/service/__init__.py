@@ -22,6 +22,7 @@ read the state machine directly once `reads.py` has found it fresh enough.
     locks.py          waits for locks and elections; `coordination.py` defines their keys
     capacity.py       rejects writes that add data when space is short; `resources.py` measures that space
     history_cut.py    shortens the history while the disk is low
+    outcome_expiry.py expires the outcomes of keyed writes while no other writes do
 
 **Concepts.**
 

@@ -23,6 +23,7 @@ from click.testing import CliRunner, Result
 from cluster.cli import cli
 from cluster.commands import connection
 from cluster.commands.output import preview
+from raftkv.model import Member
 from raftkv.wire.problems import TABLE
 from tests.unit.fake_node import Drop, FakeNode, Reply, Request, Word, problem, written
 
@@ -247,6 +248,16 @@ def test_no_member_is_removed_if_its_replacement_cannot_be_added(
         result = run_against(fake, "member", "replace", "n2", *words)
     assert (result.exit_code, message in result.stderr) == (2, True), result.stderr
     assert {request.method for request in fake.requests} <= {"GET"}
+
+
+def test_a_member_is_not_replaced_through_itself_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    def members(client):
+        return {"n2": Member("n2", "10.0.0.2:8401", client.endpoints[0])}
+
+    monkeypatch.setattr("cluster.commands.member._members", members)
+    with node() as fake:
+        result = run_against(fake, "member", "replace", "n2")
+    assert (result.exit_code, "give another member" in result.stderr, fake.requests) == (2, True, [])
 
 
 def test_unfinished_replacement_explains_how_to_resume() -> None:

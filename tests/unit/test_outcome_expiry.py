@@ -1,0 +1,51 @@
+"""Outcomes that leave no room for keyed writes expire, although those writes are rejected."""
+
+import pytest
+
+from raftkv.errors import Overloaded
+from raftkv.kv.idempotency import KEEP_MS
+from raftkv.kv.operations import Put
+from raftkv.service.idempotency import keyed
+from raftkv.service.kv_service import KVService
+from raftkv.service.outcome_expiry import OutcomeExpiry
+from raftkv.system.clock import deadline_in
+from tests.contract.local import LocalConsensus
+from tests.waiting import HANG_S, until
+
+
+async def service_with_outcomes(count, bytes_max):
+    consensus = LocalConsensus()
+    consensus.keep_history(1 << 20, level=5)
+    service = KVService(consensus, name="n1", idempotency_bytes_max=bytes_max)
+    for number in range(count):
+        await write(service, b"key-%d" % number)
+    return service
+
+
+async def write(service, key):
+    await service.write(keyed(Put(b"a", b"1"), key), deadline=deadline_in(HANG_S))
+
+
+async def check_after(service, elapsed_ms):
+    service.consensus.log_time_ms = elapsed_ms
+    OutcomeExpiry(service).check(elapsed_ms)
+    await until(lambda: not service.writes.in_flight)
+
+
+async def test_outcomes_that_block_keyed_writes_expire_without_other_writes():
+    service = await service_with_outcomes(20, 1 << 20)
+    service.writes.keys.outcome_bytes_max = service.machine.idempotency_bytes - 1
+    revision = service.machine.revision
+    await check_after(service, KEEP_MS - 1)
+    with pytest.raises(Overloaded):
+        await write(service, b"next")
+    await check_after(service, 2 * KEEP_MS)
+    assert (service.machine.idempotency_records, service.machine.revision) == (0, revision)
+    await write(service, b"next")
+
+
+async def test_a_few_outcomes_do_not_wake_an_idle_cluster():
+    service = await service_with_outcomes(20, 256 << 20)
+    index = service.machine.applied_index
+    await check_after(service, 2 * KEEP_MS)
+    assert service.machine.applied_index == index
