@@ -64,6 +64,8 @@ SEGMENT_BYTES_MAX = 16 * 1024 * 1024
 IMAGE_FRAME_BYTES = 1024 * 1024  # the frame size when startup rewrites the log; fast to encode
 INLINE_BYTES_MAX = 64 * 1024  # the largest frame written on the loop, in about 50 µs
 _PLACEHOLDER = b"\x01"  # a no-op; the first entry of a compacted log stands for its index and term only
+# Every new segment repeats the log's first entry. With a long one, a few small writes could fill a disk.
+BASE_BYTES_MAX = 256
 RELEASED_PER_STEP = 1000  # entries freed before yielding to other threads: about 50 µs
 
 
@@ -277,7 +279,8 @@ class Wal:
         self.entries, self._positions, self._ends = self.entries[at:], self._positions[at:], self._ends[at:]
 
     def compact(self, index: int, term: int) -> None:
-        """Drops the entries before `index`, whose entry stays as the first of the log.
+        """Drops the entries before `index`, whose entry stays as the first of the log. A long one loses its
+        payload.
 
         Call it only once a snapshot at `index` or later is durable. Later batches delete the segments that
         are no longer needed.
@@ -289,6 +292,9 @@ class Wal:
             base = self._evicted_base = (_PLACEHOLDER, index, term)
         else:
             self.evict(index)
+            payload, _, found_term = self.entries[0]
+            if len(payload) > BASE_BYTES_MAX:
+                self.entries[0] = (_PLACEHOLDER, index, found_term)
             base, self._evicted_base = self.entries[0], None
             self.forget_evicted()
             assert base[2] == term, (index, base[2], term)

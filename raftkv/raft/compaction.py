@@ -159,7 +159,8 @@ class Compaction:
 
     def save_space(self, room_bytes: int | None, *, gain_bytes_min: int = 0) -> None:
         """Tells how much room a nearly full disk has left, or None if it has enough. While it is nearly full,
-        the journal keeps little for others, and a snapshot is due as soon as it frees `gain_bytes_min`."""
+        the journal keeps little for others, and a snapshot is due as soon as it frees `gain_bytes_min`.
+        If the journal waits for space, any gain is worth having."""
         self._room_bytes = room_bytes
         if room_bytes is None:
             return
@@ -170,7 +171,8 @@ class Compaction:
         covered = self._snapshot_end()
         entries, size = self._log_after(covered)
         deleted = 0 if self.manifest is None else self.manifest.raw_bytes - self._machine().image_bytes
-        if size + entries * ENTRY_OVERHEAD_BYTES + max(0, deleted) >= gain_bytes_min and self._may_start():
+        gain_bytes = size + entries * ENTRY_OVERHEAD_BYTES + max(0, deleted)
+        if (gain_bytes >= gain_bytes_min or self.journal_waits()) and self._may_start():
             self.start()
 
     def tick(self) -> None:

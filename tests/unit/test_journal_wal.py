@@ -114,6 +114,21 @@ def test_compaction_keeps_the_entry_at_the_index_and_deletes_segments_behind_it(
     assert [index for _, index, _ in reopened[:]] == list(range(95, 101))
 
 
+def test_new_segments_do_not_repeat_a_long_first_entry(tmp_path: Path) -> None:
+    wal = reopen(tmp_path)
+    wal.add(b"first", 1, 1)
+    wal.add(b"x" * 10 * SEGMENT, 2, 1)
+    commit(wal)
+    wal.compact(2, 1)
+    for index in range(3, 23):
+        wal.add(b"small", index, 1)
+        commit(wal)
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 20 * SEGMENT
+    before = state(wal)
+    wal.close()
+    assert state(reopen(tmp_path)) == before
+
+
 def test_reset_replaces_the_log(tmp_path: Path) -> None:
     wal = reopen(tmp_path)
     for index in range(1, 31):
