@@ -458,7 +458,9 @@ class Replay:
         if count:
             # A segment may carry entry 1 as its base alone. No snapshot need cover it, so it is applied too.
             first = [self._base] if self._base and self._base[1] == 1 and self._held_from == 2 else []
-            overflow.apply([*first, *self.entries[: count + 1]])
+            # Any other base may be a placeholder, so a snapshot must cover it.
+            start = 1 if self._base and 1 < self._base[1] == self._held_from else 0
+            overflow.apply([*first, *self.entries[start : count + 1]])
             del self.entries[:count]
             self._held_from += count
 
@@ -503,7 +505,9 @@ class Replay:
             kept = self.entries[index - self._held_from]
             if kept[2] != term:
                 raise Unreadable(f"a compaction to {index} of term {term}; the log has term {kept[2]}")
-            self._drop(slice(index - self._held_from))
+            self._drop(slice(index - self._held_from + 1))
+            self.entries.insert(0, (payload, index, term))  # perhaps a placeholder, as it was in memory
+            self._held_bytes += _size(self.entries[0])
             self._held_from = index
         self._present_from = max(self._present_from, index)
         self._base = (payload, index, term)

@@ -124,9 +124,9 @@ def test_new_segments_do_not_repeat_a_long_first_entry(tmp_path: Path) -> None:
         wal.add(b"small", index, 1)
         commit(wal)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 20 * SEGMENT
-    before = state(wal)
+    before = wal[:]
     wal.close()
-    assert state(reopen(tmp_path)) == before
+    assert reopen(tmp_path)[:] == before
 
 
 def test_reset_replaces_the_log(tmp_path: Path) -> None:
