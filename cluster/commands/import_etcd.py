@@ -39,9 +39,7 @@ def copy(
         try:
             aligned = asyncio.run(_copy(addresses, tls, prefix, endpoints, timeout_s, once, yes))
         except EtcdFailed as error:
-            click.echo(
-                f"raftkv: {error}. Copied keys are kept; run this again once etcd is healthy", err=True
-            )
+            click.echo(f"raftkv: {error}. Copied keys are kept; you can run this again", err=True)
             sys.exit(EXIT_UNAVAILABLE)
     if as_json:
         print_json({"keys": aligned.keys, "etcd_revision": aligned.revision})

@@ -25,6 +25,7 @@ from raftkv.client.responses import key_bytes, key_text
 RENEWALS_PER_TTL: Final = 4
 LEASE_POLL_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
 PAUSE_SECONDS: Final = 1.0  # before reconnecting to etcd
+PROBE_SECONDS: Final = 2.0  # how often a silent watch's member is checked
 CONCURRENT_RENEWALS: Final = 32
 
 
@@ -125,12 +126,21 @@ class Copy:
                 revision = (await self.align()).revision
 
     async def _follow_once(self, revision: int) -> None:
+        endpoint = self._etcd.endpoint
         async with aclosing(self._etcd.changes(self._start, self._end, revision)) as changes:
             while True:
-                changed = await _first(anext(changes, None), self._stopping.wait())
-                if self._stopping.is_set() or changed is None:
+                changed = await _first(
+                    anext(changes, None), self._stopping.wait(), self._wait_until_behind(endpoint)
+                )
+                if self._stopping.is_set() or changed is None or self._has_lost_keys:
                     return
                 await self._write(changed)
+
+    async def _wait_until_behind(self, endpoint: str) -> None:
+        """Returns once keys were lost, or the watched member has failed. A frozen one just stays silent."""
+        while self._etcd.endpoint == endpoint and not self._has_lost_keys:
+            await asyncio.sleep(PROBE_SECONDS)
+            await self._etcd.revision(self._start, self._end)
 
     # --- writing -----------------------------------------------------------------------------------
 

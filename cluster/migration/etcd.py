@@ -21,6 +21,10 @@ PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES: Final = 4 << 20  # a target for a page's values; etcd limits only the number of keys
 PAUSE_SECONDS: Final = 0.5  # after all endpoints have failed
 MESSAGE_BYTES_MAX: Final = 256 << 20  # a watch sends all changes of a transaction in one line
+GATEWAY_ADVICE: Final = (
+    "The copy uses etcd's JSON gateway, which does not work with these certificates: move by snapshot "
+    "instead, as docs/moving-from-etcd.md describes"
+)
 _IDS: Final = 1 << 64  # lease ids are signed in etcd, and unsigned in raftkv
 
 Json = dict[str, Any]
@@ -105,10 +109,11 @@ class Etcd:
             limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES * len(pairs) // max(1, size)))
 
     async def lease_seconds(self, lease: int) -> int:
-        """Returns the lease's granted TTL, or 0 if it has expired."""
+        """Returns the lease's granted TTL, or 0 if it has expired. etcd rounds the remaining time down, so a
+        lease with none left is still alive."""
         signed = lease if lease < 1 << 63 else lease - _IDS
         response = await self._call("/v3/lease/timetolive", {"ID": str(signed)})
-        return int(response.get("grantedTTL", 0)) if int(response.get("TTL", 0)) > 0 else 0
+        return int(response.get("grantedTTL", 0)) if int(response.get("TTL", 0)) >= 0 else 0
 
     async def changes(self, start: bytes, end: bytes | None, after: int) -> AsyncGenerator[list[Pair]]:
         """Yields the changes after that revision until the connection closes. Raises Compacted."""
@@ -163,7 +168,7 @@ class Etcd:
                 if self._headers.get("Authorization") == token:  # Another call may have signed in already.
                     self._headers.clear()
                 raise aiohttp.ClientError("the token has expired")
-            if response.status >= 500:
+            if response.status >= 500 and b"remote error: tls" not in await response.read():
                 raise aiohttp.ClientError(f"status {response.status}")
             raise await self._refusal(response)
 
@@ -174,12 +179,19 @@ class Etcd:
         )
 
     async def _refusal(self, response: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
-        text = (await response.content.read(1000)).decode(errors="replace").strip()
+        text = (await response.read())[:1000].decode(errors="replace").strip()
         if "required revision has been compacted" in text:
             return Compacted()
         if response.status == 404:
             text = "there is no /v3; etcd has it since 3.4, unless --enable-grpc-gateway=false"
+        if "against gateway" in text or "remote error: tls" in text:
+            text += f". {GATEWAY_ADVICE}"
         return EtcdFailed(f"{self._endpoint} refused the request: {text or response.status}")
+
+    @property
+    def endpoint(self) -> str:
+        """The member that calls go to. It changes when that one fails."""
+        return self._endpoint
 
     def next_endpoint(self) -> None:
         self._endpoint = next(self._endpoints)

@@ -78,6 +78,8 @@ def from_file(text: str) -> EtcdSettings:
         document = yaml.safe_load(text)
     except yaml.YAMLError as error:
         raise ValueError(f"it is not YAML: {error}") from error
+    if document is None:  # Debian's file has only comments at first.
+        return {}
     if not isinstance(document, dict):
         raise ValueError("it has neither ETCD_* variables nor a YAML mapping")
     return _from_pod(document) if "kind" in document else _from_yaml(document)

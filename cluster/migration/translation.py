@@ -19,6 +19,7 @@ from raftkv.access.secret import BCRYPT_COST
 from raftkv.config.limits import Limits
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
+from raftkv.system.etcd_directory import SUFFIX
 
 CLIENT_URL: Final = "http://localhost:2379"  # etcd's defaults
 PEER_URL: Final = "http://localhost:2380"
@@ -118,9 +119,9 @@ class _Translator:
 
     def cluster(self, member_list: str | None) -> None:
         name = self._settings["name"] = self._take("name", "default")
-        self._settings["data_dir"] = self._take("data-dir", f"{name}.etcd").rstrip("/") + "-raftkv"
+        self._settings["data_dir"] = self._take("data-dir", f"{name}.etcd").rstrip("/") + SUFFIX
         self._take("initial-advertise-peer-urls")
-        client = _urls(self._take("advertise-client-urls", CLIENT_URL))[0]
+        client = _reachable(self._take("advertise-client-urls", CLIENT_URL).split(","))
         initial = self._take("initial-cluster")
         joins = self._take("initial-cluster-state") == "existing"
         if member_list is not None:

@@ -58,6 +58,16 @@ class KnownMembers:
         known = self.committed
         if membership is not None and (known is None or membership.version > known.version):
             self.committed = membership
+            if known is not None:
+                self._settle_redirected(known, membership)
+
+    def _settle_redirected(self, before: Membership, after: Membership) -> None:
+        """Notes the members whose address was changed while they run, so that no later leader undoes it."""
+        running = {name: hello.me for name, hello in self._inbound.items()}
+        for old in before.members:
+            new = after.member(old.name)
+            if new is not None and new.peer != old.peer and old in (self._own, running.get(old.name)):
+                self._settled.add(old.name)
 
     def keep_departing(self, disks: Mapping[str, str]) -> None:
         """Keeps the connections to these former members. Call it before their removal is recorded here."""

@@ -29,6 +29,7 @@ from raftkv.server.replace_lost import replace_lost_member, should_replace
 from raftkv.server.systemd import notify
 from raftkv.server.wiring import secrets_of
 from raftkv.service import resources
+from raftkv.system.etcd_directory import refuse_unrestored
 
 log = logging.getLogger("raftkv.server")
 
@@ -67,6 +68,8 @@ def _memory_is_low(config: Config) -> bool:
 
 async def serve(config: Config) -> int:
     """Like `run`, but on the running loop and without configuring the log. Raises errors of startup."""
+    if not (config.join or config.replace_lost):
+        refuse_unrestored(config.data_dir)
     server = NodeServer(
         config,
         open_files=raise_open_files_limit(),

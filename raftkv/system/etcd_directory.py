@@ -7,6 +7,8 @@ from pathlib import Path
 
 from raftkv.errors import ConfigError
 
+SUFFIX = "-raftkv"  # `raftkv etcd-config` names the data directory after etcd's
+
 
 def etcd_database(directory: Path) -> Path | None:
     """Returns etcd's database if this is its `--data-dir`, or the folder `member` in that."""
@@ -29,3 +31,15 @@ def refuse_etcd_directory(directory: Path, *, for_one_node: bool = False) -> Non
         f"--data-dir {directory} holds the data of an etcd member, which raftkv can't run on. Stop etcd "
         f"cleanly, {advice}. For a new, empty cluster, choose another --data-dir"
     )
+
+
+def refuse_unrestored(directory: Path) -> None:
+    """Raises ConfigError if a node would found an empty cluster in place of an etcd that has data."""
+    if not directory.name.endswith(SUFFIX) or (directory / "identity.json").exists():
+        return
+    if (database := etcd_database(directory.parent / directory.name.removesuffix(SUFFIX))) is not None:
+        raise ConfigError(
+            f"--data-dir {directory} is empty, but etcd's data is beside it, in {database}. Restore a "
+            "snapshot of it on every member first: see docs/moving-from-etcd.md. To replace a member's lost "
+            "disk, add --join. For a new, empty cluster, choose another --data-dir"
+        )

@@ -72,6 +72,28 @@ async def test_keys_that_expire_behind_the_comparison_are_copied_again(client, i
     assert await copied(etcd, client) == {"a": b"1", "z": b"2"}
 
 
+async def test_the_copy_compares_again_when_the_watched_member_freezes(client, monkeypatch):
+    class Freezing(TwoPages):
+        endpoint, watches = "first", 0
+
+        async def revision(self, start, end):
+            self.endpoint = "second" if self.watches else "first"
+            return 2
+
+        async def changes(self, start, end, after):
+            self.watches += 1
+            if self.endpoint == "second":
+                job.stop()
+            await asyncio.Future()
+            yield []
+
+    monkeypatch.setattr(copy, "PROBE_SECONDS", 0)
+    monkeypatch.setattr(copy, "PAUSE_SECONDS", 0)
+    job = Copy(etcd := Freezing(), client, b"", None, lambda message: None)
+    await job.run(once=False)
+    assert etcd.watches == 2
+
+
 async def test_a_failed_renewal_is_reported_as_itself(client):
     async def fail():
         etcd.ttl_s = 0
@@ -91,7 +113,7 @@ async def test_concurrent_calls_all_survive_the_end_of_their_token():
 
     async def time_to_live(request):
         if request.headers["Authorization"] in valid:
-            return web.json_response({"TTL": "5", "grantedTTL": "10"})
+            return web.json_response({"grantedTTL": "10"})  # In its last second, a lease has no TTL.
         await both_sent.wait()
         return web.json_response({"message": "etcdserver: invalid auth token"}, status=401)
 

@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -21,6 +22,8 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put, Transaction, users
 from raftkv.kv.tokens import User
 from raftkv.peers.identity import load_or_create
+from raftkv.server.main import serve
+from raftkv.system.etcd_directory import refuse_unrestored
 from raftkv.values.resolver import Resolver
 from tests.etcd.peers import ETCD, Caller, real_etcd
 
@@ -208,6 +211,14 @@ def restore(source, tmp_path):
     result = CliRunner().invoke(cli, [*args, "--member", "n1=h:1,http://h:2"])
     assert result.exit_code == 0, result.output
     return result.output
+
+
+async def test_a_node_does_not_found_a_cluster_beside_the_data_of_etcd(etcd_directory):
+    directory = etcd_directory.with_name(etcd_directory.name + "-raftkv")
+    with pytest.raises(ConfigError, match="Restore a snapshot of it"):
+        await serve(SimpleNamespace(join=False, replace_lost=False, data_dir=directory))
+    load_or_create(directory, "n1")
+    refuse_unrestored(directory)
 
 
 @pytest.mark.parametrize("folder", ["", "member"])

@@ -147,6 +147,17 @@ def test_a_file_may_have_the_comments_and_continued_lines_of_systemd() -> None:
     assert translated("--file", "default") == EXPECTED
 
 
+def test_a_file_may_have_only_comments_as_debians_does() -> None:
+    Path("default").write_text('## etcd(1) daemon options\n# ETCD_NAME="default"\n')
+    assert translated("--file", "default", **VARIABLES) == EXPECTED
+
+
+def test_flags_in_a_variable_may_be_switches() -> None:
+    Path("default").write_text('ETCD_NAME=a\nOPTIONS="--client-cert-auth --client-crl-file=/crl"\n')
+    result = run("--file", "default")
+    assert (result.exit_code, "client-crl-file" in result.stderr) == (1, True)
+
+
 def test_what_is_left_out_is_named() -> None:
     result = run("--", *FLAGS, "--wal-dir=/wal", "--max-txn-ops=5000", "--cors=*")
     named = [line.split(": ")[1] for line in result.stderr.splitlines() if line.startswith("left out")]

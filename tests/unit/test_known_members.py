@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import Hello, Refusal, Refused, check_admission
@@ -160,6 +161,17 @@ def test_a_leader_records_its_own_new_address() -> None:
     assert members.change_due("n1") == Move(secured)
     members.learn(changed(FOUNDING, Move(secured), term=1, index=2))
     assert members.change_due("n1") is None
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_an_announced_move_is_not_undone_by_the_next_leader(name: str) -> None:
+    members = KnownMembers(MEMBERS, FOUNDING, joining=False, name="n1")
+    greeting = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), me=MEMBERS[1], process="a")
+    members.called(greeting)
+    members.effective = changed(FOUNDING, Redirect(name, "10.0.0.9:8401"), term=1, index=2)
+    members.learn(members.effective)
+    members.linked(greeting)
+    assert members.change_due(name) is None
 
 
 def test_an_announced_move_is_not_undone_when_the_same_process_reconnects() -> None:
