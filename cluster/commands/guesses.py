@@ -101,6 +101,8 @@ OPTION_ADVICE = {
     "detailed": "Use -o json.",
     "w": "Use -o json or -o table.",
     "write-out": "Use -o json or -o table.",
+    "acquire": "Use `raftkv lock NAME -- COMMAND`.",
+    "flags": "A key has no flags, but it has a --content-type.",
     "cas": "Use --if-revision N.",
     "modify-index": "Use --if-revision N.",
     "http-addr": "Use --endpoints URL.",
@@ -128,7 +130,11 @@ def option_advice(option: str, arguments: Sequence[str], known: Collection[str])
 
     Click reads `-recurse` as `-r -e -c …` and reports `-r`, so the whole word is looked up in `arguments`.
     """
-    word = next((word for word in arguments if word.startswith(option)), option).partition("=")[0]
+    words = [argument.partition("=")[0] for argument in arguments]
+    word = next((word for word in words if word.startswith(option)), None)
+    word = word or next(
+        (word for word in words if re.match(f"-[a-z].*{re.escape(option[1:])}", word)), option
+    )
     if re.match(r"-[\d.]", word):
         return f"Put -- before an argument that begins with a dash: -- {word}"
     if not word.startswith("--") and f"-{word}" in known:

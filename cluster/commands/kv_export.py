@@ -97,7 +97,10 @@ def _format_of(path: Path) -> str:
         return "ndjson"
     if named == "toml":
         raise click.UsageError("raftkv can't write TOML; choose another name, or pass --format")
-    return named if named in EXPORT_FORMATS else "ndjson"
+    if named not in EXPORT_FORMATS:
+        click.echo(f"raftkv: writing NDJSON, since raftkv can't write {named.upper()}", err=True)
+        return "ndjson"
+    return named
 
 
 def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, accepts_large: bool) -> list[Entry]:

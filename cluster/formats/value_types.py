@@ -8,17 +8,20 @@ A value is only bytes, but to the program that reads the export, `false` and `"f
     null                    empty               application/yaml
     no, 0644                the same            application/yaml
     [no, 0644]              ["no","0644"]       application/json; unquoted="0644 no"
+    [no, "no"]              ["no","no"]         application/json; unquoted="no"; except="1"
     a.io/b: x               x                   application/octet-stream; slashes="1"
 
 JSON can't spell `no` or `0644`, and YAML's versions disagree about their meaning, so they are given back as
-they were written. `slashes` counts from the end of the key, and has the slashes that belong to a name.
+they were written. `except` numbers the occurrences of those words, and has the ones that were in quotes.
+`slashes` counts from the end of the key, and has the slashes that belong to a name.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count
 from typing import TypeAlias
 
 from cluster.formats.records import Entry, FormatError, as_text
@@ -55,7 +58,10 @@ def encode(tree: Tree, slashes: list[int]) -> tuple[str | bytes, str | None]:
     parameters = {"slashes": [str(position) for position in slashes]}
     if isinstance(tree, dict | list):
         value, kind = compact_json(tree), JSON
-        parameters["unquoted"] = sorted({word for word in _scalars(tree) if _only_yaml_spells(word)})
+        unquoted = {word for word in _scalars(tree) if _only_yaml_spells(word)}
+        occurrences = enumerate(word for word in _scalars(tree) if word in unquoted)
+        parameters["unquoted"] = sorted(unquoted)
+        parameters["except"] = [str(at) for at, word in occurrences if not isinstance(word, Unquoted)]
     elif tree is None:
         value, kind = "", YAML
     elif isinstance(tree, Unquoted) and JSON_LITERAL.fullmatch(tree):
@@ -83,7 +89,7 @@ def decode(entry: Entry) -> Tree:
     if kind == JSON and (text.startswith("[") or text == "{}"):
         try:
             document = json.loads(text, parse_int=Unquoted, parse_float=Unquoted)
-            tree = _restore(document, set(parameter(entry, "unquoted")), LIST_DEPTH_MAX)
+            tree = _restore(document, _unquoting(entry), LIST_DEPTH_MAX)
         except (ValueError, RecursionError):
             return text
         if compact_json(tree) == text:
@@ -147,7 +153,19 @@ def _scalars(tree: Tree) -> Iterator[str]:
             yield from _scalars(child)
 
 
-def _restore(node: object, unquoted: set[str], depth_left: int) -> Tree:
+def _unquoting(entry: Entry) -> Callable[[str], str]:
+    """Returns a function to call with each string of the entry's list in turn."""
+    words, quoted = set(parameter(entry, "unquoted")), set(parameter(entry, "except"))
+    occurrences = count()
+
+    def unquote(text: str) -> str:
+        is_word = text in words and _YAML_LITERAL.fullmatch(text)
+        return Unquoted(text) if is_word and str(next(occurrences)) not in quoted else text
+
+    return unquote
+
+
+def _restore(node: object, unquote: Callable[[str], str], depth_left: int) -> Tree:
     """Converts parsed JSON. Raises ValueError if an import would not read the result back."""
     match node:
         case None:
@@ -155,9 +173,9 @@ def _restore(node: object, unquoted: set[str], depth_left: int) -> Tree:
         case bool():
             return Unquoted(json.dumps(node))
         case str():
-            return Unquoted(node) if node in unquoted and _YAML_LITERAL.fullmatch(node) else node
+            return unquote(node)
         case list() if depth_left:
-            return [_restore(child, unquoted, depth_left - 1) for child in node]
+            return [_restore(child, unquote, depth_left - 1) for child in node]
         case dict() if depth_left and node.keys() != {BINARY}:
-            return {name: _restore(child, unquoted, depth_left - 1) for name, child in node.items()}
+            return {name: _restore(child, unquote, depth_left - 1) for name, child in node.items()}
     raise ValueError(node)

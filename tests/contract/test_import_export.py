@@ -195,6 +195,12 @@ def test_helm_values_render_the_same_chart_after_an_import_and_an_export(kv):
     assert workloads[0] == workloads[1] != []
 
 
+def test_a_word_keeps_its_quotes_in_a_list_that_also_has_it_without(kv):
+    text = b'a: [no, "no", {b: "0644", c: 0644}, no]\n'
+    assert kv("import", "-", stdin=text).exit_code == 0
+    assert yaml.safe_load(kv("export", "--format", "yaml").stdout) == yaml.safe_load(text)
+
+
 def test_an_export_says_which_documents_it_writes_as_text(kv, client):
     client.put("a", '{"b": 1}', content_type="application/json")
     result = kv("export", "--format", "json")
