@@ -40,24 +40,36 @@ def from_flags(words: Sequence[str]) -> EtcdSettings:
 def from_environment(environment: Mapping[str, str | None]) -> EtcdSettings:
     """Also reads the flags that units pass on from variables, such as `ETCD_OPTS` and `DAEMON_ARGS`."""
     settings: EtcdSettings = {}
-    flags: EtcdSettings = {}
     for variable, value in environment.items():
-        if not value or not (variable.startswith("ETCD_") or variable == "DAEMON_ARGS"):
+        if not value or not _is_for_etcd(variable):
             continue
         if _FLAG.match(value):
-            flags |= from_flags(shlex.split(value))
+            found = from_flags(shlex.split(value))
         elif variable.startswith("ETCD_"):
-            settings[_name(variable.removeprefix("ETCD_").lower().replace("_", "-"))] = value
-    return settings | flags
+            found = {_name(variable.removeprefix("ETCD_").lower().replace("_", "-")): value}
+        else:
+            continue
+        for name, setting in found.items():
+            if settings.setdefault(name, setting) != setting:  # etcd would refuse to start
+                raise ValueError(
+                    f"{variable} sets {name}, and so does another variable; remove the unused one"
+                )
+    return settings
+
+
+def _is_for_etcd(variable: str) -> bool:
+    return variable.startswith("ETCD_") or variable in ("DAEMON_ARGS", "OPTIONS")
 
 
 def _from_variables_file(text: str) -> EtcdSettings:
-    """The file is only about etcd, so flags in a variable of any name are etcd's."""
     text = re.sub(r"(?m)^\s*[#;].*", "", text).replace("\\\n", "")  # systemd's comments and continued lines
-    variables = {
-        f"ETCD_{name}" if _FLAG.match(value or "") else name: value
-        for name, value in dotenv_values(stream=io.StringIO(text), interpolate=False).items()
-    }
+    variables = dotenv_values(stream=io.StringIO(text), interpolate=False)
+    for variable, value in variables.items():
+        if _FLAG.match(value or "") and not (_is_for_etcd(variable) or variable.startswith("ETCDCTL_")):
+            raise ValueError(
+                f"{variable} has flags. If etcd's unit passes them on, rename it to DAEMON_ARGS in a copy "
+                "of the file. Otherwise remove it there"
+            )
     settings = from_environment(variables)
     for name, value in settings.items():
         if re.search(r"\$[{(\w]", value):
@@ -72,7 +84,7 @@ def from_file(text: str) -> EtcdSettings:
             "it is a systemd unit. Give its EnvironmentFile as --file, set the variables of its Environment "
             "lines, and put the flags of its ExecStart after --"
         )
-    if re.search(r"(?m)^\s*(export\s+)?(ETCD_\w+|DAEMON_ARGS)=", text):
+    if re.search(r"(?m)^\s*(export\s+)?(ETCD_\w+|DAEMON_ARGS|OPTIONS)=", text):
         return _from_variables_file(text)
     try:
         document = yaml.safe_load(text)

@@ -240,6 +240,7 @@ class RaftNode:
         engine.on_applied = self._entries_applied
         engine.receiver.accept = lambda writes: self._accept_forwarded(writes)
         engine.on_membership = links.membership_changed
+        engine.changes.awaiting_move = links.known.awaiting_move
         engine.member_of = links.known.member  # the leader may be newer than this log knows
         links.membership_changed()
         log.info(

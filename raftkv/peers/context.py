@@ -99,7 +99,7 @@ class PeerContext:
             names, host = alternative_names(connection, "DNS", "IP Address"), address.rpartition(":")[0]
             if names_host(names, host.strip("[]")):
                 return None
-            expected += f", or its host {host} (if it has moved, record that with etcdctl member update)"
+            expected += f", or its host {host} (if it has moved, see docs/membership.md)"
         else:
             expected += " (a host is enough only for a node whose own certificate lacks its name)"
         return Refusal(

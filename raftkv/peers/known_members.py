@@ -202,6 +202,18 @@ class KnownMembers:
             return 0
         return min((protocol.PROTOCOL, *(self._outbound[name].protocol for name in peers)))
 
+    def awaiting_move(self) -> set[str]:
+        """Returns the members that still run at the address from which they were redirected."""
+        membership = self.effective or self.committed
+        running = {name: hello.me for name, hello in self._inbound.items()}
+        if self._own is not None:
+            running[self._own.name] = self._own
+        return {
+            member.name
+            for member in (() if membership is None else membership.members)
+            if member.name in self._settled and (me := running.get(member.name)) and me.peer != member.peer
+        }
+
     def change_due(self, name: str) -> Change | None:
         """Returns the change that is needed if `name` has a disk or an address that the membership lacks."""
         membership = self.effective or self.committed

@@ -40,6 +40,7 @@ class MembershipChanges:
         self, core: Core, proposals: Proposals, check_leads: Callable[[], None], clock: Callable[[], float]
     ) -> None:
         self.departures = Departures(core, clock)
+        self.awaiting_move: Callable[[], set[str]] = set  # members that may be lost until they restart
         self._core = core
         self._proposals = proposals
         self._check_leads = check_leads
@@ -57,7 +58,10 @@ class MembershipChanges:
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
         cut_off = change.name if isinstance(change, Redirect) and len(after.voters) > 1 else ""
         # A new leader takes every member for responsive at first, even one that it has no connection to.
-        check_quorum(core.membership, after, core.reachable & {core.name, *core.connected}, cut_off)
+        reachable = core.reachable & {core.name, *core.connected}
+        if isinstance(change, Redirect):
+            reachable -= self.awaiting_move()
+        check_quorum(core.membership, after, reachable, cut_off)
         if isinstance(change, Promote):
             self._check_caught_up(change.name)
         return after

@@ -156,7 +156,8 @@ class IdempotencyKeys:
         return Overloaded(
             f"outcomes of {machine.idempotency_records} keyed writes take {machine.idempotency_bytes} bytes "
             f"(--idempotency-bytes-max {self.outcome_bytes_max}); one more would shorten the promise to "
-            "keep each for 2 minutes. Try again shortly, or use keys of the form <client>/<n>"
+            "keep each for 2 minutes. They expire within 4 minutes. Until then, write without an idempotency "
+            "key. If this recurs, raise the flag, or read large values outside of transactions that write"
         )
 
 

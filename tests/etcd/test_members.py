@@ -123,6 +123,16 @@ async def test_a_member_responds_to_the_update_of_its_own_address(tmp_path, role
         assert not isinstance(updated, tuple), updated
         assert [member.peerURLs for member in updated.members if own_id == member.ID] == [request.peerURLs]
 
+        # Until it has restarted, the quorum needs both of the others.
+        second = next(member for member in updated.members if own_id != member.ID)
+        cluster = Cluster(local.api_port(second.name))
+        await cluster.call("MemberList", linearizable=True)
+        request = pb.MemberUpdateRequest(ID=second.ID, peerURLs=[f"http://127.0.0.1:{base + 32}"])
+        refused = await cluster.caller.call(f"/{CLUSTER}/MemberUpdate", request, pb.MemberUpdateResponse)
+        await cluster.caller.close()
+        assert isinstance(refused, tuple)
+        assert refused[1] in (errors.TOO_FEW_STARTED, errors.UNHEALTHY)
+
 
 async def test_member_is_added_by_address_and_keeps_its_id(tmp_path):
     base = find_base_port(4)

@@ -85,13 +85,15 @@ def test_every_source_gives_the_same_settings() -> None:
 
 @pytest.mark.parametrize("variable", ["DAEMON_ARGS", "ETCD_OPTS", "OPTIONS"])
 def test_flags_in_a_variable_of_the_file_count(variable: str) -> None:
-    Path("default").write_text(f'ETCD_NAME=other\n{variable}="{" ".join(FLAGS)}"\n')
+    Path("default").write_text(f'ETCDCTL_FLAGS=--cacert=/ca\n{variable}="{" ".join(FLAGS)}"\n')
     assert translated("--file", "default") == EXPECTED
 
 
 @pytest.mark.parametrize(
     ("text", "advice"),
     [
+        ('ETCD_NAME=a\nOLD_OPTIONS="--client-cert-auth=false"\n', "OLD_OPTIONS has flags"),
+        ("ETCD_CLIENT_CERT_AUTH=true\nOPTIONS=--client-cert-auth=false\n", "OPTIONS sets client-cert-auth"),
         ("[Service]\nEnvironment=ETCD_NAME=a\n", "it is a systemd unit"),
         ('ETCD_LISTEN_CLIENT_URLS="http://${IP}:2379"\n', "refers to a variable"),
     ],
