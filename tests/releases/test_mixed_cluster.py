@@ -170,7 +170,11 @@ async def upgrade_and_roll_back(old: Build, directory: Path, store: str) -> None
 
         refused = old.raftkv("restore", "--from", store, "--data-dir", str(directory / "no"), check=False)
         if old.level < 5 or refused.returncode:
-            assert (refused.returncode, "start the release that wrote it" in refused.stderr) == (1, True)
+            assert refused.returncode == 1
+            # The first is about a newer format, and the second about a newer command in the log.
+            assert re.search(
+                "start the release that wrote it|a newer release wrote it, start", refused.stderr
+            )
         else:  # 0.2.0 knows the formats of this backup, so it may restore it, but only correctly.
             upgrade.assert_restores(old, directory / "old-again", list(upgrade.written)[-1])
         cluster.stop("n3")

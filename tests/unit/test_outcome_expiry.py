@@ -2,9 +2,12 @@
 
 import pytest
 
+from raftkv.api.telemetry.alarms import _capacity_alarms
 from raftkv.errors import Overloaded
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Put
+from raftkv.raft.status import Room
+from raftkv.service.capacity import Capacity, Reading
 from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
 from raftkv.service.outcome_expiry import OutcomeExpiry
@@ -49,3 +52,11 @@ async def test_a_few_outcomes_do_not_wake_an_idle_cluster():
     index = service.machine.applied_index
     await check_after(service, 2 * KEEP_MS)
     assert service.machine.applied_index == index
+
+
+@pytest.mark.parametrize(("outcome_mib", "is_named"), [(60, True), (0, False)])
+def test_the_alarm_names_outcomes_that_fill_the_disk(outcome_mib, is_named):
+    capacity = Capacity(disk_free_bytes_min=64 << 20)
+    capacity.read(Reading(room=Room(3 << 20)))
+    details = {alarm.name: alarm.detail for alarm in _capacity_alarms(capacity, 100, outcome_mib << 20)}
+    assert ("restart the clients" in details["no_room"]) == is_named

@@ -20,6 +20,7 @@ from raftkv.service.kv_service import KVService
 # much, which is twice --snapshot-log-bytes-max.
 DISK_ROOM_BYTES_MIN = 256 << 20
 DISK_ROOM_INODES_MIN = 64
+OUTCOME_BYTES_MIN = 1 << 20  # Less is never the reason for a full disk.
 QUOTA_SHARE_MAX = 0.85
 
 ALARMS = {
@@ -70,7 +71,7 @@ def alarms(service: KVService, status: NodeStatus, security: Security, audit: Au
     machine = service.machine
     yield from _node_alarms(status)
     yield from _value_alarms(status)
-    yield from _capacity_alarms(service.capacity, machine.bytes)
+    yield from _capacity_alarms(service.capacity, machine.bytes, machine.idempotency_bytes)
     if machine.history.outran_compaction(machine.log_time_ms):
         yield Alarm(
             "history_cut",
@@ -125,7 +126,7 @@ def _move_alarms(move: MoveStatus) -> Iterator[Alarm]:
         yield Alarm("store_moving", f"the cluster has moved to {move.store}, but {move.error or waiting}")
 
 
-def _capacity_alarms(capacity: Capacity, state_bytes: int) -> Iterator[Alarm]:
+def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -> Iterator[Alarm]:
     quota_bytes = capacity.quota_bytes
     room = capacity.reading.room
     if room is not None and room.bytes < DISK_ROOM_BYTES_MIN:
@@ -141,7 +142,13 @@ def _capacity_alarms(capacity: Capacity, state_bytes: int) -> Iterator[Alarm]:
             "on the data directory's file system (see df -i)",
         )
     if refusing := capacity.refusing(state_bytes):
-        yield Alarm("no_room", "; ".join(refusing.values()))
+        causes = list(refusing.values())
+        if "disk" in refusing and outcome_bytes > max(state_bytes, OUTCOME_BYTES_MIN):
+            causes.append(
+                f"{outcome_bytes} bytes are responses that are kept for retries: restart the clients whose "
+                "writes return large values, and these expire within 4 minutes"
+            )
+        yield Alarm("no_room", "; ".join(causes))
     if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are rejected already
         yield Alarm(
             "quota_near",
