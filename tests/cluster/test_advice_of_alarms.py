@@ -165,7 +165,7 @@ def test_keys_are_deleted_or_the_quota_is_raised(tmp_path: Path) -> None:
         client.put("large", bytes(100_000 - client.status()["bytes"] - len("large")))
         operator.sees("no_room", "(--quota-bytes): delete keys, which is always allowed, or raise it")
         with pytest.raises(Unavailable, match=r"quota_exceeded.*or raise it"):
-            client.put("written/n1", b"")
+            client.put("one more", b"")
         operator.cluster.flags["n1"] = ("--quota-bytes", 200_000)
         operator.restart()
         operator.finds_all_well()
