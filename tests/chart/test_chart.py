@@ -404,7 +404,8 @@ def test_settings_are_passed_through_verbatim() -> None:
 def test_schema_covers_every_setting_not_managed_by_the_chart(setting: Setting) -> None:
     everything = {**TLS, **TOKENS, **ENCRYPTED, "resources": {"limits": None}}
     environment = {f"RAFTKV_{setting.name.upper()}"} & set(environment_of(everything))
-    if environment or setting.name in settings_of(everything) or setting.name in ("join", "extra_api"):
+    never_set = ("join", "extra_api", "peer_tls_client_cert", "peer_tls_client_key")
+    if environment or setting.name in settings_of(everything) or setting.name in never_set:
         with pytest.raises(
             helm_python.HelmError, match=f"additional properties '{setting.name}' not allowed"
         ):
