@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -151,6 +152,17 @@ def move(machines, directory):
     wait_healthy(machines)
 
 
+def scrape(machine):
+    pair = machine.pki / "etcd/healthcheck-client"
+    tls = ("--cacert", machine.pki / "etcd/ca.crt", "--cert", f"{pair}.crt", "--key", f"{pair}.key")
+    return machine.run("curl", "-f", *tls, f"{machine.url}/metrics").stdout
+
+
+def count_watches(machines):
+    pattern = re.compile(r"^etcd_debugging_mvcc_watcher_total (\d+)", re.MULTILINE)
+    return sum(int(pattern.search(scrape(machine))[1]) for machine in machines)
+
+
 def assert_monitoring_works(machines):
     """Runs the manifest's probes, a metrics scrape and a snapshot job. It is the same for both servers."""
     for machine in machines:
@@ -162,11 +174,7 @@ def assert_monitoring_works(machines):
             machine.run("curl", "-f", f"http://{probe['host']}:{port}{probe['path']}")
         machine.administer("endpoint", "health")
         assert "permission denied" in machine.etcdctl("get", "key", check=False).stderr
-        pair = machine.pki / "etcd/healthcheck-client"
-        tls = ("--cacert", machine.pki / "etcd/ca.crt", "--cert", f"{pair}.crt", "--key", f"{pair}.key")
-        assert (
-            "etcd_server_has_leader 1\n" in machine.run("curl", "-f", *tls, f"{machine.url}/metrics").stdout
-        )
+        assert "etcd_server_has_leader 1\n" in scrape(machine)
     first = machines[0]
     first.administer("snapshot", "save", first.directory / "job.db")
     first.run(newest("etcdutl"), "snapshot", "status", first.directory / "job.db")
@@ -219,6 +227,7 @@ async def test_etcd_is_replaced_under_a_running_api_server(tmp_path):
         ) as kubernetes:
             assert await is_watched(kubernetes, "before")
             await asyncio.to_thread(assert_monitoring_works, machines)
+            watches = await asyncio.to_thread(count_watches, machines)
             await asyncio.to_thread(move, machines, tmp_path)
             assert await is_watched(kubernetes, "after")
             assert (await kubernetes.request("GET", f"{CONFIG_MAPS}/before"))["kind"] == "ConfigMap"
@@ -226,6 +235,8 @@ async def test_etcd_is_replaced_under_a_running_api_server(tmp_path):
             await asyncio.to_thread(assert_health_checks_need_no_user, machines[0])
 
             # The move itself makes the API server list everything again, because the history is not moved.
+            # Each of its watches notices that only when it has reconnected.
+            await asyncio.to_thread(wait_until, lambda: count_watches(machines) >= watches)
             with (tmp_path / "kubernetes" / "kube-apiserver.log").open() as log:
                 log.read()
                 await asyncio.to_thread(restart_in_turn, machines)
