@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 import typing
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -15,6 +16,10 @@ from tests.campaigns.plain_http import Address, Connection
 from tests.campaigns.plain_http import Response as HttpResponse
 from tests.model.history import History, Message, Response, Watch
 from tests.model.store import Operation
+
+# As in aiohttp's pool. Without a limit, a client that has waited out one silently dropped connection would
+# wait as long again on each other one that the same fault dropped.
+IDLE_S_MAX = 15.0
 
 
 class Cluster(typing.Protocol):
@@ -66,6 +71,7 @@ class Protocol(ABC):
         self._cluster = cluster
         self._rng = rng
         self._idle: dict[str, Connection] = {}
+        self._idle_since: dict[str, float] = {}
 
     @abstractmethod
     def supports(self, operation: Operation) -> bool: ...
@@ -95,13 +101,22 @@ class Protocol(ABC):
         """Sends one HTTP/1.1 request with the attempt's deadline, usually on a reused connection."""
         if attempt.timeout_s:
             target += f"{'&' if '?' in target else '?'}timeout={int(attempt.timeout_s * 1000)}ms"
-        connection = self._idle.pop(attempt.node, None) or self._connect(attempt.node)
+        connection = self._reuse(attempt.node) or self._connect(attempt.node)
         response = await connection.request(
             method, target, self._authorized(headers), body, timeout_s=attempt.abandon_after_s
         )
         if self._rng.random() < 0.1 or self._idle.setdefault(attempt.node, connection) is not connection:
             connection.close()
+        else:
+            self._idle_since[attempt.node] = asyncio.get_running_loop().time()
         return response
+
+    def _reuse(self, node: str) -> Connection | None:
+        connection = self._idle.pop(node, None)
+        if connection and asyncio.get_running_loop().time() - self._idle_since[node] > IDLE_S_MAX:
+            connection.close()
+            return None
+        return connection
 
     async def _lines(
         self, node: str, method: str, target: str, headers: dict[str, str], body: bytes = b""

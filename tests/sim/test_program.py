@@ -54,6 +54,7 @@ EXPECTED_VIOLATIONS = {
 }
 REGRESSION_SEEDS = {
     "a cold retry finds its own key in flight": 118342,
+    "an uploader is redirected to a second dropped connection": 202675,
 }
 
 
