@@ -186,12 +186,23 @@ class SnapshotShipper:
                 error = StoreFenced("this node is no longer the leader; send the request to the leader")
                 self._fail_waiters(error)
             return False
+        needs_replacement = now.newest is not None and self._may_lack_values(now.newest, now.term, now)
+        if needs_replacement:
+            now = replace(now, newest=None)
         if self._clock() >= self._not_before and self._is_due(now):
             self._start(now.term, now.newest)
             return False
-        return self._wants_snapshot(now)
+        return needs_replacement or self._wants_snapshot(now)
 
     # --- deciding what is due ----------------------------------------------------------------------
+
+    def _may_lack_values(self, snapshot: Manifest, term: int, now: ShipperInput) -> bool:
+        """Whether values of a local snapshot may have expired while it waited for room in a full store. What
+        an earlier leader has released is not known, so there the snapshot's age decides."""
+        if snapshot.index < now.released_index:
+            return True
+        has_expired = snapshot.log_time_ms < horizon_ms(self._policy.keep, now.log_time_ms)
+        return has_expired and snapshot.term < term and snapshot.index < now.retired_index
 
     def _is_due(self, now: ShipperInput) -> bool:
         if self._waiting or self._check_due or self._checked_term != now.term or self.failures.in_row:
@@ -254,7 +265,8 @@ class SnapshotShipper:
         stored, started_at = outcome.published, self._clock()
         if stored is not None and stored.index >= target.index:
             return replace(outcome, result=self._snapshots.manifest(stored.snapshot) if requested else None)
-        if not (requested or self._is_worth_sending(target)):
+        stored_lacks_values = stored is not None and stored.index < self._released_index
+        if not (requested or stored_lacks_values or self._is_worth_sending(target)):
             return replace(outcome, decided=True)
         with self._local.hold(target.id):  # Compaction may supersede the snapshot during the upload.
             stored = self._snapshots.publish(

@@ -24,6 +24,16 @@ EXPECTED_VIOLATIONS = {
     "unreadable-part-is-an-outage": "no progress: waiting for the (alarms to end|repairs)",
     "full-store-frees-nothing": r"no progress: waiting for \S+ to free space",
 }
+REGRESSION_SEEDS = {
+    "a snapshot is published after its values have expired in a full store": 301564,
+}
+
+
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS.values(), ids=REGRESSION_SEEDS)
+def test_a_seed_that_found_a_bug_passes(seed: int) -> None:
+    result = simulate("--program", "--stores", "--seed", str(seed))
+
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.parametrize("episode", EPISODES)

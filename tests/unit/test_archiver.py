@@ -58,7 +58,7 @@ class Node:
         self.term: int | None = 1
         self.newest: Manifest | None = None
         self.revision = 0
-        self.gap = 0
+        self.gap = self.retired_index = self.released_index = 0
 
     def wall(self) -> float:
         return 1_700_000_000 + self.now_s
@@ -87,8 +87,9 @@ class Node:
 
     def advance(self, passed_s: float = 0.0) -> bool:
         self.now_s += passed_s
+        indexes = self.gap, self.retired_index, self.released_index
         return self.archiver.advance(
-            ShipperInput(self.term, self.newest, self.revision, int(self.now_s * 1000), self.gap)
+            ShipperInput(self.term, self.newest, self.revision, int(self.now_s * 1000), *indexes)
         )
 
     def work(self) -> int:
@@ -127,6 +128,24 @@ def test_only_the_leader_publishes(node: Node) -> None:
     assert node.step() == 1
     assert node.listed == [snapshot]
     assert (node.archiver.uploads, node.published) == (1, snapshot.id)
+
+
+@pytest.mark.parametrize("released_by", ["this leader", "an earlier leader"])
+def test_a_snapshot_whose_values_have_expired_is_replaced_and_not_published(node: Node, released_by) -> None:
+    waiting = node.snapshot(5)
+    node.retired_index = waiting.index + 1
+    if released_by == "this leader":
+        node.released_index = node.retired_index
+    else:
+        node.term = waiting.term + 1
+
+    node.step(POLICY.keep.seconds + 1)
+
+    assert node.listed == []
+    assert node.advance()
+    replacement = node.snapshot(12)
+    node.step()
+    assert node.listed == [replacement]
 
 
 def test_new_leader_lists_the_store_and_does_not_republish(tmp_path: Path) -> None:
