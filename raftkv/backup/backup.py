@@ -116,6 +116,11 @@ class Backup:
         return self._log_shipper.is_confirmed
 
     @property
+    def setbacks(self) -> int:
+        """How often the store was found to lack entries that it once had, like an older copy of itself."""
+        return 0 if self._log_shipper is None else self._log_shipper.setbacks
+
+    @property
     def is_idle(self) -> bool:
         return not (self._snapshot_shipper.running or (self._log_shipper and self._log_shipper.running))
 

@@ -122,6 +122,7 @@ class LogShipper:
         self.divergence: StoreUnavailable | None = None  # set while it is known not to be
         self.gap = 0  # a snapshot at or after this index is needed to cover a gap; 0 if there is none
         self.gaps = 0
+        self.setbacks = 0  # how often the stored log was found to end before `archived`
         self.ranges = 0
         self.bytes = 0
         self.failures = Failures(archived.url, RETRY_S, self._log_failure)
@@ -237,7 +238,10 @@ class LogShipper:
             self._failed(self.divergence)
             return False
         self._is_compared = True
-        self.archived = max(self.archived, 0 if self._newest is None else self._newest.last)
+        last = 0 if self._newest is None else self._newest.last
+        if last < self.archived:
+            self.setbacks += 1
+        self.archived = max(self.archived, last)
         return True
 
     def _compare(self, newest: Newest | None, journal: Journal) -> bool:

@@ -10,7 +10,8 @@ Objects never change. The log assigns their numbers, and never reuses one. Each 
 An object that is never used goes from reserved to retired. So every object that may be written is in this
 table, and no listing of the store decides what is garbage.
 
-    table   "hold" member                -> msgpack [index, until_ms]
+    table   "found" member               -> the id of the store that the member has found at its nominee
+            "hold" member                -> msgpack [index, until_ms]
             "mirror" member              -> msgpack of the member's `--mirror`; "" if it has dropped it
             "mode"                       -> msgpack "on", "draining" or "off"
             "next"                       -> msgpack of the next object's number
@@ -37,7 +38,7 @@ Mode = Literal["off", "on", "draining"]
 State = Literal["reserved", "live", "retired", "condemned"]
 
 _HOLD, _MODE, _NEXT, _NODE, _OBJECT = b"hold", b"mode", b"next", b"node", b"object"
-_MIRROR, _NOMINEE = b"mirror", b"nominee"
+_FOUND, _MIRROR, _NOMINEE = b"found", b"mirror", b"nominee"
 _NUMBER = struct.Struct(">Q")
 _SCANNED_AT_ONCE: Final = 250
 
@@ -112,6 +113,9 @@ class ObjectTable:
         stored = self.table.get(_NOMINEE + member.encode())
         return None if stored is None else stored.decode()
 
+    def found_store(self, member: str) -> str:
+        return (self.table.get(_FOUND + member.encode()) or b"").decode()
+
     def mirror(self, member: str) -> str:
         stored = self.table.get(_MIRROR + member.encode())
         return "" if stored is None else msgspec.msgpack.decode(stored, type=str)
@@ -150,8 +154,12 @@ class ObjectTable:
     def set_marks(self, member: str, move: int, stall: int) -> None:
         self.table.set(_NODE + member.encode(), _encode((move, stall)))
 
-    def nominate(self, member: str, url: str) -> None:
+    def nominate(self, member: str, url: str, store_id: str) -> None:
         self.table.set(_NOMINEE + member.encode(), url.encode())
+        if store_id:
+            self.table.set(_FOUND + member.encode(), store_id.encode())
+        elif self.found_store(member):
+            self.table.delete(_FOUND + member.encode())
 
     def name_mirror(self, member: str, url: str) -> None:
         self.table.set(_MIRROR + member.encode(), _encode(url))

@@ -153,9 +153,11 @@ class StoredValues:
         machine, recorded, wanted = self._consensus.machine, store.recorded, store.stores.own.url
         if recorded is None or store.level < NominateStore.since or not machine.level:
             return NOMINATE_S
-        if (machine.objects.nominee(self._name) or recorded.url) != wanted:
+        is_named = (machine.objects.nominee(self._name) or recorded.url) == wanted
+        is_found = wanted == recorded.url or machine.objects.found_store(self._name) == store.own_store_id
+        if not (is_named and is_found):
             with suppress(RaftkvError):
-                await self.propose(NominateStore(self._name, wanted))
+                await self.propose(NominateStore(self._name, wanted, store.own_store_id))
         mirror = "" if store.stores.mirror is None else store.stores.mirror.url
         if machine.objects.mirror(self._name) != mirror:
             with suppress(RaftkvError):

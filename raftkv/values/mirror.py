@@ -27,6 +27,11 @@ class Inventory:
     def has_forgotten(self, number: int) -> bool:
         return number < self.next_number and number not in self.sizes and number not in self.others
 
+    def absent_from(self, store: Objects) -> list[int]:
+        """Returns the objects that must exist, but have a part that the store does not list. Blocks."""
+        listed = store.list_parts()
+        return [number for number, size in self.sizes.items() if len(listed.get(number, ())) < parts_in(size)]
+
 
 class ValueMirror:
     """The counterpart of `BackupMirror`, with the same rules."""
@@ -58,13 +63,6 @@ class ValueMirror:
         """Notes the objects that the mover has written to the mirror. Does not block."""
         if self._present is not None:
             self._present.update({number: set(range(parts_in(size))) for number, size in sizes.items()})
-
-    def compare_store(self, inventory: Inventory) -> None:
-        """Looks for objects that the store lacks, as it does after it was replaced by an empty one."""
-        stored = self._store.list_parts()
-        self._suspects += (
-            number for number, size in inventory.sizes.items() if len(stored.get(number, ())) < parts_in(size)
-        )
 
     def take_suspects(self) -> list[int]:
         """Returns the objects that the scrub should check in the store."""

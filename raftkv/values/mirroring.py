@@ -114,7 +114,6 @@ class Mirroring:
             raise
         if copiers.is_new:
             self._mirror.set_successor(cluster, "")
-            copiers.values.compare_store(inventory)
         copiers.is_new = False
         copiers.was_filled = bool(point.mirrored.uploads or point.mirrored_newest)
         has_new_garbage = copiers.values.has_newly_forgotten(inventory)

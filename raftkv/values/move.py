@@ -1,12 +1,14 @@
 """Moves the cluster to another store, once its operator has restarted the nodes with another `--snapshots`.
 
     1  agree     A majority of the voters names the new store (`NominateStore`), and the leader is among them.
-                 So one node with outdated flags moves nothing.
+                 So one node with outdated flags moves nothing. With values, that majority must also find
+                 the same store there as the leader, and not a mount point without its file system.
     2  copy      The leader copies what the new store lacks, from the old store or the mirror. The cluster
                  keeps using the old one meanwhile.
     3  switch    It pauses the backups, copies their last part, and records the new store in the membership.
     4  finish    Uploads that began earlier may still write to the old store. The leader waits for them,
-                 copies their objects, and marks the old store as superseded.
+                 copies their objects, and marks the old store as superseded once every object has been read
+                 in the new one.
 
 Between 3 and 4, a read that misses in the new store tries the old one (`store.py`). A new leader continues
 from the register `<cluster>.move` (`backup/move_record.py`).
@@ -46,6 +48,7 @@ log = logging.getLogger("raftkv.values")
 
 POLL_S: Final = 0.05
 COMPARE_POLLS: Final = 100  # A new leader compares its log with the store's within its first few ticks.
+FIND_POLLS: Final = 100  # The others look for the new store in each of their rounds.
 IDLE_POLLS: Final = 600  # The log waits meanwhile, so a longer upload postpones the switch instead.
 KEYS_LISTED_MAX: Final = 10_000  # so that the register stays small
 
@@ -122,7 +125,8 @@ class Move:
 
         def has_its_id() -> bool:
             with suppress(StoreUnavailable):
-                return own.id() == recorded.id and not own.successor(cluster)
+                self._values.own_store_id = own.id() or ""
+                return self._values.own_store_id == recorded.id and not own.successor(cluster)
             return False
 
         return await self._job.call(has_its_id) and await self._reach(cluster, recorded) is None
@@ -159,6 +163,7 @@ class Move:
         identity = await job.call(partial(target.identify, cluster, None))
         if identity != self._target:  # It was emptied while the move waited, so it lacks what was copied.
             self._target, self._filler = identity, None
+        await self._wait_until_found(membership, identity)
         record = await job.call(partial(self._begin, cluster, recorded, old, backup.divergence is None))
         try:
             if record is None:
@@ -172,6 +177,24 @@ class Move:
             raise
         backup.switch_to(identity)
         log.info("store_adopted store=%s previous=%s", identity.url, recorded.url)
+
+    async def _wait_until_found(self, membership: Membership, store: StoreIdentity) -> None:
+        """Raises StoreUnavailable unless a majority of the voters finds this store at its URL. Backups alone
+        don't need that, since only the leader writes them."""
+        objects = self._member.machine.objects
+        if self._is_alias or membership.level < NominateStore.since or not objects.is_configured:
+            return
+        others = [name for name in membership.voters if name != self._name]
+        for _ in range(FIND_POLLS):
+            blind = [name for name in others if self._member.machine.objects.found_store(name) != store.id]
+            if 2 * len(blind) < len(membership.voters):
+                return
+            await asyncio.sleep(POLL_S)
+        raise StoreUnavailable(
+            f"{' and '.join(blind)} can't find the store that this node has at {store.url}: give every node "
+            "access to it, and if it is a directory, mount the same file system there",
+            reason="other_store",
+        )
 
     async def _takes_backups(self, cluster: str, backup: Backup) -> bool:
         """Whether to copy the backups of `backup`'s store. They must be of this node's history. Without
@@ -249,7 +272,8 @@ class Move:
         job, target = self._job, self._stores.own
         if old is None:
             catalogue = await job.call(partial(target.catalogue, cluster))
-            return await self._fill(cluster, target, sources, catalogue)
+            # With nothing to repair from, reading every object would only prolong an outage. Step 4 does it.
+            return await self._fill(cluster, target, sources, catalogue, only_lists=not sources)
         backups = BackupMirror(old, target, cluster, job.step)
         point = await job.call(partial(backups.read, lambda: self._member.machine.applied_index))
         missing = await self._fill(cluster, target, sources, point.catalogue)
@@ -258,9 +282,17 @@ class Move:
         return missing
 
     async def _fill(
-        self, cluster: str, target: BackupStore, sources: Sequence[BackupStore], catalogue: Catalogue
+        self,
+        cluster: str,
+        target: BackupStore,
+        sources: Sequence[BackupStore],
+        catalogue: Catalogue,
+        *,
+        only_lists: bool = False,
     ) -> list[int]:
         inventory = await take_inventory(self._member, catalogue)
+        if only_lists:
+            return await self._job.call(partial(inventory.absent_from, Objects(target.bucket, cluster)))
         filler, self._filler = self._filler, None  # After an error, nothing is known about the target.
         if filler is None or filler.target.bucket is not target.bucket:
             filler = _Filler(Objects(target.bucket, cluster), self._job.step)
@@ -363,15 +395,11 @@ class _Filler:
         self._complete: set[int] = set()
 
     def fill(self, sizes: Mapping[int, int], sources: Sequence[Objects]) -> list[int]:
-        """Returns the objects with a part that no source has. Blocks, and raises StoreUnavailable.
-
-        While there is a source to repair it from, each part is read. Otherwise that would only prolong an
-        outage, so a listing has to do, and the scrub reads the parts later."""
+        """Reads every part, and returns the objects with one that no source has. Blocks, and raises
+        StoreUnavailable."""
         wanted = {number: size for number, size in sizes.items() if number not in self._complete}
-        listed = {} if sources or not wanted else self.target.list_parts()
         for number, size in wanted.items():
-            parts = set(range(parts_in(size))) - listed.get(number, set())
-            results = [self._fill_part(number, part, size, sources) for part in sorted(parts)]
+            results = [self._fill_part(number, part, size, sources) for part in range(parts_in(size))]
             if all(results):
                 self._complete.add(number)
         return [number for number in wanted if number not in self._complete]

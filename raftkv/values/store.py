@@ -65,6 +65,7 @@ class ValueStore:
         self.stores = Stores(store, mirror, open_bucket)
         self.backup: Backup | None = None  # which compares this node's history with the store's
         self.suspects: set[int] = set()  # objects that a read found missing or damaged, for the scrub
+        self.own_store_id = ""  # of the store at this node's `--snapshots`, while the cluster has another
         self.mirror_is_failing = False
         self.unmirrored_bytes = 0  # of the packs that were written without the mirror
         self._mirrored_packs: dict[int, int] = {}  # their sizes, by number
@@ -110,6 +111,10 @@ class ValueStore:
     @property
     def is_confirmed(self) -> bool:
         return self.backup is None or self.backup.is_confirmed
+
+    @property
+    def setbacks(self) -> int:
+        return 0 if self.backup is None else self.backup.setbacks
 
     def missing_mirrors(self, table: ObjectTable) -> dict[str, str]:
         """On a node without `--mirror`, returns the mirrors that members were started with, by member. A

@@ -95,6 +95,13 @@ async def test_only_the_leader_moves_and_only_with_a_majority_of_the_voters(tmp_
     assert (leader.buckets[NEW].names(""), await leader.read(b"a")) == ([], b"value")
     leader.term = 2
     leader.back_up()
+    await leader.run("switch_store")
+    for member, store_id in (("n2", leader.store(NEW).id()), ("n4", "a directory of its own")):
+        leader.apply(NominateStore(member, NEW, store_id))
+    status = await status_after_round(leader)
+    assert (status.store, status.error.startswith("n3 and n4 can't find the store")) == (OLD, True)
+
+    leader.apply(NominateStore("n4", NEW, leader.store(NEW).id()))
     assert await status_after_round(leader) == FINISHING
     leader.term = None
     assert leader.maintenance.move_status() is None
@@ -311,12 +318,22 @@ async def test_a_store_cannot_be_its_own_mirror(leader: Leader) -> None:
         assert raised.value.reason == "other_store"
 
 
-async def test_without_a_source_a_move_lists_the_new_store_instead_of_reading_it(tmp_path: Path) -> None:
+async def test_without_a_source_a_move_switches_on_a_listing_but_finishes_only_after_reading(
+    tmp_path: Path,
+) -> None:
     leader = Leader(tmp_path, mirror=MIRROR)
     number = leader.upload(b"a")
     await leader.run("mirror")
     leader.buckets[OLD].reachable = False
-    leader.buckets[MIRROR].damaged.add(leader.objects(MIRROR).part_name(number, 0))  # for the scrub to find
+    files, name = leader.buckets[MIRROR].intact.objects, leader.objects(MIRROR).part_name(number, 0)
+    files[name] = files[name][:-1]
     leader.restart(MIRROR)
 
     assert (await status_after_round(leader)).store == MIRROR
+    status = await status_after_round(leader)
+    assert (status.needed, record_in(leader, MIRROR).loss.keys) == ((OLD,), (b"a",))
+    assert "accept-loss" in status.error
+
+    leader.buckets[OLD].heal()
+    assert await status_after_round(leader) is None
+    assert leader.objects(MIRROR).read(number, 0, 5) == b"value"

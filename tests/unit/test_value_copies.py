@@ -96,10 +96,9 @@ def test_the_mirror_keeps_what_the_store_has_lost_and_offers_only_forgotten_obje
     copier.copy(later)
     assert copier.has_newly_forgotten(later)
     copier.remove(copier.forgotten(later))
-    copier.compare_store(later)
 
     assert mirror.bucket.names("") == [mirror.part_name(number, 0) for number in (1, 2, 3, 9)]
-    assert (copier.has_newly_forgotten(later), copier.take_suspects()) == (False, [1])
+    assert (copier.has_newly_forgotten(later), later.absent_from(store)) == (False, [1])
 
 
 def test_an_idle_scrub_writes_nothing() -> None:

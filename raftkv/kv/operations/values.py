@@ -251,12 +251,13 @@ class NominateStore(ValueCommand, frozen=True, tag="Vn"):
 
     member: str
     url: str
+    store_id: str = ""  # of the store that it finds there, if there is one yet
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         if not machine.level:  # Older snapshots have no table of objects.
             return ObjectsChanged(0)
-        machine.objects.nominate(self.member, self.url)
+        machine.objects.nominate(self.member, self.url, self.store_id)
         return ObjectsChanged(1)
 
 
