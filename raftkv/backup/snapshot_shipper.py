@@ -187,10 +187,9 @@ class SnapshotShipper:
                 self._fail_waiters(error)
             return False
         needs_replacement = now.newest is not None and self._may_lack_values(now.newest, now.term, now)
-        if needs_replacement:
-            now = replace(now, newest=None)
-        if self._clock() >= self._not_before and self._is_due(now):
-            self._start(now.term, now.newest)
+        usable = replace(now, newest=None) if needs_replacement else now
+        if self._clock() >= self._not_before and self._is_due(usable):
+            self._start(now.term, usable.newest)
             return False
         return needs_replacement or self._wants_snapshot(now)
 

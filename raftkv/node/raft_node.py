@@ -313,6 +313,10 @@ class RaftNode:
         engine = self.engine
         return engine.proposals.log_time_ms if engine is not None and engine.core.leading else 0
 
+    def first_index(self) -> int:
+        """Returns the log index at which the journal begins."""
+        return 0 if self.engine is None else self.engine.wal.entries[0][1]
+
     def _check_wall_clock(self, engine: Engine) -> None:
         """Log time is monotonic, so its mapping to wall time goes wrong when the system clock is set."""
         offset_s = time.time() - now_s()

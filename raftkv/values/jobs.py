@@ -43,6 +43,9 @@ class Member(Protocol):
     def log_time_ms(self) -> int:
         """Returns the current log time on the leader, and 0 on other nodes."""
 
+    def first_index(self) -> int:
+        """Returns the log index at which the journal begins."""
+
 
 class Job:
     """A job's thread and its health. `term` is None unless this node is the leader."""
@@ -93,8 +96,9 @@ class Job:
 
 
 async def take_inventory(member: Member, catalogue: Catalogue) -> Inventory:
-    """A retired object must exist only if a backup refers to it. A restore does not copy the others."""
-    restorable, oldest = Restorable.of(catalogue), oldest_index(catalogue)
+    """A retired object must exist only if a backup refers to it. A restore does not copy the others. The
+    journal counts as a backup, because a store that was replaced is about to get all of it."""
+    restorable, oldest = Restorable.of(catalogue), min(oldest_index(catalogue), member.first_index())
     inventory = Inventory({}, set(), member.machine.objects.next_number)
     async for found in scan_objects(lambda: member.machine):
         for each in found:

@@ -8,6 +8,7 @@ of a round. An object that was deleted meanwhile is therefore not reported as lo
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,6 +22,7 @@ from raftkv.errors import StoreFenced
 from raftkv.kv.record import Record
 from raftkv.system.supervisor import Supervisor
 from raftkv.values.jobs import Job, Member, find_users, take_inventory
+from raftkv.values.mirror import Inventory
 from raftkv.values.mirroring import Mirroring
 from raftkv.values.move import Move
 from raftkv.values.objects import Objects
@@ -32,6 +34,7 @@ log = logging.getLogger("raftkv.values")
 PERIOD_S: Final = 5.0  # between rounds, and so about the time by which the mirror lags
 POLL_S: Final = 0.5  # until this node leads and has compared its history, and between the rounds of a move
 RETRY_S: Final = 1.0  # the shortest pause after a failure
+LISTING_S: Final = 3_600.0  # between listings of the store, unless there is a reason for one
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,8 @@ class Maintenance:
         self._repaired = 0
         self._damaged: tuple[int, ...] = ()
         self._damage: dict[int, str] = {}
+        self._listed_for: object = None  # the circumstances of the last listing
+        self._listed_at = 0.0
         self._records: dict[int, list[Record]] = {}  # of the damaged objects, which every round reads again
 
     def start(self, supervisor: Supervisor) -> None:
@@ -113,6 +118,7 @@ class Maintenance:
         cluster, store = membership.cluster, values.stores.of(membership.store)
         objects, mirror = Objects(store.bucket, cluster), values.stores.mirror_of(membership.store)
         scrub = Scrub(objects, None if mirror is None else Objects(mirror.bucket, cluster), job.step)
+        listed_for, self._listed_for = self._listed_for, None  # After an error, the store may be another.
         await job.call(partial(store.check, cluster, membership.store))
         values.check_history()
         if suspects := values.suspects.copy():
@@ -122,6 +128,10 @@ class Maintenance:
         if job.term is None or not values.may_delete() or self._move.is_finishing:
             return False
         inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
+        circumstances = job.term, membership.store, values.setbacks
+        if circumstances != listed_for or time.monotonic() > self._listed_at + LISTING_S:
+            await self._report_absent(scrub, objects, inventory)
+        self._listed_for = circumstances
         interval_ms = int(self._settings.scrub_interval_s * 1000)
         plan = await job.call(partial(scrub.plan, inventory.sizes, store.now_ms(), interval_ms))
         records = await self._records_of(plan.sizes.keys())
@@ -132,6 +142,14 @@ class Maintenance:
             if not self._is_kept(number):  # The repair may have recreated a part after its deletion.
                 await job.call(partial(objects.remove, number, inventory.sizes[number]))
         return done.behind
+
+    async def _report_absent(self, scrub: Scrub, objects: Objects, inventory: Inventory) -> None:
+        """A store that was replaced, or went back to an older copy, lacks many objects at once. A listing
+        finds them long before their turn to be read, and while the mirror may still have them."""
+        absent = await self._scrubbing.call(partial(inventory.absent_from, objects))
+        if absent and not await self._scrubbing.call(partial(scrub.report, absent)):
+            self._values.suspects.update(absent)
+        self._listed_at = time.monotonic()
 
     async def _records_of(self, numbers: Collection[int]) -> dict[int, list[Record]]:
         """Returns the records that refer to each object. No key ever starts to refer to an older object, so

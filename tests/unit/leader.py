@@ -146,6 +146,9 @@ class Leader:
         reference = self.machine.get(key).reference
         return (await self.values.reads.submit(lambda objects: objects.read_values([reference])))[0]
 
+    def first_index(self) -> int:
+        return self._journal[0][1]
+
     def store(self, url: str) -> BackupStore:
         return BackupStore(self.buckets[url], lambda: self.now_s)
 

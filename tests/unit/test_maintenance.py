@@ -225,6 +225,28 @@ async def test_a_store_or_mirror_that_was_replaced_is_filled_from_the_other(
     assert mirrored.numbers_in(replaced) == [number]
 
 
+@pytest.mark.parametrize("has_mirror", [True, False])
+async def test_a_store_that_goes_back_to_an_older_copy_is_refilled_or_reported(
+    tmp_path: Path, has_mirror: bool
+) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR if has_mirror else None, scrub_interval_s=0)
+    first = leader.upload(b"a")
+    await leader.run("scrub")
+    files = leader.buckets[OLD].intact.objects
+    older_copy = files.copy()
+    second = leader.upload(b"b")
+    await leader.run("mirror" if has_mirror else "scrub")
+
+    files.clear()
+    files.update(older_copy)
+    leader.apply(Delete(b"absent"))
+    leader.back_up()
+    await leader.run("scrub")
+
+    assert leader.numbers_in(OLD) == ([first, second] if has_mirror else [first])
+    assert leader.maintenance.scrub_status().lost == (0 if has_mirror else 1)
+
+
 async def test_what_is_damaged_in_the_store_is_reported_and_holds_up_nothing_else(mirrored: Leader) -> None:
     damaged, intact = mirrored.upload(b"a"), mirrored.upload(b"b")
     snapshot = mirrored.take_snapshot()

@@ -142,8 +142,13 @@ class StoreOperator(User):
         for key in KEYS:
             await self.until(lambda key=key: self.read(key), f"{key} to be readable")
         live = [stored.number for stored in machine.objects.scan() if stored.live]
+
+        async def has_every_value(place: Place) -> bool:
+            await self._follow_advice()  # A loss at the end of the episode may raise its alarms only now.
+            return self._has(place, live)
+
         for place in (world.flags.store, world.flags.mirror):
-            await self.until(lambda place=place: self._has(place, live), f"{place.url} to have every value")
+            await self.until(partial(has_every_value, place), f"{place.url} to have every value")
         await self.until(is_quiet, "the alarms to end")
 
     def _has(self, place: Place, numbers: list[int]) -> bool:
