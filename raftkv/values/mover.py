@@ -28,12 +28,14 @@ from functools import partial
 from itertools import accumulate
 from typing import Final
 
+from raftkv.backup.failures import is_full
 from raftkv.errors import StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.history import History
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import (
     AbandonObject,
+    AbandonUpload,
     Move,
     MoveValues,
     ObjectReserved,
@@ -146,8 +148,8 @@ class Mover:
 
     @property
     def _waits_for_mirror(self) -> bool:
-        is_full = self._machine().bytes > self.marks.full or self._memory_is_low()
-        return not is_full and self._mirror_is_out_of_reach
+        is_memory_full = self._machine().bytes > self.marks.full or self._memory_is_low()
+        return not is_memory_full and self._mirror_is_out_of_reach
 
     @property
     def _mirror_is_out_of_reach(self) -> bool:
@@ -180,7 +182,12 @@ class Mover:
             if self._mirror_is_out_of_reach:  # The mirror has the old packs, and would lack the new one.
                 self._sparse = frozenset()
             wanted = partial(self._should_move, self.is_pressed)
-            await self._pack(await self._gather(wanted, PACK_BYTES))
+            cursor = self._round.cursor
+            try:
+                await self._pack(await self._gather(wanted, PACK_BYTES))
+            except StoreUnavailable:
+                self._round.cursor = cursor  # Otherwise the rest of the round could look like a recovery.
+                raise
         if self._round.cursor is not None:
             return
         ended, self._round, self._sparse = self._round, _Round(), frozenset()
@@ -244,15 +251,21 @@ class Mover:
         reserved = await self._propose(reserving(size, RESERVATION_MS, self._store.level))
         if not isinstance(reserved, ObjectReserved):  # The mode has changed.
             return
-        result = None
+        result, abandon = None, AbandonObject(reserved.object, size)
         try:
             pack, moves = await self._store.background.submit(partial(_write, reserved.object, pairs))
             if has_mirror and not skips_mirror:
                 await self._store.mirror_pack(reserved.object, pack)
             result = await self._propose(MoveValues(reserved.object, size, moves))
+        except StoreUnavailable as error:
+            # An attempt each second would take what room is left, and count its whole pack as garbage.
+            if is_full(error) and self._store.level >= AbandonUpload.since:
+                await self._store.background.submit(lambda objects: objects.remove(reserved.object, size))
+                abandon = AbandonUpload(reserved.object, 0)
+            raise
         finally:
             if not isinstance(result, ObjectsChanged):
-                self._propose(AbandonObject(reserved.object, size))  # If this fails, the reservation expires.
+                self._propose(abandon)  # If this fails, the reservation expires.
         self._round.moved_bytes += size
         self._exhausted = False
         if skips_mirror:

@@ -203,17 +203,34 @@ async def test_values_wait_for_the_mirror_until_memory_is_nearly_full(tmp_path: 
     assert node.values.unmirrored_bytes == 0
 
 
-async def test_a_pack_that_does_not_reach_the_mirror_is_abandoned(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("reason", "garbage_bytes"), [("timed_out", 4 * SIZE), ("full", 0)])
+async def test_a_pack_that_does_not_reach_the_mirror_is_abandoned(
+    tmp_path: Path, reason: str, garbage_bytes: int
+) -> None:
     def fail(_: str) -> None:
-        raise StoreUnavailable("it is full", reason="full")
+        raise StoreUnavailable("it fails", reason=reason)
 
     node = Node(tmp_path, mirror=MIRROR)
     node.forget_history()
     node.buckets[MIRROR].before_write = fail
 
-    with pytest.raises(StoreUnavailable, match="it is full"):
+    with pytest.raises(StoreUnavailable, match="it fails"):
         await node.move()
-    assert [(each.state, each.size) for each in node.machine.objects.scan()] == [("retired", 4 * SIZE)]
+    assert [(each.state, each.size) for each in node.machine.objects.scan()] == [("retired", garbage_bytes)]
+    assert bool(node.numbers_in(OLD)) == bool(garbage_bytes)
+
+
+async def test_the_mover_fails_until_the_store_takes_its_pack(node: Node, monkeypatch) -> None:
+    def fail(_: str) -> None:
+        raise StoreUnavailable("it is full", reason="full")
+
+    node.forget_history()
+    with monkeypatch.context() as patch:
+        patch.setattr(node.buckets[OLD], "before_write", fail)
+        for _ in range(3):
+            with pytest.raises(StoreUnavailable, match="it is full"):
+                await node.move()
+    assert None not in await node.move()
 
 
 def test_object_numbers_jump_to_the_time_and_never_repeat(node: Node) -> None:
