@@ -75,8 +75,8 @@ def copy_to_cluster(
             problem = describe_lost(machine, old, lost)
             if not skip_lost and affects_keys(machine, old, lost):
                 raise SnapshotDamaged(
-                    f"{problem}. Restore from a mirror or another moment, or add --skip-lost-values to "
-                    "restore everything else"
+                    f"{problem}. Restore from a mirror, which `cluster recover` takes as --snapshots, or "
+                    "another moment. To give up those values instead, add --skip-lost-values"
                 )
             bar.report(f"WARNING: {problem}")
         target.mark_copied_values(cluster)

@@ -100,7 +100,7 @@ def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output
         if output == "json":
             print_json(document)
         else:
-            _print_summary(document)
+            _print_summary(document, store.url)
 
 
 def _store_of_cluster(endpoints: tuple[str, ...], timeout_s: float) -> str:
@@ -145,7 +145,7 @@ def _moment(moment: Moment) -> dict[str, Any]:
     return {"index": moment.index, "revision": moment.revision or None, "time": time}
 
 
-def _print_summary(document: dict[str, Any]) -> None:
+def _print_summary(document: dict[str, Any], url: str) -> None:
     click.echo(
         f"cluster {document['cluster']}: {document['snapshots']} snapshots of {document['snapshot_bytes']} "
         f"bytes, the log of {document['log_bytes']} bytes before compression"
@@ -159,6 +159,8 @@ def _print_summary(document: dict[str, Any]) -> None:
             click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
         if not document["move_took_backups"]:
             click.echo("Its backups were not copied, so some earlier moments may be only there.")
+        if any(url.startswith(f"{old.rstrip('/')}/") for old in document["moved_from"]):
+            click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
         for other in document["move_left_behind"]:
             click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
     rows = [

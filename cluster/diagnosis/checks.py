@@ -165,6 +165,8 @@ def values_check(nodes: Sequence[Node]) -> Check:
         return Check(
             "values", "warn", f"the store has their only copy: set --mirror on {', '.join(unmirrored)}"
         )
+    if any(node.status["mirror"].get("error") for node in nodes):
+        return Check("values", "warn", "the store may have their only copy, because the mirror is failing")
     return Check("values", "ok", f"in the store, and mirrored to {nodes[0].status['mirror']['store']}")
 
 

@@ -155,7 +155,7 @@ class BackupStore:
         if record is not None and recorded is not None and record.id == recorded.id:
             return
         if not (self.has_backups(cluster) or self.has_copied_values(cluster)):
-            location = "the store that `raftkv restore` copied them to" if recorded is None else recorded.url
+            location = "the store that the restore copied them to" if recorded is None else recorded.url
             raise StoreUnavailable(
                 f"{self.url} does not have this cluster's values, so nothing is sent there. They are in "
                 f"{location}: set --snapshots to that store or to its mirror",
