@@ -6,6 +6,7 @@ import itertools
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,27 @@ def test_keys_and_updates_fill_a_volume(
             written |= fill(client, len(written))
         restart(cluster)
         assert_deleting_is_enough(cluster, written)
+
+
+@pytest.mark.soak  # The responses take minutes to expire.
+@pytest.mark.advice("no_room")
+def test_restarting_a_client_frees_the_volume_of_its_stored_responses(tmp_path: Path) -> None:
+    with cluster_on_volumes(tmp_path, [40], *SMALL_MINIMUM) as cluster:
+
+        def advice() -> str:
+            alarms = {alarm["name"]: alarm["detail"] for alarm in cluster.status("n1")["alarms"]}
+            return alarms.get("no_room", "")
+
+        with client_of(cluster) as client:
+            client.put("kept", b"value")
+            swap = partial(client.put, "hot", previous=True)
+            wait_until(lambda: not is_accepted(swap, os.urandom(VALUE_BYTES)))
+            assert "restart the clients" in wait_until(advice)
+        with client_of(cluster) as restarted:
+            wait_until(lambda: b"\nraftkv_idempotency_records 0" in cluster.get("n1", "/metrics")[1])
+            wait_until(lambda: not advice())
+            assert len(fill(restarted)) > 10
+            assert restarted.get("kept").value == b"value"
 
 
 @pytest.mark.parametrize("kind", ["ext4", pytest.param("tmpfs", marks=pytest.mark.soak)])
