@@ -158,7 +158,7 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         if document["move_finished"]:  # A store that was down when the cluster left it still says so.
             click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
         if not document["move_took_backups"]:
-            click.echo("Its backups were not copied, so some earlier moments may be only there.")
+            click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
         if any(url.startswith(f"{old.rstrip('/')}/") for old in document["moved_from"]):
             click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
         for other in document["move_left_behind"]:

@@ -97,6 +97,7 @@ class BackupMirror:
         self._step = step
         self._log = StoredLog(self._store, cluster)
         self._mirror_log = StoredLog(mirror, cluster)
+        self.source_snapshots = PublishedSnapshots(self._store, cluster)
         self.snapshots = PublishedSnapshots(mirror, cluster)
         self._range_start = 0  # of the store's range that was read last, to avoid searching for it again
         self._unreadable: dict[str, str] = {}  # what is wrong with the store's snapshots, by id

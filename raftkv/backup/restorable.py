@@ -57,8 +57,10 @@ class Restorable:
 
     def has_expired(self, retired: StoredObject) -> bool:
         """Whether a full store may delete the object, even if it `needs` it."""
-        is_pinned = any(retired.first_index <= index < retired.retired_index for index in self.pinned)
-        return retired.time_ms < self.expired_ms and not is_pinned
+        return retired.time_ms < self.expired_ms and not self.is_pinned(retired)
+
+    def is_pinned(self, retired: StoredObject) -> bool:
+        return any(retired.first_index <= index < retired.retired_index for index in self.pinned)
 
 
 def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:

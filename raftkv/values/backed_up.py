@@ -7,21 +7,25 @@ but every snapshot has the table of its time:
     pinned snapshot        base     floor
           |                  |        |==========  every moment
           needs the objects in its table     needs those in the base's table, and all that were reserved later
+
+A mirror can become the cluster's store, so a store's pins may need forgotten objects too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raftkv.backup.catalogue import Catalogue, Upload
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.errors import SnapshotDamaged
+from raftkv.values.mirror import Inventory
 
 
 @dataclass(frozen=True, slots=True)
 class _Table:
     in_use: frozenset[int]
+    live_sizes: dict[int, int]  # by number
     next_number: int
 
 
@@ -45,6 +49,14 @@ class BackedUp:
         """Returns those of the forgotten objects that no pinned snapshot refers to."""
         return _unused(numbers, self._read(each for each in catalogue.intact if each.pinned))
 
+    def with_pinned(self, inventory: Inventory, catalogue: Catalogue) -> Inventory:
+        """Adds the objects of the pinned snapshots, which a copy of this store needs too."""
+        sizes: dict[int, int] = {}
+        if inventory.next_number > 1:
+            for table in self._read(each for each in catalogue.intact if each.pinned):
+                sizes |= table.live_sizes
+        return replace(inventory, sizes=inventory.sizes | sizes)
+
     def _read(self, uploads: Iterable[Upload]) -> list[_Table]:
         known = self._tables
         self._tables = {
@@ -60,7 +72,8 @@ class BackedUp:
                 raise
             return None
         in_use = frozenset(each.number for each in objects.scan() if each.state in ("reserved", "live"))
-        return _Table(in_use, objects.next_number)
+        live_sizes = {each.number: each.size for each in objects.scan() if each.state == "live"}
+        return _Table(in_use, live_sizes, objects.next_number)
 
 
 def _unused(numbers: Iterable[int], tables: list[_Table]) -> list[int]:

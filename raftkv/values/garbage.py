@@ -179,17 +179,24 @@ class Collector:
     async def _delete(self, found: list[StoredObject]) -> None:
         current = (self._machine().objects.get(each.number) for each in found if each.state != "live")
         condemned = [each for each in current if each is not None and each.state == "condemned"]
+        removed = []
         for each in condemned:
             timeout_s = CALL_S + REMOVAL_S * (each.size // PART_BYTES)
-            await self._store.background.submit(partial(self._remove, each), timeout_s=timeout_s)
-        if condemned:
-            await self._propose(ForgetObjects(tuple((each.number, each.time_ms) for each in condemned)))
-            size = sum(each.size for each in condemned)
-            log.info("garbage_collected objects=%d bytes=%d", len(condemned), size)
+            if await self._store.background.submit(partial(self._remove, each), timeout_s=timeout_s):
+                removed.append(each)
+        if removed:
+            await self._propose(ForgetObjects(tuple((each.number, each.time_ms) for each in removed)))
+            size = sum(each.size for each in removed)
+            log.info("garbage_collected objects=%d bytes=%d", len(removed), size)
 
-    def _remove(self, garbage: StoredObject, objects: Objects) -> None:
+    def _remove(self, garbage: StoredObject, objects: Objects) -> bool:
+        """Returns False for an object that a pin needs. The pin may be newer than the decision to condemn it,
+        or belong to a mirror that has become the cluster's store since."""
         self._store.check_identity(objects)  # Deleting from a directory that is not mounted would succeed.
+        if Restorable.of(BackupStore(objects.bucket).catalogue(objects.cluster)).is_pinned(garbage):
+            return False
         objects.remove(garbage.number, garbage.size)
+        return True
 
     async def _sweep(self) -> None:
         """Deletes the parts that were written after their object had been forgotten."""

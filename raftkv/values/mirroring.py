@@ -30,7 +30,8 @@ class _Copiers:
     store: StoreIdentity
     backups: BackupMirror
     values: ValueMirror
-    backed_up: BackedUp
+    backed_up: BackedUp  # in the mirror
+    backed_up_in_store: BackedUp
     is_new: bool = True
     was_filled: bool = False  # whether the mirror had any backup after the last round
     pruned_for: Catalogue | None = None  # the store's catalogue at the last pruning
@@ -74,7 +75,9 @@ class Mirroring:
         cluster, step = membership.cluster, self._job.step
         backups = BackupMirror(self._values.stores.of(recorded), self._mirror, cluster, step)
         values = ValueMirror(self._values.objects(membership), Objects(self._mirror.bucket, cluster), step)
-        return _Copiers(recorded, backups, values, BackedUp(backups.snapshots))
+        return _Copiers(
+            recorded, backups, values, BackedUp(backups.snapshots), BackedUp(backups.source_snapshots)
+        )
 
     async def _round(self, cluster: str, copiers: _Copiers) -> bool:
         job, values, began = self._job, self._values, time.monotonic()
@@ -90,7 +93,7 @@ class Mirroring:
         inventory = await take_inventory(self._member, point.catalogue)
         now_log_ms = self._member.log_time_ms()
         damage = await job.call(partial(self._work, cluster, copiers, point, inventory, now_log_ms))
-        values.suspects.update(copiers.values.take_suspects())
+        values.suspects.update(inventory.sizes.keys() & copiers.values.take_suspects())
         values.unmirrored_bytes -= unmirrored_bytes
         values.mirror_is_failing = False
         self._copiers, self._mirrored_at = copiers, began
@@ -104,7 +107,7 @@ class Mirroring:
         """Runs in the thread. Returns the error of a snapshot that can't be copied."""
         damage = None
         try:
-            copiers.values.copy(inventory)
+            copiers.values.copy(copiers.backed_up_in_store.with_pinned(inventory, point.catalogue))
             copiers.backups.copy(point)
         except SnapshotDamaged as error:
             damage = error

@@ -31,7 +31,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.mirror import BackupMirror, copy_mirror_identity
 from raftkv.backup.move_record import Loss, MoveRecord, load_move, save_move
 from raftkv.backup.status import MoveStatus
@@ -39,8 +38,10 @@ from raftkv.backup.store import BackupStore
 from raftkv.errors import SnapshotDamaged, StoreUnavailable, ValueLost
 from raftkv.kv.operations.values import NominateStore
 from raftkv.model import Membership, StoreIdentity
+from raftkv.values.backed_up import BackedUp
 from raftkv.values.garbage import scan_objects
 from raftkv.values.jobs import Job, Member, find_users, take_inventory
+from raftkv.values.mirror import Inventory
 from raftkv.values.objects import Objects, parts_in
 from raftkv.values.store import ValueStore
 
@@ -201,8 +202,8 @@ class Move:
         values, an empty location is a fresh start, and they stay where they are.
 
         A node with keys never copies those of an unencrypted store, since anybody could have written them."""
-        has_objects = self._member.machine.objects.count > 0
-        if not (has_objects or await self._job.call(partial(self._stores.own.has_backups, cluster))):
+        has_had_values = self._member.machine.objects.next_number > 1
+        if not (has_had_values or await self._job.call(partial(self._stores.own.has_backups, cluster))):
             return False
         for _ in range(COMPARE_POLLS):
             if backup.is_confirmed or backup.divergence is not None:
@@ -271,28 +272,23 @@ class Move:
         """Copies the values from `sources`, and the backups of `old`. Returns the objects that none has."""
         job, target = self._job, self._stores.own
         if old is None:
-            catalogue = await job.call(partial(target.catalogue, cluster))
+            inventory = await take_inventory(self._member, await job.call(partial(target.catalogue, cluster)))
+            if sources:
+                return await self._fill(cluster, target, sources, inventory)
             # With nothing to repair from, reading every object would only prolong an outage. Step 4 does it.
-            return await self._fill(cluster, target, sources, catalogue, only_lists=not sources)
+            return await job.call(partial(inventory.absent_from, Objects(target.bucket, cluster)))
         backups = BackupMirror(old, target, cluster, job.step)
         point = await job.call(partial(backups.read, lambda: self._member.machine.applied_index))
-        missing = await self._fill(cluster, target, sources, point.catalogue)
+        inventory = await take_inventory(self._member, point.catalogue)
+        add_pinned = partial(BackedUp(backups.source_snapshots).with_pinned, inventory, point.catalogue)
+        missing = await self._fill(cluster, target, sources, await job.call(add_pinned))
         with suppress(SnapshotDamaged):  # Everything else is copied, and the leader sends another snapshot.
             await job.call(partial(backups.copy, point))
         return missing
 
     async def _fill(
-        self,
-        cluster: str,
-        target: BackupStore,
-        sources: Sequence[BackupStore],
-        catalogue: Catalogue,
-        *,
-        only_lists: bool = False,
+        self, cluster: str, target: BackupStore, sources: Sequence[BackupStore], inventory: Inventory
     ) -> list[int]:
-        inventory = await take_inventory(self._member, catalogue)
-        if only_lists:
-            return await self._job.call(partial(inventory.absent_from, Objects(target.bucket, cluster)))
         filler, self._filler = self._filler, None  # After an error, nothing is known about the target.
         if filler is None or filler.target.bucket is not target.bucket:
             filler = _Filler(Objects(target.bucket, cluster), self._job.step)
@@ -340,8 +336,8 @@ class Move:
             is_uploading = await self._has_early_uploads(recorded)
             reached = [await self._reach(cluster, each) for each in record.previous]
             sources = [each for each in (*reached, await self._spare(cluster)) if each is not None]
-            catalogue = await job.call(partial(store.catalogue, cluster))
-            missing = await self._fill(cluster, store, sources, catalogue)
+            inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
+            missing = await self._fill(cluster, store, sources, inventory)
             await self._check_loss(cluster, store, record.previous, missing if None in reached else ())
             self._values.suspects.update(missing)
             if is_uploading:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raftkv.backup.move_record import Loss, MoveRecord, load_move, save_move
 from raftkv.backup.recovery import Target, recover
+from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import MoveStatus
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
@@ -176,6 +177,25 @@ async def test_the_mirror_stands_in_for_a_lost_store(tmp_path: Path, flags: tupl
     assert await status_after_round(leader) == MoveStatus(target, target, (OLD,), "")
     assert (await status_after_round(leader), leader.numbers_in(target)) == (None, [number])
     assert leader.store(MIRROR).successor(CLUSTER) == ""
+
+
+@pytest.mark.parametrize("copy", ["move", "mirror"])
+async def test_a_pin_of_a_former_mirror_is_copied_with_the_values_that_the_cluster_has_forgotten(
+    tmp_path: Path, copy: str
+) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR)
+    number, snapshot = leader.upload(b"a"), leader.take_snapshot()
+    await leader.run("mirror")
+    PublishedSnapshots(leader.store(MIRROR), CLUSTER).pin(snapshot, "only here")
+    leader.delete(b"a", forget=True)
+    leader.restart(MIRROR)
+    assert [await status_after_round(leader) for _ in range(2)][-1] is None
+
+    leader.restart(*((NEW,) if copy == "move" else (MIRROR, NEW)))
+    await leader.run("switch_store" if copy == "move" else "mirror")
+
+    assert [each.pinned for each in leader.store(NEW).catalogue(CLUSTER).snapshots] == ["only here"]
+    assert leader.numbers_in(NEW) == [number]
 
 
 async def test_a_cluster_does_not_leave_its_values_behind_and_says_why(leader: Leader) -> None:
