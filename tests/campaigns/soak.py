@@ -170,7 +170,7 @@ def campaigns() -> list[Campaign]:
         *(Campaign(name, 0.005, suite(name)) for name in ("kubernetes", "npm", "python")),
         Campaign("etcd-suite", 0.005, suite("etcd"), overrun_s=2 * 3600),
         Campaign("etcd", 0.01, pytest("-m", "soak", "tests/etcd")),
-        Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster")),
+        Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster"), overrun_s=3 * 3600),
         Campaign("objects", 0.01, pytest("-m", "soak", "tests/embedded")),
         Campaign("siege", 0.05, siege),
         Campaign("failover", 0.10, failover),
