@@ -6,7 +6,8 @@
 # It uses no BuildKit features, so that docker-compose 1.29 can build it too.
 
 # --- the files: see scripts/image_build/__init__.py ------------------------------------------------------------------
-# This stage is not part of the image. `docker pull debian:bookworm-slim` prints the latest digest.
+# This stage is not part of the image, and downloads Debian 13's packages whatever its own release is.
+# `docker pull debian:bookworm-slim` prints the latest digest.
 ARG BASE=debian:bookworm-slim@sha256:99c0b25c46d0214d5a2091092e7908907dcaecd6a962cde0ac700acee222b6f3
 FROM $BASE AS build
 RUN apt-get update \

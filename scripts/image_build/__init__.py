@@ -1,6 +1,7 @@
 """Builds raftkv's container image. scripts/image is the entry point.
 
-The build runs no program from the image, so any machine can build for both amd64 and arm64.
+The only program of the image that the build runs is Python, to compile bytecode, and always the one for the
+host's architecture. So any machine can build for both amd64 and arm64.
 
 debian.py       unpacks Debian's packages; `finish` stands in for their install scripts
 python.py       installs the Python packages and raftkv, and compiles them to bytecode

@@ -1,4 +1,4 @@
-"""Builds raftkv's container image. Needs Debian's apt and Python 3.11.
+"""Builds raftkv's container image. Needs Debian's apt and Python 3.11 or newer.
 
     python -m scripts.image_build --output FILE          the image for this architecture
     python -m scripts.image_build --release DIRECTORY    for all architectures, compressed, with SBOMs
@@ -53,7 +53,14 @@ def main() -> None:
     snapshot = None if options.newest else debian.SNAPSHOT
     with tempfile.TemporaryDirectory(prefix="raftkv-image-") as name:
         try:
-            layers = {machine: make_layers(Path(name) / machine, machine, snapshot) for machine in machines}
+            compiler = Path(name) / "compiler"
+            debian.unpack(
+                debian.Packages(debian.CACHE, this_machine(), snapshot).download("python3"), compiler
+            )
+            layers = {
+                machine: make_layers(Path(name) / machine, machine, snapshot, compiler)
+                for machine in machines
+            }
         except debian.AptError as error:
             advice = "" if options.newest else f"\n--newest builds without the snapshot {snapshot}"
             sys.exit(f"{error}{advice}")
@@ -75,7 +82,7 @@ def this_machine() -> str:
     return next(name for name, kernel in MACHINES.items() if kernel == os.uname().machine)
 
 
-def make_layers(directory: Path, machine: str, snapshot: str | None) -> list[Path]:
+def make_layers(directory: Path, machine: str, snapshot: str | None, compiler: Path) -> list[Path]:
     """Puts the files that change with each commit in their own layer, so that upgrades are small."""
     lower, upper = directory / "dependencies", directory / UPPER_LAYER
     lower.mkdir(parents=True)
@@ -83,10 +90,10 @@ def make_layers(directory: Path, machine: str, snapshot: str | None) -> list[Pat
     debian.unpack(packages.download(*debian.WANTED), lower)
     debian.finish(lower)
     python.install_dependencies(lower, MACHINES[machine])
-    python.compile_all(lower)
+    python.compile_all(lower, compiler)
 
     python.install_raftkv(upper)
-    python.compile_all(upper)
+    python.compile_all(upper, compiler)
     for name in OWNERS:
         (upper / name).mkdir(parents=True, mode=0o700)
     (upper / SBOM_PATH).parent.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Downloads and unpacks the image's Debian packages without running any of their programs."""
+"""Downloads and unpacks the image's packages from Debian 13 without running any of their programs."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def sources(snapshot: str | None) -> str:
     host = "deb.debian.org" if snapshot is None else "snapshot.debian.org/archive"
     day = "" if snapshot is None else f"/{snapshot}"
     options = "[check-valid-until=no signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
-    archives = {"bookworm": "debian", "bookworm-updates": "debian", "bookworm-security": "debian-security"}
+    archives = {"trixie": "debian", "trixie-updates": "debian", "trixie-security": "debian-security"}
     return "".join(
         f"deb {options} http://{host}/{name}{day} {suite} main\n" for suite, name in archives.items()
     )
@@ -169,6 +169,10 @@ def finish(root: Path) -> None:
     bundle.write_text("".join(file.read_text() for file in authorities))
     (root / "usr/lib/ssl").mkdir()
     (root / "usr/lib/ssl/cert.pem").symlink_to("/etc/ssl/certs/ca-certificates.crt")
+
+    # This hook for Ubuntu's crash reporter is an absolute link, so compiling it would read the host's file.
+    (library,) = (root / "usr/lib").glob("python3.*")
+    (library / "sitecustomize.py").unlink()
 
     # Character set converters for C programs. Python has its own.
     (converters,) = (root / "usr/lib").glob("*/gconv")

@@ -10,7 +10,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-VERSION = "3.11"  # as in Debian 12; bytecode is specific to the version
+VERSION = "3.13"  # as in Debian 13; bytecode is specific to the version
 SITE = f"usr/local/lib/python{VERSION}/dist-packages"  # on the default path of Debian's Python
 COMPILED = (f"usr/lib/python{VERSION}", "usr/lib/python3", SITE)
 UV = (sys.executable, "-m", "uv", "--quiet", "--no-config")
@@ -70,12 +70,20 @@ def install_raftkv(root: Path) -> None:
     command.chmod(0o755)
 
 
-def compile_all(root: Path) -> None:
-    """Precompiles all modules. The container's file system is read-only, so Python can't cache them."""
+def compile_all(root: Path, compiler: Path) -> None:
+    """Precompiles all modules. The container's file system is read-only, so Python can't cache them.
+
+    Bytecode depends on Python's version, but not on the processor. So `compiler` is a directory with the
+    image's Python, unpacked for the host's architecture. The host's C library may be too old for it, so the
+    dynamic loader that was unpacked with it starts it. Unlike chroot, this needs no root. It rules out
+    compileall's -j, whose workers would start without that loader.
+    """
+    (loader,) = (compiler / "usr/lib").glob("*-linux-gnu/ld-linux-*")
+    python = (loader, "--library-path", loader.parent, compiler / f"usr/bin/python{VERSION}", "-I", "-S")
     folders = [str(root / folder) for folder in COMPILED if (root / folder).exists()]
     subprocess.run(
         [
-            *(sys.executable, "-m", "compileall", "-q", "-j0", "--invalidation-mode=unchecked-hash"),
+            *(*python, "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash"),
             *("-s", str(root), "-p", "/", *folders),
         ],
         check=True,

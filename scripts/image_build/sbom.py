@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-DISTRIBUTION = "debian-12"
+DISTRIBUTION = "debian-13"
 REQUIREMENT_NAME = re.compile(r"[\w.-]+")
 LICENSE_CHARACTERS_MAX = 80  # some packages put the full license text in the name field
 

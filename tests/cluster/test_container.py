@@ -132,6 +132,25 @@ def test_image_contains_only_what_nodes_and_operators_need(docker: Docker, image
     assert [path for path in files if "build-ca" in path or path.startswith("/src/")] == []
 
 
+IMPORTED = """\
+import importlib.util, pathlib, sys
+import cluster.cli, rados, raftkv.server.node
+sources = [getattr(module, "__file__", None) or "" for module in list(sys.modules.values())]
+for source in sources:
+    if source.endswith(".py"):
+        cached = pathlib.Path(importlib.util.cache_from_source(source))
+        print(source, cached.exists() and cached.read_bytes().startswith(importlib.util.MAGIC_NUMBER))
+"""
+
+
+def test_modules_are_compiled_for_the_python_of_the_image(docker: Docker, image: str) -> None:
+    """Python silently ignores the bytecode of another version, and then compiles at every start."""
+    output = docker.run("run", "--rm", "--entrypoint=python3", image, "-c", IMPORTED)
+    compiled = dict(line.split() for line in output.splitlines())
+    assert any(source.endswith("/raftkv/server/node.py") for source in compiled)
+    assert [source for source, is_compiled in compiled.items() if is_compiled != "True"] == []
+
+
 def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> None:
     text = docker.run("run", "--rm", "--entrypoint", "cat", image, "/usr/share/sbom/raftkv.cdx.json")
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(text) is None
@@ -145,6 +164,8 @@ def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> No
     debian = {f"pkg:deb/debian/{name.replace('+', '%2B')}" for name in installed}
     assert debian == {address for address in addresses if address.startswith("pkg:deb/")}
     assert "pkg:deb/debian/librados2" in debian
+    release = docker.run("run", "--rm", "--entrypoint", "cat", image, "/etc/debian_version").partition(".")[0]
+    assert set(re.findall(r"distro=([\w-]+)", text)) == {f"debian-{release}"}
     assert {"pkg:pypi/pysyncobj", "pkg:pypi/aiohttp", "pkg:pypi/uvloop"} <= addresses
     assert "pkg:pypi/pip" not in addresses, "it lists a build-time dependency"
 

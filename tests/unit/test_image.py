@@ -44,7 +44,7 @@ def test_every_build_pins_packages_to_one_date() -> None:
         f"http://snapshot.debian.org/archive/{name}/{SNAPSHOT}"
         for name in ("debian", "debian", "debian-security")
     ]
-    assert "http://deb.debian.org/debian-security bookworm-security main\n" in sources(None)
+    assert "http://deb.debian.org/debian-security trixie-security main\n" in sources(None)
 
 
 def test_scripts_image_reads_the_configuration_that_docker_build_reads() -> None:
@@ -218,7 +218,7 @@ Version: 1
 
 def test_the_bill_of_materials_has_the_installed_debian_packages() -> None:
     (tini,) = debian_components(STATUS)
-    assert tini["purl"] == "pkg:deb/debian/tini@0.19.0-1?arch=amd64&distro=debian-12"
+    assert tini["purl"] == "pkg:deb/debian/tini@0.19.0-1?arch=amd64&distro=debian-13"
 
 
 # --- known vulnerabilities ----------------------------------------------------------------------------------
@@ -285,5 +285,5 @@ def test_package_url_round_trips() -> None:
         "deb/debian",
         "tini",
         "1:0.19+b3",
-        {"arch": "amd64", "distro": "debian-12"},
+        {"arch": "amd64", "distro": "debian-13"},
     )
