@@ -57,8 +57,10 @@ def install_raftkv(root: Path) -> None:
         copy = Path(name)
         for file in ("pyproject.toml", "README.md", "LICENSE"):
             shutil.copy(ROOT / file, copy)
+        ignore = shutil.ignore_patterns("__pycache__")
         for folder in ("raftkv", "cluster"):
-            shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("__pycache__"))
+            # cluster/monitoring links to files of the Helm chart, which `docker build` does not have.
+            shutil.copytree(ROOT / folder, copy / folder, symlinks=True, ignore=ignore)
         subprocess.run(
             [*UV, "build", "--wheel", "--no-build-isolation", "--python", sys.executable, copy], check=True
         )

@@ -28,6 +28,7 @@ from cyclonedx.validation.json import JsonStrictValidator
 
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
+from scripts.image_build import python
 from tests.campaigns.traffic import PatientTraffic
 from tests.docker import ROOT, Docker, running_docker
 
@@ -168,6 +169,19 @@ def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> No
     assert set(re.findall(r"distro=([\w-]+)", text)) == {f"debian-{release}"}
     assert {"pkg:pypi/pysyncobj", "pkg:pypi/aiohttp", "pkg:pypi/uvloop"} <= addresses
     assert "pkg:pypi/pip" not in addresses, "it lists a build-time dependency"
+
+
+def test_raftkv_installs_from_the_files_that_the_dockerfile_copies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Links to other parts of the repository dangle in the build stage."""
+    build_stage = (ROOT / "cluster/Dockerfile").read_text().partition("FROM scratch")[0]
+    copied = " ".join(re.findall(r"^COPY (.+) \S+$", build_stage, re.MULTILINE)).split()
+    for source in sorted(copied):  # a directory before its subdirectories
+        subprocess.run(["cp", "--archive", "--parents", source, tmp_path], cwd=ROOT, check=True)
+    monkeypatch.setattr(python, "ROOT", tmp_path)
+    python.install_raftkv(tmp_path / "image")
+    assert (tmp_path / "image" / python.SITE / "cluster/cli.py").is_file()
 
 
 # --- one node --------------------------------------------------------------------------------------------
