@@ -41,6 +41,10 @@ def install_dependencies(root: Path, machine: str) -> None:
         check=True,
     )
     shutil.rmtree(site / "bin")  # the libraries' console scripts
+    for record in site.glob("*.dist-info/RECORD"):
+        # The scripts' hashes depend on the path of the build's Python, which is in their first line.
+        lines = record.read_text().splitlines(keepends=True)
+        record.write_text("".join(line for line in lines if not line.startswith("bin/")))
     (site / ".lock").unlink(missing_ok=True)
     for service in (site / "botocore/data").iterdir():
         if service.is_dir() and service.name not in SERVICES:

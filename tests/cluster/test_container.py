@@ -152,6 +152,13 @@ def test_modules_are_compiled_for_the_python_of_the_image(docker: Docker, image:
     assert [source for source, is_compiled in compiled.items() if is_compiled != "True"] == []
 
 
+def test_python_packages_do_not_record_their_removed_scripts(docker: Docker, image: str) -> None:
+    """The hashes of those scripts would make the image depend on the directory in which it was built."""
+    records = docker.run("run", "--rm", "--entrypoint=sh", image, "-c", f"cat /{python.SITE}/*/RECORD")
+    assert "pysyncobj/syncobj.py," in records
+    assert re.findall(r"^bin/.*", records, re.MULTILINE) == []
+
+
 def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> None:
     text = docker.run("run", "--rm", "--entrypoint", "cat", image, "/usr/share/sbom/raftkv.cdx.json")
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(text) is None
