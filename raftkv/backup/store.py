@@ -72,6 +72,9 @@ class StoreRecord(msgspec.Struct, frozen=True):
     id: str
     clusters: tuple[str, ...]
     format: int = FORMAT
+    # Set by `raftkv backup create-store`. That may have run on a node that only lacks a mount, so no node
+    # uses the store before the leader has found it too.
+    awaits_leader: bool = False
 
 
 class _Superseded(msgspec.Struct, frozen=True):
@@ -147,6 +150,25 @@ class BackupStore:
                 f"{recorded.id}{self.key_option}",
                 reason="other_store",
             )
+        self._check_accepted(record)
+
+    def probe(self, *, leads: bool) -> bool:
+        """Returns whether there is a store. The leader accepts one that replaces a lost store. Until then,
+        this raises StoreUnavailable on the other nodes."""
+        record, version = self._record()
+        if record is not None and record.awaits_leader and leads:
+            self.save(RECORD, replace(record, awaits_leader=False), version)
+        elif record is not None:
+            self._check_accepted(record)
+        return version is not None
+
+    def _check_accepted(self, record: StoreRecord) -> None:
+        if record.awaits_leader and not record.clusters:  # A leader of an earlier release just uses it.
+            raise StoreUnavailable(
+                f"{self.url} is an empty replacement, which the leader has not found yet. If this lasts, the "
+                "leader still has the real store: mount its file system here",
+                reason="other_store",
+            )
 
     def check_has_values(self, cluster: str, recorded: StoreIdentity | None) -> None:
         """Raises StoreUnavailable unless this store may have the cluster's values. It must be the old store
@@ -189,7 +211,7 @@ class BackupStore:
         elif version is not None:
             self.bucket.remove([name])
 
-    def create(self, store: str) -> StoreRecord:
+    def create(self, store: str, *, awaits_leader: bool = False) -> StoreRecord:
         """Creates a store with the id `store`, or returns the existing one."""
         self.bucket.prepare()
         record, version = self._record()
@@ -203,11 +225,11 @@ class BackupStore:
             self.bucket.swap(f"{old_catalogue.cluster}.catalogue", encode(old_catalogue), None)
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
         clusters = tuple(self.clusters())
-        created = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING)
+        created = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING, awaits_leader)
         for cluster in clusters:  # reject a store that needs another backup key
             self.bucket.load(f"{cluster}.catalogue")
         if self.bucket.swap(RECORD, encode(created), version) is None:
-            return self.create(store)  # another process won the race
+            return self.create(store, awaits_leader=awaits_leader)  # another process won the race
         if old:
             self.bucket.swap_format_1(format_1.CONVERTED, index)
         return created

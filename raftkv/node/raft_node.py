@@ -130,7 +130,7 @@ class RaftNode:
             self._executors, self.values, running=self._running, cluster=lambda: self._links.cluster
         )
         self._probes = {
-            role: StoreProbe(store, self._executors, self.committed_membership, f"{role}-probe")
+            role: StoreProbe(store, self._executors, self.committed_membership, self._leads, f"{role}-probe")
             for role, store in (("store", remote), ("mirror", settings.maintenance.mirror))
             if store is not None
         }
@@ -307,6 +307,9 @@ class RaftNode:
         """Returns the term if this node is the leader and has applied all entries of earlier terms."""
         engine = self.engine
         return engine.core.term if engine is not None and engine.core.leading else None
+
+    def _leads(self) -> bool:
+        return self.leading_term() is not None
 
     def log_time_ms(self) -> int:
         """Returns the current log time on the leader, and 0 on other nodes."""

@@ -7,9 +7,9 @@ broken route or credentials from an outage of the store, in which a handover wou
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
-from raftkv.backup.bucket import RECORD
 from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError
 from raftkv.model import Membership
@@ -28,6 +28,7 @@ class StoreProbe:
         store: BackupStore,
         executors: Executors,
         membership: Callable[[], Membership | None],
+        leads: Callable[[], bool],
         thread: str,
     ) -> None:
         self._thread = thread
@@ -35,6 +36,7 @@ class StoreProbe:
         self._store = store
         self._executors = executors
         self._membership = membership
+        self._leads = leads
         self._worked_at: float | None = None
 
     @property
@@ -48,11 +50,11 @@ class StoreProbe:
         membership, url = self._membership(), self._store.url
         is_recorded = membership is not None and membership.store is not None and membership.store.url == url
         try:
-            record = await self._executors.call(self._thread, lambda: self._store.bucket.load(RECORD))
+            exists = await self._executors.call(self._thread, partial(self._store.probe, leads=self._leads()))
         except RaftkvError as error:
             self.error = str(error)
             return RETRY_S
-        if record is None and is_recorded:
+        if not exists and is_recorded:
             self.error = f"there is no store at {url}: is the right file system mounted?"
             return RETRY_S
         self.error, self._worked_at = "", now_s()
