@@ -96,6 +96,7 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     damage: str = ""  # the error from reading it back
     pinned: str = ""  # why it must be kept
     pin_is_copy: bool = False  # in a mirror: the pin came from the store, and ends when it is removed there
+    was_unpinned: bool = False  # unlike a snapshot that was published again in a store that lost its pin
     since_ms: int = 0  # when it was aborted or deleted; Unix time
     finished: bool = False  # no delayed write can still arrive
     swept: bool = False

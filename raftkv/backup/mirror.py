@@ -162,9 +162,10 @@ class BackupMirror:
             return None
 
     def _copy_pin(self, upload: Upload, copied: Upload) -> None:
-        """A pin that was made in the mirror itself stays, whatever happens in the store."""
+        """A pin that was made in the mirror itself stays, whatever happens in the store. A copied one stays
+        too if the store has only lost it."""
         if not copied.pinned or copied.pin_is_copy:
-            if copied.pinned != upload.pinned:
+            if copied.pinned != upload.pinned and (upload.pinned or upload.was_unpinned):
                 self.snapshots.pin(upload.snapshot, upload.pinned, is_copy=bool(upload.pinned))
         elif copied.pinned == upload.pinned:  # Earlier releases did not mark the pins that they copied.
             self.snapshots.pin(upload.snapshot, upload.pinned, is_copy=True)

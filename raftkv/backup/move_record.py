@@ -30,6 +30,7 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
     took_backups: bool = False  # whether those of the previous store were copied
     left_behind: tuple[str, ...] = ()  # the other clusters in the previous stores, which did not move
     attempt: str = ""  # random, to tell whether two URLs lead to the same place
+    former_url: str = ""  # another URL of this very store, which the cluster has used until now
     continues_history: bool = True  # False if the previous store has another history, and must not be marked
     # As a mirror, this store may have kept objects for its own backups that the cluster has forgotten. Their
     # numbers are below this one.

@@ -200,7 +200,7 @@ class PublishedSnapshots:
             self._bucket.write([(upload.pin_object, reason.encode())])
         self._change(
             lambda known: known.with_uploads(
-                replace(known.snapshot(snapshot), pinned=reason, pin_is_copy=is_copy)
+                replace(known.snapshot(snapshot), pinned=reason, pin_is_copy=is_copy, was_unpinned=not reason)
             )
         )
         if not reason:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -20,6 +20,7 @@ from raftkv.values.mirror import Inventory, ValueMirror
 from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
 
+LISTING_S: Final = 3_600.0  # What the mirror has is remembered only for this long.
 PRUNE_S: Final = 600.0  # between checks of the retention while the store's catalogue does not change
 
 
@@ -33,6 +34,8 @@ class _Copiers:
     backed_up: BackedUp  # in the mirror
     backed_up_in_store: BackedUp
     is_new: bool = True
+    made_at: float = field(default_factory=lambda: time.monotonic())
+    copied_index: int = 0  # where the mirror's log ended after the last round
     was_filled: bool = False  # whether the mirror had any backup after the last round
     pruned_for: Catalogue | None = None  # the store's catalogue at the last pruning
     pruned_at: float = 0.0
@@ -63,7 +66,11 @@ class Mirroring:
             return False
         if self._values.stores.mirror_of(membership.store) is None:
             return False  # The alarm about this node's flags says why.
-        if copiers is None or copiers.store != membership.store:
+        if (
+            copiers is None
+            or copiers.store != membership.store
+            or time.monotonic() > copiers.made_at + LISTING_S
+        ):
             copiers = self._new_copiers(membership, membership.store)
         try:
             return await self._round(membership.cluster, copiers)
@@ -89,6 +96,8 @@ class Mirroring:
         point = await job.call(partial(copiers.backups.read, lambda: self._member.machine.applied_index))
         if copiers.was_filled and not (point.mirrored.uploads or point.mirrored_newest):
             return True  # The mirror was replaced by an empty one, so it has to be listed again.
+        if copiers.copied_index > (0 if point.mirrored_newest is None else point.mirrored_newest.last):
+            return True  # The same holds for a mirror that went back to an older copy.
         copiers.values.add(values.take_mirrored_packs())
         inventory = await take_inventory(self._member, point.catalogue)
         now_log_ms = self._member.log_time_ms()
@@ -118,6 +127,7 @@ class Mirroring:
         if copiers.is_new:
             self._mirror.set_successor(cluster, "")
         copiers.is_new = False
+        copiers.copied_index = 0 if point.newest is None else point.newest.last
         copiers.was_filled = bool(point.mirrored.uploads or point.mirrored_newest)
         has_new_garbage = copiers.values.has_newly_forgotten(inventory)
         if (

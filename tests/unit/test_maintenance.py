@@ -247,6 +247,53 @@ async def test_a_store_that_goes_back_to_an_older_copy_is_refilled_or_reported(
     assert leader.maintenance.scrub_status().lost == (0 if has_mirror else 1)
 
 
+async def test_a_mirror_that_goes_back_to_an_older_copy_is_refilled(mirrored: Leader) -> None:
+    first = mirrored.upload(b"a")
+    mirrored.back_up()
+    await mirrored.run("mirror")
+    files = mirrored.buckets[MIRROR].intact.objects
+    older_copy = files.copy()
+    second = mirrored.upload(b"b")
+    mirrored.back_up()
+    await mirrored.run("mirror")
+
+    files.clear()
+    files.update(older_copy)
+
+    assert [await mirrored.run("mirror") for _ in range(2)] == [0, PERIOD_S]
+    assert mirrored.numbers_in(MIRROR) == [first, second]
+
+
+@pytest.mark.parametrize(("fate", "pin_in_mirror"), [("unpinned", ""), ("lost", "audit")])
+async def test_the_mirror_drops_a_pin_only_if_it_was_removed(mirrored: Leader, fate, pin_in_mirror) -> None:
+    snapshots, snapshot = PublishedSnapshots(mirrored.store(OLD), CLUSTER), mirrored.take_snapshot()
+    snapshots.pin(snapshot, "audit")
+    await mirrored.run("mirror")
+
+    if fate == "unpinned":
+        snapshots.pin(snapshot, "")
+    else:
+        mirrored.buckets[OLD].intact.objects.clear()
+        mirrored.store(OLD).create(mirrored.membership.store.id)
+        mirrored.restart(OLD, MIRROR)
+    await mirrored.run("mirror")
+
+    assert [(each.snapshot, each.pinned) for each in snapshots.catalogue().snapshots] == [(snapshot, "")]
+    assert [each.pinned for each in mirrored.store(MIRROR).catalogue(CLUSTER).snapshots] == [pin_in_mirror]
+
+
+def test_no_node_uses_a_replacement_before_the_leader_has_found_it(leader: Leader) -> None:
+    store, identity = leader.store(OLD), leader.membership.store
+    leader.buckets[OLD].intact.objects.clear()
+    store.create(identity.id, awaits_leader=True)
+
+    for use in (lambda: store.check(CLUSTER, identity), lambda: store.probe(leads=False)):
+        with pytest.raises(StoreUnavailable, match="mount its file system here"):
+            use()
+    assert store.probe(leads=True)
+    store.check(CLUSTER, identity)
+
+
 async def test_what_is_damaged_in_the_store_is_reported_and_holds_up_nothing_else(mirrored: Leader) -> None:
     damaged, intact = mirrored.upload(b"a"), mirrored.upload(b"b")
     snapshot = mirrored.take_snapshot()
