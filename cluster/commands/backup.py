@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 import sys
@@ -133,6 +134,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
         "moved_to": store.successor(cluster) or None,
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
+        "former_url": move.former_url or None,
         "move_finished": move.is_finished,
         "move_finished_at": text_of(move.finished_ms) if move.is_finished else None,
         "move_took_backups": move.took_backups,
@@ -145,11 +147,19 @@ def _moment(moment: Moment) -> dict[str, Any]:
     return {"index": moment.index, "revision": moment.revision or None, "time": time}
 
 
+def _location(url: str) -> str:
+    """Returns a text that begins with that of any store around this one."""
+    path = url.removeprefix("file://")
+    return f"{(url if path == url else os.path.realpath(path)).rstrip('/')}/"
+
+
 def _print_summary(document: dict[str, Any], url: str) -> None:
     click.echo(
         f"cluster {document['cluster']}: {document['snapshots']} snapshots of {document['snapshot_bytes']} "
         f"bytes, the log of {document['log_bytes']} bytes before compression"
     )
+    if document["former_url"]:
+        click.echo(f"Don't delete {document['former_url']}: it is another path to this same store.")
     if document["moved_to"]:
         click.echo(f"The cluster has moved to {document['moved_to']}, which has its later changes.")
     elif previous := " and ".join(document["moved_from"]):
@@ -159,7 +169,7 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
             click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
         if not document["move_took_backups"]:
             click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
-        if any(url.startswith(f"{old.rstrip('/')}/") for old in document["moved_from"]):
+        if any(_location(url).startswith(_location(old)) for old in document["moved_from"]):
             click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
         for other in document["move_left_behind"]:
             click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
@@ -221,7 +231,7 @@ def create_store(url: str, store_id: str) -> None:
     if not _STORE_ID.fullmatch(store_id):
         raise click.UsageError("--store-id must be 32 hex digits")
     with opened(url) as store:
-        identity = store.create(store_id)
+        identity = store.create(store_id, awaits_leader=True)
     if identity.id != store_id:
         raise click.UsageError(f"{url} is already a store with another identity: {identity.id}")
 

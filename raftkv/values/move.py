@@ -42,7 +42,7 @@ from raftkv.values.backed_up import BackedUp
 from raftkv.values.garbage import scan_objects
 from raftkv.values.jobs import Job, Member, find_users, take_inventory
 from raftkv.values.mirror import Inventory
-from raftkv.values.objects import Objects, parts_in
+from raftkv.values.objects import Objects, clusters_with_values, parts_in
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
@@ -199,11 +199,11 @@ class Move:
 
     async def _takes_backups(self, cluster: str, backup: Backup) -> bool:
         """Whether to copy the backups of `backup`'s store. They must be of this node's history. Without
-        values, an empty location is a fresh start, and they stay where they are.
+        `--values-in-store`, an empty location is a fresh start, and they stay where they are.
 
         A node with keys never copies those of an unencrypted store, since anybody could have written them."""
-        has_had_values = self._member.machine.objects.next_number > 1
-        if not (has_had_values or await self._job.call(partial(self._stores.own.has_backups, cluster))):
+        keeps_values = self._member.machine.objects.is_configured
+        if not (keeps_values or await self._job.call(partial(self._stores.own.has_backups, cluster))):
             return False
         for _ in range(COMPARE_POLLS):
             if backup.is_confirmed or backup.divergence is not None:
@@ -236,13 +236,16 @@ class Move:
         before, version = load_move(target, cluster)
         inherited = () if old is None else load_move(old, cluster)[0].needed
         previous = (recorded, *(each for each in inherited if each.url not in (target.url, recorded.url)))
-        record = replace(before, previous=previous, is_finished=False, continues_history=continues_history)
+        record = replace(
+            before, previous=previous, is_finished=False, continues_history=continues_history, former_url=""
+        )
         if old is not None and target.id() == recorded.id:  # The same place, or a copy of its files?
             probe = replace(before, attempt=secrets.token_hex(8))
             save_move(target, cluster, probe, version)
-            if load_move(old, cluster)[0].attempt == probe.attempt:
-                return None
             before, version = load_move(target, cluster)
+            if load_move(old, cluster)[0].attempt == probe.attempt:
+                save_move(target, cluster, replace(before, former_url=recorded.url), version)
+                return None
             record = replace(record, attempt=probe.attempt)
         if old is not None and continues_history:
             copy_mirror_identity(old, target, cluster)
@@ -318,9 +321,9 @@ class Move:
         if not is_accepted:
             raise StoreUnavailable(
                 f"{target.url} lacks the values of {self._loss.key_count} keys, and they can't be read from "
-                f"{previous[0].url}. Bring that store back. If it is lost for good, list the keys and give "
-                f"them up: raftkv backup accept-loss --from {target.url} --cluster {cluster}"
-                f"{target.key_option}",
+                f"{previous[0].url}. Bring that store back if it is down. If they are lost for good, list "
+                f"the keys and give them up: "
+                f"raftkv backup accept-loss --from {target.url} --cluster {cluster}{target.key_option}",
                 reason="values_missing",
             )
 
@@ -360,8 +363,10 @@ class Move:
 
     def _mark_finished(self, cluster: str, store: BackupStore, reached: Sequence[BackupStore | None]) -> None:
         record, version = load_move(store, cluster)
-        others = {each for old in reached if old is not None for each in old.clusters()} - {cluster}
-        record = replace(record, left_behind=tuple(sorted(others)), finished_ms=store.now_ms())
+        others: set[str] = set()
+        for source in filter(None, reached):
+            others.update(source.clusters(), clusters_with_values(source.bucket))
+        record = replace(record, left_behind=tuple(sorted(others - {cluster})), finished_ms=store.now_ms())
         for old in reached if record.continues_history else ():
             if old is not None and old is not self._stores.mirror:
                 with suppress(StoreUnavailable):  # It may be full, which is a good reason to leave it.

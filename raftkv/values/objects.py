@@ -219,6 +219,11 @@ def parse_part_name(name: str) -> tuple[str, int, int] | None:
     return None if match is None else (match[1], int(match[2], 16), int(match[3]))
 
 
+def clusters_with_values(bucket: Bucket) -> set[str]:
+    """Also finds a restored cluster that has not started yet, which the store does not list. Blocks."""
+    return {part[0] for part in map(parse_part_name, bucket.names("values.")) if part is not None}
+
+
 def _encode(number: int, part: int, data: memoryview) -> bytes:
     pieces: list[bytes | memoryview] = [_HEADER]
     for at in range(0, len(data), BLOCK_BYTES):

@@ -286,6 +286,22 @@ def test_a_move_waits_for_an_upload_that_began_before_it(tmp_path: Path) -> None
         site.is_well()
 
 
+def test_the_status_of_a_move_warns_if_deleting_the_old_store_would_delete_the_new_one(
+    tmp_path: Path,
+) -> None:
+    with running(tmp_path) as site:
+        link, inner = site.url("link"), site.url("store/inner")
+        (tmp_path / "link").symlink_to(tmp_path / "store")
+        site.restart(site.flags_for(link, site.url("mirror")))
+        warning = f"Don't delete {site.url('store')}: it is another path"
+        wait_until(lambda: warning in site.raftkv("backup", "status", "--from", link))
+        site.is_well()
+
+        move(site, inner, site.url("mirror"))
+        assert "This store lies inside that one" in site.raftkv("backup", "status", "--from", inner)
+        site.is_well()
+
+
 @soak
 def test_an_outdated_copy_of_the_stores_files_is_adopted_only_with_what_it_lacks(tmp_path: Path) -> None:
     with running(tmp_path) as site:

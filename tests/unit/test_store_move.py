@@ -17,7 +17,7 @@ from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import NominateStore, ReserveObject
 from raftkv.values import move
 from raftkv.values.maintenance import POLL_S
-from raftkv.values.objects import PART_BYTES
+from raftkv.values.objects import PART_BYTES, Objects
 from tests.unit.leader import MIRROR, NEW, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER
 
@@ -68,6 +68,23 @@ async def test_a_move_copies_values_and_backups_and_marks_the_old_store(leader: 
         f"store_adopted store={NEW} previous={OLD}",
         f"store_move_finished store={NEW} previous={OLD}",
     ]
+
+
+async def test_pins_move_although_no_value_has_left_memory_yet(leader: Leader) -> None:
+    PublishedSnapshots(leader.store(OLD), CLUSTER).pin(leader.take_snapshot(), "audit")
+    leader.restart(NEW)
+    await leader.run("switch_store")
+
+    assert [each.pinned for each in leader.store(NEW).catalogue(CLUSTER).snapshots] == ["audit"]
+
+
+async def test_a_move_names_a_restored_cluster_that_has_only_values_in_the_old_store(leader: Leader) -> None:
+    restored = "b" * 32
+    Objects(leader.buckets[OLD], restored).write(1, b"value")
+    leader.restart(NEW)
+    assert [await status_after_round(leader) for _ in range(2)] == [FINISHING, None]
+
+    assert record_in(leader, NEW).left_behind == (restored,)
 
 
 async def test_a_cluster_can_move_back(leader: Leader) -> None:
@@ -121,6 +138,7 @@ async def test_below_level_6_the_leader_decides_alone_but_never_goes_back(tmp_pa
 
 
 async def test_without_values_an_empty_store_is_a_fresh_start(leader: Leader) -> None:
+    leader.machine.objects.table.delete(b"mode")
     leader.apply(Put(b"a", b""))
     first = leader.take_snapshot()
     leader.apply(Put(b"b", b""))
@@ -277,6 +295,7 @@ async def test_a_store_with_the_same_id_is_superseded_only_if_it_is_a_copy(leade
     leader.buckets[OLD].heal()
     assert (status, leader.membership.store.url, leader.membership.store.id) == (None, NEW, store_id)
     assert leader.store(OLD).successor(CLUSTER) == (NEW if kind == "a copy" else "")
+    assert record_in(leader, NEW).former_url == (OLD if kind == "a second path" else "")
 
 
 async def test_a_node_that_has_the_store_only_under_another_url_needs_no_vote(tmp_path: Path) -> None:
