@@ -1,8 +1,12 @@
 """Benchmarks realistic requests at the leader and at a follower: `scripts/bench.py --matrix`.
 
-Ten cases go through etcd's Go client to raftkv and to etcd, three nodes each. Three more compare our own
-API's routes with a plain PUT at the leader, and the last compares that PUT with the latest release's. Both
-clusters keep running and are loaded alternately, so that each ratio comes from the same few seconds.
+Most cases go through etcd's Go client to raftkv and to etcd, three nodes each. Three more compare our own
+API's routes with a plain PUT at the leader, and one compares that PUT with the latest release's. Both
+clusters keep running and are loaded alternately, so that each ratio comes from the same few seconds. The last
+case, `failover`, kills the leaders of new clusters.
+
+Here all nodes share the cores with the load, so the rates depend on the CPU time of all of them. With a
+machine for each node, the busiest node's CPU time sets the limit.
 """
 
 from __future__ import annotations
@@ -18,18 +22,20 @@ from pathlib import Path
 from statistics import median
 from typing import Final, Literal
 
-from loadtest.bench import load
+from loadtest.bench import failover, load
 from loadtest.bench.load import Load
+from loadtest.bench.processes import cpu_seconds, with_children
 from loadtest.bench.requests import Case, key, put, request, value
 from loadtest.bench.systems import EtcdGateway, Raftkv, go_missing
 from tests.releases.history import RELEASES, checkout
 
-Node = Literal["leader", "follower"]
+Node = Literal["leader", "follower", "all nodes"]
 Cluster = Raftkv | EtcdGateway
 
 PROGRAM: Final = "etcd-matrix"
 TIMES_ETCD: Final = 1.2  # the target in each of etcd's cases
 TIMES_PUT: Final = 0.7  # the target for a follower and for a transaction, on our own API
+OUTAGE_TIMES_ETCD_MAX: Final = 0.2
 OWN_CASE: Final = Case("put", 128, 64)
 OWN_KEYS: Final = 1000
 
@@ -45,6 +51,11 @@ ETCD_CASES: Final[Sequence[tuple[str, int, int, Node]]] = (
     ("put", 20_000, 64, "leader"),
     ("get", 20_000, 64, "leader"),
     ("list", 2000, 8, "leader"),
+    # Many clients fill the batches, which shows the least CPU time that a node needs.
+    ("put", 128, 192, "leader"),
+    ("put", 128, 192, "all nodes"),
+    ("update", 2000, 192, "leader"),
+    ("get", 128, 192, "leader"),
 )
 
 
@@ -54,6 +65,7 @@ class Sample:
 
     per_second: float
     p99_ms: float
+    busiest_cpu_us: float
     server_cpu_us: float
     client_cpu_us: float
     errors: int
@@ -87,8 +99,9 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
         return 2
     print(f"raftkv {raftkv.version()}, {etcd.version()}; medians of {rounds} rounds of {seconds} s")
     print("baseline: etcd, or for our own API a PUT at the leader, or the release that the case names")
-    print("CPU: µs per operation, servers + client\n")
-    print(f"{'':42}{'raftkv/s':>9}{'p99 ms':>8}{'CPU':>12}{'baseline/s':>12}{'p99 ms':>8}{'CPU':>12}  ratio")
+    print("CPU: µs per operation, of the busiest node, and of all servers + client\n")
+    columns = f"{'p99 ms':>8}{'busiest':>9}{'CPU':>12}"
+    print(f"{'':42}{'raftkv/s':>9}{columns}{'baseline/s':>12}{columns}  ratio")
     missed, document = 0, {}
     release = Release(programs)
     for clusters, cases in (
@@ -101,6 +114,10 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
                 pairs = [(comparison.measure(), comparison.baseline()) for _ in range(rounds)]
                 document[comparison.name] = [[asdict(each) for each in pair] for pair in pairs]
                 missed += not report(comparison, pairs)
+    if only in "failover":
+        failovers = [(_fail_over(raftkv, directory), _fail_over(etcd, directory)) for _ in range(rounds)]
+        document["failover"] = [[asdict(each) for each in pair] for pair in failovers]
+        missed += not report_failover(failovers)
     (directory / "matrix.json").write_text(json.dumps(document, indent=1) + "\n")
     print(f"\n{missed} of {len(document)} cases missed their target or had errors")
     return int(missed > 0)
@@ -114,6 +131,11 @@ def _running(clusters: Sequence[Cluster], directory: Path) -> Iterator[None]:
             cluster.start(Path(data))
             stack.callback(cluster.stop)
         yield
+
+
+def _fail_over(cluster: Cluster, directory: Path) -> failover.Failover:
+    with _running([cluster], directory):
+        return failover.measure(cluster)
 
 
 def comparisons(raftkv: Raftkv, etcd: EtcdGateway, seconds: int) -> Iterator[Comparison]:
@@ -166,6 +188,8 @@ def _through_wrk(cluster: Cluster, seconds: int, node: Node, requests: Sequence[
 
 def _address(cluster: Cluster, node: Node) -> str:
     cluster.find_leader()
+    if node == "all nodes":
+        return ",".join(cluster.addresses)
     return (
         cluster.address
         if node == "leader"
@@ -174,14 +198,21 @@ def _address(cluster: Cluster, node: Node) -> str:
 
 
 def _sample(cluster: Cluster, generate: Callable[[], Load]) -> Sample:
-    before = cluster.cpu_seconds()
+    def cpu_of_each_node() -> list[float]:
+        return [cpu_seconds(with_children([pid])) for pid in cluster.pids]
+
+    before = cpu_of_each_node()
     result = generate()
     microseconds = 1e6 / max(result.requests, 1)
-    server_us, client_us = (
-        (cluster.cpu_seconds() - before) * microseconds,
-        result.client_cpu_seconds * microseconds,
+    nodes_us = [(end - start) * microseconds for start, end in zip(before, cpu_of_each_node(), strict=True)]
+    return Sample(
+        per_second=result.requests / result.seconds,
+        p99_ms=result.p99_ms,
+        busiest_cpu_us=max(nodes_us),
+        server_cpu_us=sum(nodes_us),
+        client_cpu_us=result.client_cpu_seconds * microseconds,
+        errors=result.errors,
     )
-    return Sample(result.requests / result.seconds, result.p99_ms, server_us, client_us, result.errors)
 
 
 def report(comparison: Comparison, pairs: Sequence[tuple[Sample, Sample]]) -> bool:
@@ -195,8 +226,21 @@ def report(comparison: Comparison, pairs: Sequence[tuple[Sample, Sample]]) -> bo
     return not remarks
 
 
+def report_failover(pairs: Sequence[tuple[failover.Failover, failover.Failover]]) -> bool:
+    """Prints the medians, and returns whether raftkv's outage has met its target."""
+    sides = list(zip(*pairs, strict=True))
+    ours_s, theirs_s = (median(each.outage_s for each in side) for side in sides)
+    ours_mib, theirs_mib = (median(each.idle_bytes for each in side) / (1 << 20) for side in sides)
+    ratio = ours_s / theirs_s
+    remark = f"  above {OUTAGE_TIMES_ETCD_MAX}" if ratio > OUTAGE_TIMES_ETCD_MAX else ""
+    print(f"\nidle memory of a node: {ours_mib:.0f} MiB, etcd {theirs_mib:.0f} MiB")
+    print(f"no writes after kill -9 of the leader: {ours_s:.2f} s, etcd {theirs_s:.2f} s{ratio:7.2f}{remark}")
+    return not remark
+
+
 def _columns(samples: Sequence[Sample]) -> str:
     rate, p99_ms = median(each.per_second for each in samples), median(each.p99_ms for each in samples)
     server_us = median(each.server_cpu_us for each in samples)
     cpu = f"{server_us:.0f}+{median(each.client_cpu_us for each in samples):.0f}"
-    return f"{rate:12,.0f}{p99_ms:8.1f}{cpu:>12}"
+    busiest_us = median(each.busiest_cpu_us for each in samples)
+    return f"{rate:12,.0f}{p99_ms:8.1f}{busiest_us:9.0f}{cpu:>12}"

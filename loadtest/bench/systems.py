@@ -107,11 +107,12 @@ def http_request(
     *,
     headers: Mapping[str, str] | None = None,
     tls: ssl.SSLContext | None = None,
+    timeout_s: float = TIMEOUT_SECONDS,
 ) -> bytes:
     """Sends one request on a new connection. Raises Refused unless the status is 2xx."""
-    connection = http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS)
+    connection = http.client.HTTPConnection(address, timeout=timeout_s)
     if tls is not None:
-        connection = http.client.HTTPSConnection(address, timeout=TIMEOUT_SECONDS, context=tls)
+        connection = http.client.HTTPSConnection(address, timeout=timeout_s, context=tls)
     all_headers = {**({"Content-Type": content_type} if content_type else {}), **(headers or {})}
     try:
         connection.request(method, target, body.encode() or None, all_headers)

@@ -14,6 +14,7 @@ import (
 	"log"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -22,13 +23,13 @@ import (
 )
 
 const (
-	connections = 8
+	connections = 8 // to each endpoint
 	putKeys     = 1000
 	listKeys    = 500
 )
 
 var (
-	endpoint  = flag.String("endpoint", "127.0.0.1:2379", "host:port")
+	endpoint  = flag.String("endpoint", "127.0.0.1:2379", "host:port, or several with commas between them")
 	operation = flag.String("operation", "put", "put, get, update or list")
 	size      = flag.Int("value-bytes", 128, "size of each value")
 	clients   = flag.Int("clients", 64, "requests in flight")
@@ -133,16 +134,19 @@ func main() {
 	value := make([]byte, *size)
 	rand.Read(value)
 	var all []*client
+	endpoints := strings.Split(*endpoint, ",")
+	shared := connections * len(endpoints)
 	for number := range *clients {
 		c := &client{number: number, value: string(value)}
-		if number < connections {
-			connection, err := clientv3.New(clientv3.Config{Endpoints: []string{*endpoint}, Logger: zap.NewNop()})
+		if number < shared {
+			own := []string{endpoints[number%len(endpoints)]}
+			connection, err := clientv3.New(clientv3.Config{Endpoints: own, Logger: zap.NewNop()})
 			if err != nil {
 				log.Fatal(err)
 			}
 			c.kv = connection
 		} else {
-			c.kv = all[number%connections].kv
+			c.kv = all[number%shared].kv
 		}
 		all = append(all, c)
 	}
