@@ -27,6 +27,7 @@ log = logging.getLogger("raftkv.values")
 T = TypeVar("T")
 
 STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
+RELIST_S: Final = 3_600.0  # how long a listing of a store is trusted, unless there is a reason to doubt it
 
 
 class Member(Protocol):

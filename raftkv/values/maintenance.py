@@ -21,7 +21,7 @@ from raftkv.backup.stores import OpenBucket
 from raftkv.errors import StoreFenced
 from raftkv.kv.record import Record
 from raftkv.system.supervisor import Supervisor
-from raftkv.values.jobs import Job, Member, find_users, take_inventory
+from raftkv.values.jobs import RELIST_S, Job, Member, find_users, take_inventory
 from raftkv.values.mirror import Inventory
 from raftkv.values.mirroring import Mirroring
 from raftkv.values.move import Move
@@ -34,7 +34,6 @@ log = logging.getLogger("raftkv.values")
 PERIOD_S: Final = 5.0  # between rounds, and so about the time by which the mirror lags
 POLL_S: Final = 0.5  # until this node leads and has compared its history, and between the rounds of a move
 RETRY_S: Final = 1.0  # the shortest pause after a failure
-LISTING_S: Final = 3_600.0  # between listings of the store, unless there is a reason for one
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +128,7 @@ class Maintenance:
             return False
         inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
         circumstances = job.term, membership.store, values.setbacks
-        if circumstances != listed_for or time.monotonic() > self._listed_at + LISTING_S:
+        if circumstances != listed_for or time.monotonic() > self._listed_at + RELIST_S:
             await self._report_absent(scrub, objects, inventory)
         self._listed_for = circumstances
         interval_ms = int(self._settings.scrub_interval_s * 1000)

@@ -15,18 +15,17 @@ from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError, SnapshotDamaged, StoreUnavailable
 from raftkv.model import Membership, StoreIdentity
 from raftkv.values.backed_up import BackedUp
-from raftkv.values.jobs import Job, Member, take_inventory
+from raftkv.values.jobs import RELIST_S, Job, Member, take_inventory
 from raftkv.values.mirror import Inventory, ValueMirror
 from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
 
-LISTING_S: Final = 3_600.0  # What the mirror has is remembered only for this long.
 PRUNE_S: Final = 600.0  # between checks of the retention while the store's catalogue does not change
 
 
 @dataclass(slots=True)
 class _Copiers:
-    """They remember what the mirror has, so they last only until an error, or until the store changes."""
+    """They remember what the mirror has, so they last only until an error, a move or `RELIST_S`."""
 
     store: StoreIdentity
     backups: BackupMirror
@@ -69,7 +68,7 @@ class Mirroring:
         if (
             copiers is None
             or copiers.store != membership.store
-            or time.monotonic() > copiers.made_at + LISTING_S
+            or time.monotonic() > copiers.made_at + RELIST_S
         ):
             copiers = self._new_copiers(membership, membership.store)
         try:

@@ -322,8 +322,8 @@ class Move:
             raise StoreUnavailable(
                 f"{target.url} lacks the values of {self._loss.key_count} keys, and they can't be read from "
                 f"{previous[0].url}. Bring that store back if it is down. If they are lost for good, list "
-                f"the keys and give them up: "
-                f"raftkv backup accept-loss --from {target.url} --cluster {cluster}{target.key_option}",
+                f"the keys and give them up: raftkv backup accept-loss --from {target.url} --cluster "
+                f"{cluster}{target.key_option}",
                 reason="values_missing",
             )
 

@@ -185,8 +185,9 @@ class Mover:
             cursor = self._round.cursor
             try:
                 await self._pack(await self._gather(wanted, PACK_BYTES))
-            except StoreUnavailable:
-                self._round.cursor = cursor  # Otherwise the rest of the round could look like a recovery.
+            except StoreUnavailable as error:
+                if is_full(error):  # Otherwise the rest of the round could look like a recovery.
+                    self._round.cursor = cursor
                 raise
         if self._round.cursor is not None:
             return
