@@ -66,8 +66,9 @@ def test_a_format_2_store_is_readable_and_starts_sharing_chunks(tmp_path: Path) 
         assert snapshots.is_worth_sending(published, log_index=0), "reading must not change the store"
         shared.append(bool(snapshots.publish(local, published.id, term=3, publisher="n1").shared))
         assert verify(snapshots, published.id) == published
-        formats.append((tmp_path / "store" / "objects" / "store").read_bytes().partition(b"\n")[0][-2:-1])
-    assert formats == [b"2", b"2", b"3", b"3"], "a rollback must stay possible until then"
+        record, _, _ = (tmp_path / "store" / "objects" / "store").read_bytes().partition(b"\n")
+        formats.append(json.loads(record)["format"])
+    assert formats == [2, 2, 3, 3], "a rollback must stay possible until then"
     assert shared == [False, False, False, True]
 
 

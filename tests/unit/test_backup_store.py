@@ -256,7 +256,7 @@ def test_a_register_that_keeps_changing_ends_an_update(source: Source, monkeypat
 
 def test_a_store_without_the_values_says_where_they_are(source: Source) -> None:
     for recorded, place in (
-        (None, "`raftkv restore` copied them to"),
+        (None, "the restore copied them to"),
         (StoreIdentity("file:///old", ""), "file:///old"),
     ):
         with pytest.raises(StoreUnavailable, match=f"{place}: set --snapshots") as raised:

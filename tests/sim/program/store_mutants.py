@@ -45,7 +45,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "nodes that were started from older disks write objects under numbers that are taken",
         (
             Edit(reservations.Reservation, "cover", "self._service.leadership.level", "5"),
-            Edit(mover.Mover, "_pack", "self._store.level", "5"),
+            Edit(mover.Mover, "_pack", "RESERVATION_MS, self._store.level", "RESERVATION_MS, 5"),
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
         ),
         episode="old_disks",
