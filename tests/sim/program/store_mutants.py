@@ -68,7 +68,10 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
-        (Edit(move.Move, "_is_agreed", "2 * sum(in_favour) > len(in_favour)", "True"),),
+        (
+            Edit(move.Move, "_is_agreed", "2 * sum(in_favour) > len(in_favour)", "True"),
+            Edit(move.Move, "_wait_until_found", "2 * len(blind) < len(membership.voters)", "True"),
+        ),
         episode="move_and_forget_a_node",
     ),
     Mutant(
