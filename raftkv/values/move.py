@@ -331,7 +331,11 @@ class Move:
         """Step 4."""
         job, cluster, store = self._job, membership.cluster, self._stores.of(recorded)
         await job.call(partial(store.check, cluster, recorded))
-        record, _ = await job.call(partial(load_move, store, cluster))
+        record, version = await job.call(partial(load_move, store, cluster))
+        if version is None and self._needed:  # The new store was lost, and the old one may have late uploads.
+            next_number = self._member.machine.objects.next_number
+            record = MoveRecord(previous=self._needed, inherited_below=next_number)
+            await job.call(partial(save_move, store, cluster, record, None))
         self._needed = record.needed
         if record.needed:
             if self._member.machine.applied_index < membership.index or self._values.divergence:

@@ -28,6 +28,7 @@ REGRESSION_SEEDS = {
     "a snapshot is published after its values have expired in a full store": 301564,
     "a replaced store gets the journal's moments without their retired objects": 300170,
     "a mirror becomes the store, and loses an object of its own pin": 311579,
+    "the new store is lost with the record of the move, and an upload is in the old one": 320721,
 }
 
 

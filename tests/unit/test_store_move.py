@@ -172,6 +172,17 @@ async def test_a_move_waits_for_an_upload_that_began_before_it(leader: Leader, u
     assert leader.numbers_in(NEW) == ([early] if upload == "finishes" else [])
 
 
+async def test_a_new_store_that_is_lost_at_the_switch_is_filled_from_the_old_one(leader: Leader) -> None:
+    early = leader.apply(ReserveObject(5, 60_000)).object
+    leader.restart(NEW)
+    assert await status_after_round(leader) == FINISHING
+    leader.buckets[NEW].intact.objects.clear()
+    leader.upload(b"a", number=early, url=OLD)
+    leader.store(NEW).create(leader.membership.store.id)
+
+    assert (await status_after_round(leader), leader.numbers_in(NEW)) == (None, [early])
+
+
 async def test_a_second_move_remembers_the_store_that_the_first_still_needed(leader: Leader) -> None:
     early = leader.apply(ReserveObject(5, 1 << 40)).object
     leader.restart(NEW)
