@@ -25,6 +25,7 @@ COPY pyproject.toml README.md LICENSE ./
 COPY raftkv raftkv
 COPY cluster cluster
 COPY scripts/image_build scripts/image_build
+COPY scripts/wheel_build scripts/wheel_build
 # Set this to --newest for Debian's current packages.
 ARG PACKAGES=
 RUN python3 -m scripts.image_build $PACKAGES --files /image

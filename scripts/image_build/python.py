@@ -62,7 +62,7 @@ def install_raftkv(root: Path) -> None:
         for file in ("pyproject.toml", "README.md", "LICENSE"):
             shutil.copy(ROOT / file, copy)
         ignore = shutil.ignore_patterns("__pycache__")
-        for folder in ("raftkv", "cluster"):
+        for folder in ("raftkv", "cluster", "scripts/wheel_build"):
             # cluster/monitoring links to files of the Helm chart, which `docker build` does not have.
             shutil.copytree(ROOT / folder, copy / folder, symlinks=True, ignore=ignore)
         subprocess.run(

@@ -129,6 +129,7 @@ def test_build_context_contains_only_listed_files() -> None:
         "!scripts/ceph-dev.sh",
         "!scripts/requirements",
         "!scripts/image_build",
+        "!scripts/wheel_build",
     }
 
 
