@@ -106,6 +106,19 @@ def _option_advice(ctx: click.Context) -> Iterator[None]:
         raise click.UsageError(f"{error.message} {advice}", error.ctx) from None
 
 
+def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) -> None:
+    """The build goes to stderr, because scripts parse stdout."""
+    if not wanted or ctx.resilient_parsing:
+        return
+    from importlib.metadata import version
+
+    from raftkv.system.build import BUILD
+
+    click.echo(f"raftkv, version {version('raftkv')}")
+    click.echo(f"build: {BUILD}", err=True)
+    ctx.exit()
+
+
 @click.group(
     cls=_Commands,
     sections=_SECTIONS,
@@ -118,7 +131,14 @@ Examples:
   raftkv kv get hello
   raftkv status""",
 )
-@click.version_option(package_name="raftkv", prog_name="raftkv")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_version,
+    help="Show the version and the build, and exit.",
+)
 def cli() -> None:
     """A Raft-replicated key-value store: durable, linearizable, spoken to with curl.
 

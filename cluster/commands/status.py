@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -41,7 +42,7 @@ To look further:
 def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show each node's role, term, revision and progress. One node's address is enough.
 
-    The state of the cluster, its problems and its alarms go to stderr.
+    The state of the cluster, its problems, its alarms and the nodes' builds go to stderr.
     """
     nodes = survey_cluster(endpoints, min(timeout_s, NODE_SECONDS))
     if output == "json":
@@ -54,8 +55,18 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
             print_table(_COLUMNS, map(_row, nodes))
     health = assess_health(nodes)
     exit_with(health)
+    if builds := _builds(nodes):
+        click.echo(f"build: {builds}", err=True)
     if health.problems or sys.stderr.isatty():
         click.echo(_FURTHER, err=True)
+
+
+def _builds(nodes: Sequence[Node]) -> str:
+    """Names the nodes only if their builds differ. Releases that report no build were all interpreted."""
+    builds = {node.name: node.status.get("build", "interpreted") for node in nodes if node.responded}
+    if len(set(builds.values())) == 1:
+        return str(builds.popitem()[1])
+    return ", ".join(f"{name} {build}" for name, build in builds.items())
 
 
 def _values(node: Node) -> dict[str, Any] | None:

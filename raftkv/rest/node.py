@@ -21,6 +21,7 @@ from raftkv.errors import NotReady, RaftkvError
 from raftkv.metrics import CONTENT_TYPE, Metrics
 from raftkv.net.tls.credentials import Security, time_text
 from raftkv.rest import schemas
+from raftkv.system.build import BUILD
 from raftkv.system.clock import deadline_in
 from raftkv.values.status import values_status
 from raftkv.wire.problems import PROBLEM, problem
@@ -169,6 +170,7 @@ class NodeHandlers:
             "bytes": machine.bytes,
             "values": values_status(machine, service.resolver.cache),
             "version": VERSION,
+            "build": BUILD,
             "workers": 0,
             "acknowledged_means": schemas.ACKNOWLEDGED_MEANS,
             "security": _security_status(self._security),

@@ -14,6 +14,7 @@ from raftkv.backup.moments import text_of
 from raftkv.raft.quorum import Quorum
 from raftkv.raft.status import PeerStatus
 from raftkv.snapshot.codec import Manifest
+from raftkv.system.build import Build
 from raftkv.values.status import ValuesStatus
 
 
@@ -361,6 +362,7 @@ class ServiceStatus(TypedDict):
     bytes: Annotated[Count, doc("The size of the data in memory.", 50_163)]
     values: Annotated[ValuesStatus | None, doc("Null unless the cluster has kept values in the store.", None)]
     version: Annotated[str, doc("The release.", "1.2.3")]
+    build: Annotated[Build, doc("Whether the hot path is compiled. Absent before 0.3.0.", "compiled")]
     workers: Annotated[Count, doc("Deprecated, and always 0: a node is one process.", 0)]
     acknowledged_means: Annotated[str, doc("What a successful write guarantees.", ACKNOWLEDGED_MEANS)]
 

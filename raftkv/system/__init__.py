@@ -4,6 +4,7 @@
 clock stops during a suspend, and editors save text in several encodings. Each module here hides one such
 trap from the layers above, all of which may import it.
 
+    build.py          whether this copy is compiled or interpreted
     cgroups.py        the memory limits of this process
     clock.py          deadlines, and a monotonic clock that keeps running during a suspend
     etcd_directory.py recognizes etcd's data directory

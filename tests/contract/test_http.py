@@ -745,6 +745,7 @@ async def test_status_has_the_documented_fields(http: Http) -> None:
         "version",
         "peers",
         "acknowledged_means",
+        "build",
     ):
         assert field in status
     assert status["role"] in ("leader", "follower", "candidate", "learner")

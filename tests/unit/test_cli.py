@@ -624,6 +624,7 @@ def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
         result = run_against(fake, "status")
         assert result.exit_code == 0
         assert result.stdout.splitlines()[1] == f"{url}\tn1\tleader\tn1\t3\t9\t9\t5\t2\t10"
+        assert "build: interpreted\n" in result.stderr, "an older release reports no build"
         document = json.loads(run_against(fake, "status", "-o", "json").stdout)
         assert document["nodes"][0]["leader"] == "n1"
     result = run("status", "--endpoints", url, "--timeout", "0.2")
