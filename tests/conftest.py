@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import faulthandler
 import os
+import re
 import signal
 import sys
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
+from raftkv.system.build import BUILD
+from scripts.wheel_build.environment import CACHE as COMPILED_ENVIRONMENTS
 from tests.authorities import single_ca_bundle
 from tests.ceph import ceph
 from tests.s3 import s3
@@ -100,6 +104,26 @@ LONG_FILES = [
 ]
 
 
+def pytest_configure() -> None:
+    if Path(sys.prefix).parent.resolve() == COMPILED_ENVIRONMENTS.resolve() and BUILD != "compiled":
+        raise pytest.UsageError(
+            "scripts/compiled started this run, but it has imported the interpreted build"
+        )
+
+
+def pytest_report_header() -> str:
+    return f"raftkv: {BUILD}"
+
+
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Leaves out a file that is marked `interpreted` as a whole, since it may subclass a compiled class."""
+    if BUILD == "compiled" and collection_path.match("test_*.py"):
+        return (
+            bool(re.search(r"^pytestmark = .*mark\.interpreted", collection_path.read_text(), re.M)) or None
+        )
+    return None
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     def rank(item: pytest.Item) -> int:
         file = f"{item.path.parent.name}/{item.path.name}"
@@ -109,6 +133,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if getattr(item, "originalname", None) in SLOW:
             item.add_marker(pytest.mark.slow)
+        if BUILD == "compiled" and item.get_closest_marker("interpreted"):
+            item.add_marker(pytest.mark.skip(reason="needs the interpreted build"))
 
 
 @pytest.hookimpl(wrapper=True)

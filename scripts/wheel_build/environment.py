@@ -41,6 +41,12 @@ def compiled_environment() -> Path:
     return directory
 
 
+def compiled_packages() -> Path:
+    """Returns the directory that has the compiled `raftkv` package, for PYTHONPATH."""
+    (site,) = compiled_environment().glob("lib/*/site-packages")
+    return site
+
+
 def fingerprint() -> str:
     digest = hashlib.sha256(repr((ROOT, sys.version, os.getenv("CC"), os.getenv("CFLAGS"))).encode())
     for file in sorted(file for pattern in INPUTS for file in ROOT.glob(pattern)):

@@ -19,6 +19,7 @@
     crashes      tests/fault: a crash at every operation of the journal, with new workloads
     examples     tests/unit: every Hypothesis test with new examples
     mutation     tests/campaigns/mutation: plants small bugs, and reports those that no test notices
+    compiled-*   nemesis, robustness, kubernetes, etcd-suite and fuzz again, on the compiled build
 
 Each campaign gets a share of the time and runs in rounds. Each round's seeds are derived from --seed, so the
 same seed runs the same cases, as far as time allows. The output of every round is saved in build/soak/, and a
@@ -160,6 +161,19 @@ def pytest(*arguments: str) -> Callable[[random.Random, int, float], list[str]]:
     return command
 
 
+def compiled_fuzz(rng: random.Random, _number: int, minutes_left: float) -> list[str]:
+    """Always uses random mutation, since coverage cannot see into compiled modules."""
+    return fuzz(rng, 1, minutes_left)
+
+
+def compiled(
+    command: Callable[[random.Random, int, float], list[str]],
+) -> Callable[[random.Random, int, float], list[str]]:
+    return lambda *arguments: [
+        "scripts/compiled" if word == sys.executable else word for word in command(*arguments)
+    ]
+
+
 def campaigns() -> list[Campaign]:
     return [
         Campaign("simulation", 0.20, simulation),
@@ -179,6 +193,11 @@ def campaigns() -> list[Campaign]:
         Campaign("crashes", 0.10, pytest("tests/fault")),
         Campaign("examples", 0.10, pytest("tests/unit")),
         Campaign("mutation", 0.10, mutation),
+        Campaign("compiled-nemesis", 0.15, compiled(nemesis)),
+        Campaign("compiled-robustness", 0.05, compiled(robustness)),
+        Campaign("compiled-kubernetes", 0.005, compiled(suite("kubernetes"))),
+        Campaign("compiled-etcd-suite", 0.005, compiled(suite("etcd")), overrun_s=2 * 3600),
+        Campaign("compiled-fuzz", 0.10, compiled(compiled_fuzz)),
     ]
 
 
@@ -258,10 +277,10 @@ def _last_line(log: Path) -> str:
 
 
 def summary(done: list[Campaign]) -> int:
-    print("\ncampaign      rounds  minutes  failed")
+    print(f"\n{'campaign':19}  rounds  minutes  failed")
     for campaign in done:
         minutes = campaign.seconds / 60
-        print(f"{campaign.name:12}  {campaign.rounds:6}  {minutes:7.1f}  {len(campaign.failures):6}")
+        print(f"{campaign.name:19}  {campaign.rounds:6}  {minutes:7.1f}  {len(campaign.failures):6}")
         for failure in campaign.failures:
             print(f"    {failure}")
     failed = sum(len(campaign.failures) for campaign in done)
