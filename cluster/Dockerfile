@@ -11,7 +11,8 @@
 ARG BASE=debian:bookworm-slim@sha256:99c0b25c46d0214d5a2091092e7908907dcaecd6a962cde0ac700acee222b6f3
 FROM $BASE AS build
 RUN apt-get update \
- && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends binutils ca-certificates python3-pip
+ && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
+    binutils ca-certificates gcc libc6-dev python3-pip
 
 # For proxies that intercept TLS: see cluster/images/build-ca/README.
 COPY cluster/images/build-ca /build-ca

@@ -1,4 +1,4 @@
-"""Builds raftkv's container image. Needs Debian's apt and Python 3.11 or newer.
+"""Builds raftkv's container image. Needs Debian's apt, gcc and Python 3.11 or newer.
 
     python -m scripts.image_build --output FILE          the image for this architecture
     python -m scripts.image_build --release DIRECTORY    for all architectures, compressed, with SBOMs
@@ -92,7 +92,9 @@ def make_layers(directory: Path, machine: str, snapshot: str | None, compiler: P
     python.install_dependencies(lower, MACHINES[machine])
     python.compile_all(lower, compiler)
 
-    python.install_raftkv(upper)
+    headers = directory / "headers"
+    debian.unpack(packages.download(f"libpython{python.VERSION}-dev"), headers)
+    python.install_raftkv(upper, MACHINES[machine], compiler=compiler, headers=headers, dependencies=lower)
     python.compile_all(upper, compiler)
     for name in OWNERS:
         (upper / name).mkdir(parents=True, mode=0o700)

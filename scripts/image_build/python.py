@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -27,19 +28,19 @@ from cluster.cli import main
 sys.exit(main())
 """
 
+# mypyc takes the modules' `__file__` from the running Python's suffix, which names the host's processor.
+BUILD_WHEEL = """\
+import importlib.machinery, sys, sysconfig
+importlib.machinery.EXTENSION_SUFFIXES = [sysconfig.get_config_var("EXT_SUFFIX")]
+import backend
+backend.build_compiled_wheel(sys.argv[1])
+"""
+
 
 def install_dependencies(root: Path, machine: str) -> None:
     """`machine` is the kernel's name, such as aarch64. Stripping symbols halves the size of the wheels."""
     site = root / SITE
-    subprocess.run(
-        [
-            *(*UV, "pip", "install", "--no-deps", "--require-hashes", "--no-build-isolation"),
-            *("--python", sys.executable, "--python-version", VERSION),
-            *("--python-platform", f"{machine}-manylinux_2_36", "--target", site, "--link-mode=copy"),
-            *("--requirements", ROOT / "scripts/requirements/node.txt"),
-        ],
-        check=True,
-    )
+    install_locked("node.txt", site, machine)
     shutil.rmtree(site / "bin")  # the libraries' console scripts
     for record in site.glob("*.dist-info/RECORD"):
         # The scripts' hashes depend on the path of the build's Python, which is in their first line.
@@ -55,20 +56,44 @@ def install_dependencies(root: Path, machine: str) -> None:
     subprocess.run([strip, "--strip-unneeded", *sorted(site.rglob("*.so"))], check=True)
 
 
-def install_raftkv(root: Path) -> None:
-    """Builds from a copy, because setuptools leaves files in the source tree and reuses stale ones."""
+def install_locked(lock_file: str, site: Path, machine: str) -> None:
+    subprocess.run(
+        [
+            *(*UV, "pip", "install", "--no-deps", "--require-hashes", "--no-build-isolation"),
+            *("--python", sys.executable, "--python-version", VERSION),
+            *("--python-platform", f"{machine}-manylinux_2_36", "--target", site, "--link-mode=copy"),
+            *("--requirements", ROOT / "scripts/requirements" / lock_file),
+        ],
+        check=True,
+    )
+
+
+def install_raftkv(root: Path, machine: str, *, compiler: Path, headers: Path, dependencies: Path) -> None:
+    """Installs the compiled build for `machine`. It fails rather than install the interpreted one.
+
+    mypyc generates C for the Python that runs it, so it runs on the image's Python in `compiler`. It reads
+    the types of the packages in `dependencies`. `headers` has libpython3-dev for `machine`, whose build
+    settings make setuptools call the host's gcc for that machine. gcc links with the host's C library, and
+    the image's newer one is compatible with that.
+    """
+    if shutil.which(f"{machine}-linux-gnu-gcc") is None:
+        sys.exit(f"needs {machine}-linux-gnu-gcc: see scripts/release for the packages")
     with tempfile.TemporaryDirectory() as name:
-        copy = Path(name)
-        for file in ("pyproject.toml", "README.md", "LICENSE"):
-            shutil.copy(ROOT / file, copy)
-        ignore = shutil.ignore_patterns("__pycache__")
-        for folder in ("raftkv", "cluster", "scripts/wheel_build"):
-            # cluster/monitoring links to files of the Helm chart, which `docker build` does not have.
-            shutil.copytree(ROOT / folder, copy / folder, symlinks=True, ignore=ignore)
-        subprocess.run(
-            [*UV, "build", "--wheel", "--no-build-isolation", "--python", sys.executable, copy], check=True
-        )
-        (wheel,) = (copy / "dist").glob("*.whl")
+        tools = Path(name)
+        install_locked("compile.txt", tools, os.uname().machine)
+        settings = f"_sysconfigdata__linux_{machine}-linux-gnu"
+        shutil.copy(headers / f"usr/lib/python{VERSION}/{settings}.py", tools)
+        environment = {
+            **{name: value for name, value in os.environ.items() if name in ("PATH", "TMPDIR", "CFLAGS")},
+            "PYTHONPATH": f"{ROOT}/scripts/wheel_build:{tools}:{dependencies / SITE}",
+            "PYTHONHASHSEED": "0",  # for a reproducible build
+            "_PYTHON_SYSCONFIGDATA_NAME": settings,
+            "_PYTHON_HOST_PLATFORM": f"linux-{machine}",
+            "CPPFLAGS": f"-I{headers}/usr/include/python{VERSION} -idirafter {headers}/usr/include",
+        }
+        build = [*python_in(compiler), "-B", "-S", "-c", BUILD_WHEEL, str(tools)]
+        subprocess.run(build, cwd=ROOT, env=environment, check=True)
+        (wheel,) = tools.glob("*.whl")
         zipfile.ZipFile(wheel).extractall(root / SITE)
     command = root / "usr/local/bin/raftkv"
     command.parent.mkdir(parents=True, exist_ok=True)
@@ -79,13 +104,10 @@ def install_raftkv(root: Path) -> None:
 def compile_all(root: Path, compiler: Path) -> None:
     """Precompiles all modules. The container's file system is read-only, so Python can't cache them.
 
-    Bytecode depends on Python's version, but not on the processor. So `compiler` is a directory with the
-    image's Python, unpacked for the host's architecture. The host's C library may be too old for it, so the
-    dynamic loader that was unpacked with it starts it. Unlike chroot, this needs no root. It rules out
-    compileall's -j, whose workers would start without that loader.
+    Bytecode depends on Python's version, but not on the processor.
+    compileall's -j is ruled out, because its workers would start without the loader of `python_in`.
     """
-    (loader,) = (compiler / "usr/lib").glob("*-linux-gnu/ld-linux-*")
-    python = (loader, "--library-path", loader.parent, compiler / f"usr/bin/python{VERSION}", "-I", "-S")
+    python = (*python_in(compiler), "-I", "-S")
     folders = [str(root / folder) for folder in COMPILED if (root / folder).exists()]
     subprocess.run(
         [
@@ -94,3 +116,13 @@ def compile_all(root: Path, compiler: Path) -> None:
         ],
         check=True,
     )
+
+
+def python_in(compiler: Path) -> list[str]:
+    """Returns the command for the image's Python, unpacked in `compiler` for the host's architecture.
+
+    The host's C library may be too old for it, so the dynamic loader that was unpacked with it starts it.
+    Unlike chroot, this needs no root.
+    """
+    (loader,) = (compiler / "usr/lib").glob("*-linux-gnu/ld-linux-*")
+    return [str(loader), "--library-path", str(loader.parent), str(compiler / f"usr/bin/python{VERSION}")]

@@ -18,6 +18,7 @@ import time
 import tomllib
 import urllib.error
 import urllib.request
+import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -108,6 +109,9 @@ def test_image_is_small_and_labeled(docker: Docker, image: str) -> None:
     assert labels["org.opencontainers.image.version"] == version
     assert labels["org.opencontainers.image.created"]
     assert docker.run("run", "--rm", image, "--version").strip() == f"raftkv, version {version}"
+    assert "build: compiled" in docker.run(
+        "run", "--rm", "--entrypoint=sh", image, "-c", "raftkv --version 2>&1"
+    )
 
 
 LISTED = """\
@@ -178,17 +182,21 @@ def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> No
     assert "pkg:pypi/pip" not in addresses, "it lists a build-time dependency"
 
 
-def test_raftkv_installs_from_the_files_that_the_dockerfile_copies(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Links to other parts of the repository dangle in the build stage."""
+def test_raftkv_builds_from_the_files_that_the_dockerfile_copies(tmp_path: Path) -> None:
+    """Links to other parts of the repository dangle in the build stage. One module stands in for all."""
     build_stage = (ROOT / "cluster/Dockerfile").read_text().partition("FROM scratch")[0]
     copied = " ".join(re.findall(r"^COPY (.+) \S+$", build_stage, re.MULTILINE)).split()
     for source in sorted(copied):  # a directory before its subdirectories
         subprocess.run(["cp", "--archive", "--parents", source, tmp_path], cwd=ROOT, check=True)
-    monkeypatch.setattr(python, "ROOT", tmp_path)
-    python.install_raftkv(tmp_path / "image")
-    assert (tmp_path / "image" / python.SITE / "cluster/cli.py").is_file()
+    pyproject = tmp_path / "pyproject.toml"
+    one_module = 'compiled-modules = ["raftkv/kv/state_hash.py"]'
+    pyproject.write_text(re.sub(r"(?ms)^compiled-modules = .*?^]", one_module, pyproject.read_text()))
+    program = "from scripts.wheel_build import backend; backend.build_compiled_wheel('dist')"
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+    (wheel,) = tmp_path.glob("dist/*.whl")
+    assert "cluster/cli.py" in zipfile.ZipFile(wheel).namelist()
+    assert list((tmp_path / "raftkv").rglob("*.so")) == []
+    assert not (tmp_path / "build").exists(), "a later pure build would reuse it"
 
 
 # --- one node --------------------------------------------------------------------------------------------

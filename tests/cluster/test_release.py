@@ -87,7 +87,7 @@ def test_the_wheel_has_every_file_that_the_code_needs(release: Path) -> None:
 
 
 def test_a_cluster_runs_from_the_wheel_alone(release: Path, tmp_path: Path) -> None:
-    (wheel,) = release.glob("raftkv-*.whl")
+    (wheel,) = release.glob("raftkv-*-py3-none-any.whl")
     installed = {
         version: executable for version in reversed(PYTHONS) if (executable := python(version)) is not None
     }
@@ -99,6 +99,18 @@ def test_a_cluster_runs_from_the_wheel_alone(release: Path, tmp_path: Path) -> N
         path = {"PATH": f"{directory}/installed/bin:{os.environ['PATH']}"}
         with Walk(directory, environment=path, base_port=find_base_port(NODES)) as walk:
             assert walk.run_page(FIRST_STEPS) == 3
+
+
+def test_a_cluster_runs_from_the_compiled_wheel_alone(release: Path, tmp_path: Path) -> None:
+    (wheel,) = release.glob("raftkv-*-cp3*.whl")
+    install(wheel, sys.executable, tmp_path / "installed")
+    version = subprocess.run(
+        [tmp_path / "installed/bin/raftkv", "--version"], capture_output=True, check=True
+    )
+    assert version.stderr == b"build: compiled\n"
+    path = {"PATH": f"{tmp_path}/installed/bin:{os.environ['PATH']}"}
+    with Walk(tmp_path, environment=path, base_port=find_base_port(NODES)) as walk:
+        assert walk.run_page(FIRST_STEPS) == 3
 
 
 def test_client_only_install_has_few_dependencies_and_works_as_documented(
@@ -125,7 +137,8 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if RELEASED is None:
         directory = tmp_path_factory.mktemp("image")
         command = [sys.executable, "-m", "scripts.image_build", "--newest", "--release", str(directory)]
-        subprocess.run(command, cwd=ROOT, check=True)
+        # Optimizing for two processors could exceed the test's timeout.
+        subprocess.run(command, cwd=ROOT, env={**os.environ, "CFLAGS": "-O0"}, check=True)
     else:
         directory = ROOT / RELEASED
     (file,) = directory.glob("raftkv-*-image.tar")
@@ -196,12 +209,14 @@ def node(root: Path, machine: str) -> Iterator[SyncClient]:
 @pytest.mark.soak
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the root directory")
 @pytest.mark.skipif(
-    shutil.which("qemu-aarch64-static") is None, reason="see scripts/release for what it needs"
+    not all(map(shutil.which, ("qemu-aarch64-static", "aarch64-linux-gnu-gcc"))),
+    reason="see scripts/release for what it needs",
 )
 @pytest.mark.parametrize("machine", MACHINES)
 def test_image_keeps_its_data_on_each_architecture(image: Path, machine: str, tmp_path: Path) -> None:
     unpack(image, machine, tmp_path)
     with node(tmp_path, machine) as client:
+        assert client.status()["build"] == "compiled"
         client.put("hello", machine.encode())
     with node(tmp_path, machine) as client:
         assert client.get("hello").value == machine.encode()

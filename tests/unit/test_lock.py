@@ -22,6 +22,7 @@ REQUIREMENTS = {
     "dev": [*NODE, *(requirement for extra in EXTRAS.values() for requirement in extra)],
     "install": [*GROUPS["install"], *PYPROJECT["build-system"]["requires"]],
     "image": GROUPS["image"],
+    "compile": GROUPS["compile"],
 }
 
 on_every_machine = pytest.mark.parametrize(
@@ -72,6 +73,7 @@ def test_pyproject_allows_the_locked_versions(name: str, machine: dict[str, str]
 @on_every_machine
 def test_the_image_pins_the_same_versions_as_the_tests(machine: dict[str, str]) -> None:
     assert locked("node", machine).items() <= locked("dev", machine).items()
+    assert locked("compile", machine)["mypy"] == locked("dev", machine)["mypy"]
 
 
 @pytest.mark.parametrize("name", ["node", "dev"])
