@@ -4,7 +4,7 @@
     scripts/bench.py                 all systems and cases
     scripts/bench.py --bars          only the cases that have a target ratio
     scripts/bench.py --quick         the same, with three rounds of two seconds per case
-    scripts/bench.py --matrix        rates, CPU time, failover and memory, against etcd: about 5 minutes
+    scripts/bench.py --matrix        both builds and etcd: rates, CPU time, failover, memory; about 8 minutes
     scripts/bench.py --watch         watches, against etcd: about 15 minutes
     scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
     scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph

@@ -1,9 +1,9 @@
 """Benchmarks realistic requests at the leader and at a follower: `scripts/bench.py --matrix`.
 
-Most cases go through etcd's Go client to raftkv and to etcd, three nodes each. Three more compare our own
-API's routes with a plain PUT at the leader, and one compares that PUT with the latest release's. Both
-clusters keep running and are loaded alternately, so that each ratio comes from the same few seconds. The last
-case, `failover`, kills the leaders of new clusters.
+Most cases go through etcd's Go client to the compiled build, the interpreted build and etcd, three nodes
+each. Others go through our own API to both builds, and one compares the interpreted build with the latest
+release. The clusters keep running and are loaded in turn, so that each ratio comes from the same few seconds.
+The last case, `failover`, kills the leaders of new clusters.
 
 Here all nodes share the cores with the load, so the rates depend on the CPU time of all of them. With a
 machine for each node, the busiest node's CPU time sets the limit.
@@ -12,6 +12,7 @@ machine for each node, the busiest node's CPU time sets the limit.
 from __future__ import annotations
 
 import json
+import platform
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -25,37 +26,53 @@ from typing import Final, Literal
 from loadtest.bench import failover, load
 from loadtest.bench.load import Load
 from loadtest.bench.processes import cpu_seconds, with_children
-from loadtest.bench.requests import Case, key, put, request, value
+from loadtest.bench.requests import Case, get, key, put, request, value
 from loadtest.bench.systems import EtcdGateway, Raftkv, go_missing
+from scripts.wheel_build.environment import compiled_packages
 from tests.releases.history import RELEASES, checkout
 
 Node = Literal["leader", "follower", "all nodes"]
 Cluster = Raftkv | EtcdGateway
 
 PROGRAM: Final = "etcd-matrix"
-TIMES_ETCD: Final = 1.2  # the target in each of etcd's cases
-TIMES_PUT: Final = 0.7  # the target for a follower and for a transaction, on our own API
 OUTAGE_TIMES_ETCD_MAX: Final = 0.2
 OWN_CASE: Final = Case("put", 128, 64)
 OWN_KEYS: Final = 1000
 
-# The operation, the bytes of a value, the number of clients, and the node that they are connected to.
-ETCD_CASES: Final[Sequence[tuple[str, int, int, Node]]] = (
-    ("put", 128, 1, "leader"),
-    ("put", 128, 64, "leader"),
-    ("put", 128, 64, "follower"),
-    ("get", 128, 64, "leader"),
-    ("get", 128, 64, "follower"),
-    ("update", 2000, 64, "leader"),
-    ("update", 2000, 64, "follower"),
-    ("put", 20_000, 64, "leader"),
-    ("get", 20_000, 64, "leader"),
-    ("list", 2000, 8, "leader"),
+
+@dataclass(frozen=True, slots=True)
+class Ratios:
+    """How many times better than a baseline: more requests a second, and less CPU time for each of them in
+    the busiest node and in all servers. As a target, 0 means that there is none."""
+
+    rate: float = 0
+    busiest: float = 0
+    servers: float = 0
+
+
+NO_TARGET: Final = Ratios()
+FASTER: Final = Ratios(rate=1.3)  # than etcd
+COMPILING: Final = Ratios(busiest=1.5)  # against the interpreted build
+NEAR_PUT: Final = Ratios(rate=0.7)  # a follower or a transaction on our own API, against a PUT at the leader
+
+# The operation, the bytes of a value, the number of clients, the node that they are connected to, and the
+# compiled build's targets against etcd and against the interpreted build.
+ETCD_CASES: Final[Sequence[tuple[str, int, int, Node, Ratios, Ratios]]] = (
+    ("put", 128, 1, "leader", FASTER, NO_TARGET),
+    ("put", 128, 64, "leader", FASTER, NO_TARGET),
+    ("put", 128, 64, "follower", FASTER, NO_TARGET),
+    ("get", 128, 64, "leader", FASTER, NO_TARGET),
+    ("get", 128, 64, "follower", FASTER, NO_TARGET),
+    ("update", 2000, 64, "leader", FASTER, NO_TARGET),
+    ("update", 2000, 64, "follower", FASTER, NO_TARGET),
+    ("put", 20_000, 64, "leader", FASTER, NO_TARGET),
+    ("get", 20_000, 64, "leader", FASTER, NO_TARGET),
+    ("list", 2000, 8, "leader", Ratios(servers=1.3), NO_TARGET),  # the client limits the rate
     # Many clients fill the batches, which shows the least CPU time that a node needs.
-    ("put", 128, 192, "leader"),
-    ("put", 128, 192, "all nodes"),
-    ("update", 2000, 192, "leader"),
-    ("get", 128, 192, "leader"),
+    ("put", 128, 192, "leader", Ratios(busiest=2), COMPILING),
+    ("put", 128, 192, "all nodes", Ratios(busiest=2.5), NO_TARGET),
+    ("update", 2000, 192, "leader", Ratios(busiest=2), COMPILING),
+    ("get", 128, 192, "leader", Ratios(busiest=2), COMPILING),
 )
 
 
@@ -72,13 +89,40 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
-    """`measure` should reach `target` times `baseline`, if there is a target."""
+class Side:
+    """One row of a case. The first side of the case should beat each of the others by that one's `target`."""
 
     name: str
-    target: float | None
     measure: Callable[[], Sample]
-    baseline: Callable[[], Sample]
+    target: Ratios = NO_TARGET
+
+
+Comparison = tuple[str, Sequence[Side]]
+
+
+class Build(Raftkv):
+    """Refuses to measure another build than the one in its `name`."""
+
+    def start(self, directory: Path) -> None:
+        super().start(directory)
+        build = json.loads(self._request("GET", "/v1/status"))["build"]
+        if build != self.name:
+            self.stop()
+            sys.exit(f"the {self.name} cluster runs the {build} build. Start this script with .venv's Python")
+
+
+class Interpreted(Build):
+    name = "interpreted"
+
+
+class Compiled(Build):
+    """The compiled wheel, on the same interpreter."""
+
+    name = "compiled"
+
+    def start(self, directory: Path) -> None:
+        self.environment = {"PYTHONPATH": str(compiled_packages())}
+        super().start(directory)
 
 
 class Release(Raftkv):
@@ -92,30 +136,34 @@ class Release(Raftkv):
 def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
     """Runs the cases whose name contains `only`. Returns 1 if a request failed or a target was missed."""
     programs = directory / "programs"
-    raftkv, etcd = Raftkv(programs), EtcdGateway(programs)
-    missing = raftkv.missing() or etcd.missing() or go_missing(PROGRAM, programs)
+    compiled, interpreted = Compiled(programs), Interpreted(programs)
+    etcd, release = EtcdGateway(programs), Release(programs)
+    missing = compiled.missing() or etcd.missing() or go_missing(PROGRAM, programs)
     if missing is not None:
         print(missing, file=sys.stderr)
         return 2
-    print(f"raftkv {raftkv.version()}, {etcd.version()}; medians of {rounds} rounds of {seconds} s")
-    print("baseline: etcd, or for our own API a PUT at the leader, or the release that the case names")
-    print("CPU: µs per operation, of the busiest node, and of all servers + client\n")
-    columns = f"{'p99 ms':>8}{'busiest':>9}{'CPU':>12}"
-    print(f"{'':42}{'raftkv/s':>9}{columns}{'baseline/s':>12}{columns}  ratio")
-    missed, document = 0, {}
-    release = Release(programs)
+    print(f"raftkv {compiled.version()} on Python {platform.python_version()}, {etcd.version()}")
+    print(f"medians of {rounds} rounds of {seconds} s")
+    print("CPU: µs per operation, of the busiest node, and of all servers + client")
+    print("ratios: how many times better the first row of the case is than this row\n")
+    print(f"{'':20}{'per second':>12}{'p99 ms':>8}{'busiest':>9}{'CPU':>12}   x rate  busiest  servers")
+    missed = 0
+    document: dict[str, object] = {}
     for clusters, cases in (
-        ((raftkv, etcd), comparisons(raftkv, etcd, seconds)),
-        ((raftkv, release), [_against_release(raftkv, release, seconds)]),  # both start without data
+        ((compiled, interpreted, etcd), _etcd_api(compiled, interpreted, etcd, seconds)),
+        ((compiled, interpreted), _own_api(compiled, interpreted, seconds)),
+        ((interpreted, release), _against_release(interpreted, release, seconds)),
     ):
-        selected = [each for each in cases if only in each.name]
+        selected = [(name, sides) for name, sides in cases if only in name]
         with _running(clusters if selected else (), directory):
-            for comparison in selected:
-                pairs = [(comparison.measure(), comparison.baseline()) for _ in range(rounds)]
-                document[comparison.name] = [[asdict(each) for each in pair] for pair in pairs]
-                missed += not report(comparison, pairs)
+            for name, sides in selected:
+                samples = list(zip(*([side.measure() for side in sides] for _ in range(rounds)), strict=True))
+                document[name] = {
+                    side.name: list(map(asdict, each)) for side, each in zip(sides, samples, strict=True)
+                }
+                missed += not report(name, sides, samples)
     if only in "failover":
-        failovers = [(_fail_over(raftkv, directory), _fail_over(etcd, directory)) for _ in range(rounds)]
+        failovers = [(_fail_over(compiled, directory), _fail_over(etcd, directory)) for _ in range(rounds)]
         document["failover"] = [[asdict(each) for each in pair] for pair in failovers]
         missed += not report_failover(failovers)
     (directory / "matrix.json").write_text(json.dumps(document, indent=1) + "\n")
@@ -138,27 +186,48 @@ def _fail_over(cluster: Cluster, directory: Path) -> failover.Failover:
         return failover.measure(cluster)
 
 
-def comparisons(raftkv: Raftkv, etcd: EtcdGateway, seconds: int) -> Iterator[Comparison]:
-    for operation, size, clients, node in ETCD_CASES:
+def _etcd_api(compiled: Raftkv, interpreted: Raftkv, etcd: EtcdGateway, seconds: int) -> Iterator[Comparison]:
+    for operation, size, clients, node, against_etcd, against_interpreted in ETCD_CASES:
         arguments = ("-operation", operation, "-value-bytes", str(size), "-clients", str(clients))
-        ours, theirs = (
-            partial(_through_etcd_client, each, node, arguments, seconds) for each in (raftkv, etcd)
+        measure = partial(_through_etcd_client, node=node, arguments=arguments, seconds=seconds)
+        sides = (
+            Side("compiled", partial(measure, compiled)),
+            Side("interpreted", partial(measure, interpreted), against_interpreted),
+            Side("etcd", partial(measure, etcd), against_etcd),
         )
-        yield Comparison(f"etcd API: {operation} {size} B x{clients}, {node}", TIMES_ETCD, ours, theirs)
+        yield f"etcd API: {operation} {size} B x{clients}, {node}", sides
+
+
+def _own_api(compiled: Raftkv, interpreted: Raftkv, seconds: int) -> Iterator[Comparison]:
     puts = _puts()
+    gets = [get("raftkv", number, stale=False) for number in range(OWN_KEYS)]
     transactions = list(map(_transaction, range(OWN_KEYS)))
-    own = partial(_through_wrk, raftkv, seconds)
-    plain = partial(own, "leader", puts)
-    yield Comparison("own API: PUT, follower", TIMES_PUT, partial(own, "follower", puts), plain)
-    yield Comparison("own API: transaction, leader", TIMES_PUT, partial(own, "leader", transactions), plain)
-    yield Comparison("own API: transaction, follower", None, partial(own, "follower", transactions), plain)
-
-
-def _against_release(raftkv: Raftkv, release: Release, seconds: int) -> Comparison:
-    current, released = (
-        partial(_through_wrk, each, seconds, "leader", _puts()) for each in (raftkv, release)
+    cases: Sequence[tuple[str, list[bytes], Node, Ratios, Ratios | None]] = (
+        ("PUT", puts, "leader", COMPILING, None),
+        ("GET", gets, "leader", COMPILING, None),
+        ("transaction", transactions, "leader", COMPILING, NEAR_PUT),
+        ("PUT", puts, "follower", NO_TARGET, NEAR_PUT),
+        ("transaction", transactions, "follower", NO_TARGET, NO_TARGET),
     )
-    return Comparison(f"own API: PUT, leader, release {RELEASES[-1].commit}", 1.0, current, released)
+    for operation, requests, node, against_interpreted, against_put in cases:
+        measure = partial(_through_wrk, seconds=seconds, node=node, requests=requests)
+        sides = [
+            Side("compiled", partial(measure, compiled)),
+            Side("interpreted", partial(measure, interpreted), against_interpreted),
+        ]
+        if against_put is not None:
+            plain_put = partial(_through_wrk, compiled, seconds, "leader", puts)
+            sides.append(Side("PUT at the leader", plain_put, against_put))
+        yield f"own API: {operation}, {node}", sides
+
+
+def _against_release(interpreted: Raftkv, release: Release, seconds: int) -> Iterator[Comparison]:
+    measure = partial(_through_wrk, seconds=seconds, node="leader", requests=_puts())
+    sides = (
+        Side("interpreted", partial(measure, interpreted)),
+        Side("release", partial(measure, release), Ratios(rate=1)),
+    )
+    yield f"own API: PUT, leader, release {RELEASES[-1].commit}", sides
 
 
 def _puts() -> list[bytes]:
@@ -181,6 +250,8 @@ def _through_etcd_client(cluster: Cluster, node: Node, arguments: Sequence[str],
 
 
 def _through_wrk(cluster: Cluster, seconds: int, node: Node, requests: Sequence[bytes]) -> Sample:
+    if requests[0].startswith(b"GET"):
+        cluster.store_all({number: value(number, "m", OWN_CASE.value_bytes) for number in range(OWN_KEYS)})
     return _sample(
         cluster, partial(load.wrk, f"http://{_address(cluster, node)}", requests, OWN_CASE, seconds)
     )
@@ -215,15 +286,29 @@ def _sample(cluster: Cluster, generate: Callable[[], Load]) -> Sample:
     )
 
 
-def report(comparison: Comparison, pairs: Sequence[tuple[Sample, Sample]]) -> bool:
-    """Prints one row, and returns whether the case has met its target without errors."""
-    ratio = median(ours.per_second / max(baseline.per_second, 1) for ours, baseline in pairs)
-    errors = sum(each.errors for pair in pairs for each in pair)
-    below = comparison.target is not None and ratio < comparison.target
-    remarks = f"  below {comparison.target}" * below + f"  {errors} errors" * (errors > 0)
-    ours, baselines = zip(*pairs, strict=True)
-    print(f"{comparison.name:39}{_columns(ours)}{_columns(baselines)}{ratio:7.2f}{remarks}", flush=True)
-    return not remarks
+def report(name: str, sides: Sequence[Side], samples: Sequence[Sequence[Sample]]) -> bool:
+    """Prints a row for each side, and returns whether the case has met its targets without errors."""
+    print(name)
+    passed = True
+    for side, own in zip(sides, samples, strict=True):
+        ratios = {} if side is sides[0] else asdict(_ratios(samples[0], own))
+        targets = asdict(side.target)
+        remarks = [f"{kind} below {targets[kind]}" for kind, ratio in ratios.items() if ratio < targets[kind]]
+        if errors := sum(each.errors for each in own):
+            remarks.append(f"{errors} errors")
+        figures = _columns(own) + "".join(f"{ratio:9.2f}" for ratio in ratios.values())
+        print(f"  {side.name:18}{figures}  {', '.join(remarks)}".rstrip(), flush=True)
+        passed = passed and not remarks
+    return passed
+
+
+def _ratios(samples: Sequence[Sample], baselines: Sequence[Sample]) -> Ratios:
+    pairs = list(zip(samples, baselines, strict=True))
+    return Ratios(
+        rate=median(ours.per_second / max(theirs.per_second, 1) for ours, theirs in pairs),
+        busiest=median(theirs.busiest_cpu_us / max(ours.busiest_cpu_us, 1) for ours, theirs in pairs),
+        servers=median(theirs.server_cpu_us / max(ours.server_cpu_us, 1) for ours, theirs in pairs),
+    )
 
 
 def report_failover(pairs: Sequence[tuple[failover.Failover, failover.Failover]]) -> bool:
