@@ -24,9 +24,10 @@ class NotSent(Exception):
 class NoResponse(Exception):
     """The request was sent, at least in part, but no complete response arrived."""
 
-    def __init__(self, detail: str, *, has_head: bool = False) -> None:
+    def __init__(self, detail: str, *, has_head: bool = False, is_held_by_window: bool = False) -> None:
         super().__init__(detail)
         self.has_head = has_head  # Only the body of the response is missing.
+        self.is_held_by_window = is_held_by_window  # That body was arriving as fast as the client allowed.
 
 
 @dataclass(frozen=True, slots=True)

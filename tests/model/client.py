@@ -140,6 +140,8 @@ class Client:
             timed_out = has_deadline and isinstance(error.__cause__, TimeoutError)
             if timed_out and error.has_head and label != "batch" and cluster.store_was_slow(sent):
                 return  # The response began in time, and its deadline does not cover the rest of its body.
+            if error.is_held_by_window:
+                return  # The deadline does not cover the transfer, which this client has slowed down itself.
             if timed_out and not cluster.may_be_late(self.name, attempt.node, sent):
                 raise Violation("deadline", f"no response to {label} {attempt} of {calls[0]}") from None
             return

@@ -197,7 +197,11 @@ class Grpc(Etcd):
                 channel.close()
             else:
                 stream.cancel()
-            raise NoResponse(repr(error), has_head=stream is not None and stream.has_head) from error
+            if stream is None:
+                raise NoResponse(repr(error)) from error
+            raise NoResponse(
+                repr(error), has_head=stream.has_head, is_held_by_window=stream.is_held_by_window
+            ) from error
 
     async def _keep_alive(self, channel: Channel, request: pb.LeaseKeepAliveRequest) -> Any:
         if channel not in self._keepalives or self._keepalives[channel].reader.done():

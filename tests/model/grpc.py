@@ -7,6 +7,7 @@ channel leaves HTTP/2 to the h2 library, which also validates the node's frames.
 from __future__ import annotations
 
 import asyncio
+import math
 import ssl
 from collections.abc import Mapping
 from urllib.parse import unquote
@@ -20,6 +21,7 @@ import h2.settings
 from tests.campaigns.plain_http import Address
 
 CONNECTION_WINDOW_BYTES = 65_535
+ROUND_TRIP_S_MAX = 0.05  # For a window update and the data that it allows, when nothing is faulty.
 PREFIX_BYTES = 5  # Each message has a flag byte and its length before it.
 
 
@@ -108,10 +110,18 @@ class Stream:
         self._channel = channel
         self._buffer = b""
         self._headers: dict[str, str] = {}
+        self._body_bytes = 0
+        self._data_at = -math.inf
 
     @property
     def has_head(self) -> bool:
         return bool(self._headers)
+
+    @property
+    def is_held_by_window(self) -> bool:
+        """Whether the body is larger than this client's window, and its parts are still coming."""
+        is_large = self._body_bytes > self._channel.http2.local_settings.initial_window_size
+        return is_large and asyncio.get_running_loop().time() - self._data_at < ROUND_TRIP_S_MAX
 
     def send(self, message: bytes, *, last: bool = False) -> None:
         """Requests are small, so this doesn't wait for flow control. Raises ConnectionError."""
@@ -127,6 +137,8 @@ class Stream:
             match await self.events.get():
                 case h2.events.DataReceived(data=data, flow_controlled_length=length):
                     self._buffer += data
+                    self._body_bytes += len(data)
+                    self._data_at = asyncio.get_running_loop().time()
                     if not self._channel.closed:
                         self._channel.http2.acknowledge_received_data(length, self.id)
                         self._channel.flush()
