@@ -8,6 +8,7 @@ after; `scripts/soak` looks for new ones with `--hypothesis-profile=soak`.
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 import re
 import signal
@@ -34,6 +35,10 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # which doubles its startup time.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# A node's process runs Python between fork and exec. If it collected an earlier test's gRPC channel there, it
+# would wait forever for a thread that only its parent has.
+os.register_at_fork(before=gc.disable, after_in_parent=gc.enable)
 
 HANG_SECONDS = 900  # The slowest test takes a minute or two on an idle machine.
 
