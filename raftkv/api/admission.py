@@ -93,9 +93,12 @@ class Admission:
         Raises Unauthenticated, RateLimited, Overloaded or NotReady."""
         if self.guard is None:
             return ANYONE
+        caller: Caller | None
         try:
             caller = self.known_caller(head, certificate)
         except Unverified:
+            caller = None
+        if caller is None:
             authorization = self.credentials(head, certificate)
             caller = await self._guard.identify(authorization, deadline=deadline, address=address)
         self._guard.check_rate(caller)

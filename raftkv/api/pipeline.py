@@ -34,6 +34,7 @@ from raftkv.api.request import (
     Lookup,
     Plan,
     Request,
+    RequestPipeline,
     Restarting,
     Steps,
     Streamed,
@@ -82,7 +83,7 @@ PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 
-class Pipeline:
+class Pipeline(RequestPipeline):
     """`route` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends with
     the server. `credentials` are used to relay requests to a leader of an older release."""
 
@@ -175,7 +176,7 @@ class Pipeline:
             request.permit(plan.operation)
 
     def _write(self, request: Request, plan: Write, *, is_checked: bool) -> None:
-        self.service.write_soon(
+        self.service.writes.write_soon(
             (writes.prepare(request, plan.command, request.head.idempotency_key, is_checked=is_checked),),
             partial(self._written, request),
             deadline=request.deadline,
@@ -201,9 +202,9 @@ class Pipeline:
         self._finish(request, response)
 
     def _read_barrier(self, request: Request, plan: Lookup) -> None:
-        service, reads = self.service, self.service.reads
+        reads = self.service.reads
         others = reads.in_flight
-        service.read_barrier_soon(plan.freshness, partial(self._fresh, request), deadline=request.deadline)
+        reads.read_barrier_soon(plan.freshness, partial(self._fresh, request), deadline=request.deadline)
         # The barrier may have passed at once, and then this read was not added to those in flight.
         if self._consensus.machine.objects.count and others < min(reads.in_flight, PREFETCHES_MAX):
             self._prefetch(request, plan)
@@ -332,10 +333,7 @@ class Pipeline:
             if not ops and request.route.access != "open":
                 self._authorize(request)
             self._begin_span(request)
-            try:
-                response = await self._serve_with_leader(request)
-            except NotLeader as error:
-                response = self._instead_of_relay(request, error) or await self._relay(request)
+            response = await self._serve_or_relay(request)
         except ConnectionError:
             raise
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
@@ -344,6 +342,13 @@ class Pipeline:
         if request.endpoint.render is not None and isinstance(response, Response):
             return request.endpoint.render(request, response)
         return response
+
+    async def _serve_or_relay(self, request: Request) -> Response | Streamed:
+        try:
+            return await self._serve_with_leader(request)
+        except NotLeader as error:
+            response = self._instead_of_relay(request, error)
+        return response or await self._relay(request)
 
     async def _serve_with_leader(self, request: Request) -> Response | Streamed:
         """Lets a request that can't be forwarded wait out an election or a handover.
@@ -359,12 +364,13 @@ class Pipeline:
             await asyncio.sleep(HISTORY_POLL_S)
         try:
             return await request.serve()
-        except NoLeader:
+        except NoLeader as error:
             if effect != "read" or not consensus.leadership_moves:
                 raise
-            await consensus.wait_for_leader(deadline=request.deadline)
-            if self.service.leadership.leader is None:
-                raise
+            no_leader = error.bare()
+        await consensus.wait_for_leader(deadline=request.deadline)
+        if self.service.leadership.leader is None:
+            raise no_leader
         return await request.serve()
 
     async def _relay(self, request: Request) -> Response | Streamed:
@@ -387,12 +393,12 @@ class Pipeline:
         request.due = min(request.due, monotonic() + request.timeout_s)
         try:
             request.endpoint, request.rest = self.router.find(method, path, query, ops=ops)
-        except RaftkvError:
-            if not ops:
-                await self._authenticate(request)
-            raise
-        self.admission.site(request.head, request.route)
-        if not ops and request.route.access != "open":
+        except RaftkvError as error:
+            refused, is_open = error.bare(), False
+        else:
+            self.admission.site(request.head, request.route)
+            is_open = request.route.access == "open"
+        if not ops and not is_open:
             await self._authenticate(request)
         if refused is not None:
             raise refused

@@ -75,25 +75,40 @@ Handler = Callable[["Request"], Awaitable[Response | Streamed]]
 Steps = Callable[[], Awaitable[Response | Streamed]]  # Work that needs a task.
 
 
-class Write(msgspec.Struct, gc=False):
+class Write:
     """The plan of a request that is one command. `encode` gets its result if it succeeds."""
 
-    command: Command
-    encode: Callable[[Request, Any], Response]
-    size_bytes: int = 0
+    __slots__ = ("command", "encode", "size_bytes")
+
+    def __init__(
+        self, command: Command, encode: Callable[[Request, Any], Response], size_bytes: int = 0
+    ) -> None:
+        self.command = command
+        self.encode = encode
+        self.size_bytes = size_bytes
 
 
-class Lookup(msgspec.Struct, gc=False):
+class Lookup:
     """The plan of a request that reads one key. `encode` gets the key and its record. `operation` is what to
     authorize, unless the route covers it. Unless it `needs_value`, `encode` may get a cold value's reference.
     The pipeline sets `prefetch` to the record whose value it began to read, and that read."""
 
-    key: bytes
-    encode: Callable[[Request, bytes, Record | None], Response | Steps]
-    freshness: Freshness
-    operation: Get | None = None
-    needs_value: bool = True
-    prefetch: tuple[Record, Read] | None = None
+    __slots__ = ("encode", "freshness", "key", "needs_value", "operation", "prefetch")
+
+    def __init__(
+        self,
+        key: bytes,
+        encode: Callable[[Request, bytes, Record | None], Response | Steps],
+        freshness: Freshness,
+        operation: Get | None = None,
+        needs_value: bool = True,
+    ) -> None:
+        self.key = key
+        self.encode = encode
+        self.freshness = freshness
+        self.operation = operation
+        self.needs_value = needs_value
+        self.prefetch: tuple[Record, Read] | None = None
 
 
 Plan = Write | Lookup | Steps
@@ -193,40 +208,85 @@ class Restarting(Protocol):
         ...
 
 
-class Request(msgspec.Struct, eq=False, gc=False):
+class Request:
     """One request and its context.
 
-    The garbage collector skips it, since one is made for each request. So nothing that it refers to may refer
-    back to it, except the connection, which drops the request after the response.
+    It should be freed with its response, body and all, and not wait for the garbage collector. So nothing
+    that it refers to may refer back to it, except the connection, which drops it after the response.
     """
 
-    pipeline: RequestPipeline
-    connection: RequestConnection
-    endpoint: Endpoint
-    head: Head
-    target: bytes  # the path and the query
-    parsed: Query
-    request_id: str
-    began: float
-    timeout_s: float = 0.0  # as the client has asked for it. Steps take `deadline`, never this.
-    due: float = inf  # when the response is due, if no time goes into the transfer of a body
-    value: bytes = b""  # the body, once it is complete
-    rest: bytes | None = None  # the raw part of the path that the route's template leaves open
-    ending: str = PERSISTENT  # the last lines of the response's head in HTTP/1.1
-    stream: Body | None = None
-    caller: Caller = ANYONE
-    plan: Plan | None = None
-    deferred: Callable[[Request], None] | None = None  # the connection calls it once this response is next
-    response: Response | None = None
-    extra: str = ""  # header lines for the response, even for an error
-    revision: int | None = None  # the revision that was read, which may not be the newest
-    trace: TraceContext | None = None  # for the node that the request is relayed to
-    span: AnySpan = None
-    target_id: str = ""  # the target of an administrative request, for the audit log
-    touched: Touched | None = None  # the keys that it uses, if the audit log records keys
-    relayed: bool = False  # being relayed to the leader, or queued for that
-    sent_on: bool = False  # the last attempt went to another node
-    lease: int = 0  # the leader revokes it if the client disconnects before the response
+    __slots__ = (
+        "began",
+        "caller",
+        "connection",
+        "deferred",
+        "due",
+        "ending",
+        "endpoint",
+        "extra",
+        "head",
+        "lease",
+        "parsed",
+        "pipeline",
+        "plan",
+        "relayed",
+        "request_id",
+        "response",
+        "rest",
+        "revision",
+        "sent_on",
+        "span",
+        "stream",
+        "target",
+        "target_id",
+        "timeout_s",
+        "touched",
+        "trace",
+        "value",
+    )
+
+    def __init__(
+        self,
+        pipeline: RequestPipeline,
+        connection: RequestConnection,
+        endpoint: Endpoint,
+        head: Head,
+        target: bytes,
+        parsed: Query,
+        request_id: str,
+        began: float,
+        timeout_s: float = 0.0,
+        due: float = inf,
+        value: bytes = b"",
+        rest: bytes | None = None,
+    ) -> None:
+        self.pipeline = pipeline
+        self.connection = connection
+        self.endpoint = endpoint
+        self.head = head
+        self.target = target  # the path and the query
+        self.parsed = parsed
+        self.request_id = request_id
+        self.began = began
+        self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
+        self.due = due  # when the response is due, if no time goes into the transfer of a body
+        self.value = value  # the body, once it is complete
+        self.rest = rest  # the raw part of the path that the route's template leaves open
+        self.ending = PERSISTENT  # the last lines of the response's head in HTTP/1.1
+        self.stream: Body | None = None
+        self.caller: Caller = ANYONE
+        self.plan: Plan | None = None
+        self.deferred: Callable[[Request], None] | None = None  # called once this response is next
+        self.response: Response | None = None
+        self.extra = ""  # header lines for the response, even for an error
+        self.revision: int | None = None  # the revision that was read, which may not be the newest
+        self.trace: TraceContext | None = None  # for the node that the request is relayed to
+        self.span: AnySpan = None
+        self.target_id = ""  # the target of an administrative request, for the audit log
+        self.touched: Touched | None = None  # the keys that it uses, if the audit log records keys
+        self.relayed = False  # being relayed to the leader, or queued for that
+        self.sent_on = False  # the last attempt went to another node
+        self.lease = 0  # the leader revokes it if the client disconnects before the response
 
     @property
     def service(self) -> KVService:

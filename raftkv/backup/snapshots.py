@@ -290,7 +290,8 @@ class PublishedSnapshots:
         """
         with unless_full():
             return self._change(decide)
-        gone = [upload for upload in decide(self.catalogue()).uploads if upload.state == "gone"]
+        decided = decide(self.catalogue())  # type: ignore[unreachable]  # `unless_full` swallows the error
+        gone = [upload for upload in decided.uploads if upload.state == "gone"]
         self._bucket.remove([upload.manifest_object for upload in gone])
         self._remove_objects(decide(self.catalogue()), gone)
         return self._change(decide)

@@ -11,7 +11,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
 **Where to start.**
 
     api.py           assembles the API for the HTTP server
-    methods.py       the table of methods: path, handler and required access
+    methods.py       the table of methods: path, handler and required access; `calls.py`: runs one
     ranges.py        reads of one key or a range
     keys.py          gets, puts, deletes, compaction; `transactions.py`: transactions
     watching.py      all watches of one stream; `leader_wait.py`: streams that open between two leaders
@@ -23,7 +23,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     conversions.py   the parts of a response: headers, items and IDs
     encoding.py      stored records as protobuf, for lists and watches; `responses.py`: whole responses
     errors.py        maps raftkv's errors to etcd's codes and strings
-    gateway.py       the JSON gateway; `grpc.py`: the gRPC transport
+    gateway.py       the JSON gateway; `grpc.py`: the gRPC transport, with `grpc_streams.py`
     messages.proto   the messages, from which `scripts/messages` generates `messages_pb2.py`
 
 **Concepts.**

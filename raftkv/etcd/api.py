@@ -3,13 +3,18 @@
 from raftkv.api.request import OtherApi
 from raftkv.api.routes import ROUTES
 from raftkv.etcd import gateway, probes
-from raftkv.etcd.grpc import EtcdGrpc
+from raftkv.etcd.grpc import Server, UnaryCalls
+from raftkv.etcd.grpc_streams import StreamingCalls
 from raftkv.etcd.metrics import EtcdMetrics
+from raftkv.wire.http2.streams import Grpc
 
 
 def etcd_api() -> OtherApi:
     handlers = (*gateway.handlers(), *probes.handlers())
     metrics = EtcdMetrics([*ROUTES, *(route for route, _ in handlers)])
-    return OtherApi(
-        handlers, gateway.render_etcd_error, lambda server: EtcdGrpc(server, metrics).grpc(), metrics.derive
-    )
+
+    def grpc(server: Server) -> Grpc:
+        calls = UnaryCalls(server, metrics)
+        return Grpc(calls.handlers(), StreamingCalls(calls, server.pipeline).serve)
+
+    return OtherApi(handlers, gateway.render_etcd_error, grpc, metrics.derive)

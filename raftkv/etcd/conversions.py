@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from functools import lru_cache
+
+from google.protobuf.message import Message
 
 from raftkv.errors import Compacted, ValueNotInline
 from raftkv.etcd.errors import FUTURE_REVISION, Refused
@@ -116,3 +120,16 @@ def compacted(machine: Machine) -> int:
     always be read, even if its changes did not fit into the history."""
     history = machine.history
     return 0 if history.is_whole else min(history.floor + 1, machine.revision)
+
+
+def serialized(message: Message | bytes) -> bytes:
+    return message if isinstance(message, bytes) else message.SerializeToString()
+
+
+async def serialized_stream(
+    first: Message | bytes, remaining: AsyncGenerator[Message | bytes, None]
+) -> AsyncIterator[bytes]:
+    async with aclosing(remaining):
+        yield serialized(first)
+        async for message in remaining:
+            yield serialized(message)

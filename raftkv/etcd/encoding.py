@@ -19,7 +19,7 @@ _KVS: Final = b"\x12"  # RangeResponse.kvs, and Event.kv
 _EVENTS: Final = b"\x5a"  # WatchResponse.events
 _DELETE: Final = b"\x08\x01"  # Event.type
 _PREV_KV: Final = b"\x1a"  # Event.prev_kv
-_COPIED_BYTES_MAX: Final = 512  # a copy of a longer value costs more than a view
+_COPIED_BYTES_MAX: Final = 3 << 10  # a copy of a longer value costs more than a view
 
 Piece = bytes | memoryview
 
@@ -53,47 +53,52 @@ class _Prefixes(dict[int, bytes]):
         return encoded
 
 
-_KEY, _VERSION, _VALUE = map(_Prefixes, (b"\x0a", b"\x20", b"\x2a"))  # of a KeyValue
+_KEY: Final = _Prefixes(b"\x0a")  # this and the next two are fields of a KeyValue
+_VERSION: Final = _Prefixes(b"\x20")
+_VALUE: Final = _Prefixes(b"\x2a")
 _VALUE[0] = b""  # an empty value is left out
-_KVS_SIZE, _PREV_KV_SIZE = _Prefixes(_KVS), _Prefixes(_PREV_KV)
+_KVS_SIZE: Final = _Prefixes(_KVS)
+_PREV_KV_SIZE: Final = _Prefixes(_PREV_KV)
 
 
-def key_values(
-    keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool = False, prefix: _Prefixes = _KVS_SIZE
-) -> list[Piece]:
-    """Returns the pieces of a repeated `KeyValue` field. Each value is a piece, so a join copies it once."""
-    parts: list[Piece] = []
+def key_values(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool = False) -> list[Piece]:
+    """Returns the pieces of `RangeResponse.kvs`. Concatenated messages merge into one."""
+    pieces: list[Piece] = []
     for key, stored in zip(keys, records, strict=True):
-        created, modified, version, extras = record.unpack_head(stored)
-        lease, value_at = 0, record.HEAD_BYTES
-        if keys_only:
-            lease, value_at = record.lease(stored), len(stored)
-        elif extras:
-            if record.is_reference(stored):
-                raise not_inline(record.item(key, stored))
-            _, _, _, lease, value_at = record.fields(stored)
-        size = len(stored) - value_at
-        value = stored[value_at:] if size <= _COPIED_BYTES_MAX else memoryview(stored)[value_at:]
-        revision = varint(created)
-        head = b"".join(
-            (
-                _KEY[len(key)],
-                key,
-                b"\x10",  # create_revision
-                revision,
-                b"\x18",  # mod_revision
-                revision if modified == created else varint(modified),
-                _VERSION[version] + b"\x30" + varint(lease) if lease else _VERSION[version],  # and lease
-                _VALUE[size],
-            )
+        add_key_value(pieces, key, stored, keys_only=keys_only)
+    return pieces
+
+
+def add_key_value(
+    pieces: list[Piece], key: Key, stored: Record, *, keys_only: bool = False, prefix: _Prefixes = _KVS_SIZE
+) -> None:
+    """Appends one `KeyValue` field. Its value is a piece of its own, so a join copies it once."""
+    numbers: tuple[int, int, int, int] = record.unpack_head(stored)
+    created, modified, version, extras = numbers
+    lease, value_at = 0, record.HEAD_BYTES
+    if keys_only:
+        lease, value_at = record.lease(stored), len(stored)
+    elif extras:
+        if record.is_reference(stored):
+            raise not_inline(record.item(key, stored))
+        _, _, _, lease, value_at = record.fields(stored)
+    size = len(stored) - value_at
+    revision = varint(created)
+    head = b"".join(
+        (
+            _KEY[len(key)],
+            key,
+            b"\x10",  # create_revision
+            revision,
+            b"\x18",  # mod_revision
+            revision if modified == created else varint(modified),
+            _VERSION[version] + b"\x30" + varint(lease) if lease else _VERSION[version],  # and lease
+            _VALUE[size],
         )
-        parts += (prefix[len(head) + size], head, value)
-    return parts
-
-
-def range_kvs(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool) -> bytes:
-    """Returns a `RangeResponse` that has only `kvs`. Concatenated messages merge into one."""
-    return b"".join(key_values(keys, records, keys_only=keys_only))
+    )
+    pieces.append(prefix[len(head) + size])
+    pieces.append(head)
+    pieces.append(stored[value_at:] if size <= _COPIED_BYTES_MAX else memoryview(stored)[value_at:])
 
 
 def range_stream_response(range_response: bytes) -> bytes:
@@ -103,14 +108,15 @@ def range_stream_response(range_response: bytes) -> bytes:
 def watch_event(change: Change, *, previous: bool) -> bytes:
     """Returns a `WatchResponse` that has only this event."""
     revision, key, old, new = change
+    pieces: list[Piece] = []
     if is_gone(new):
         # The KeyValue of a deletion has only the key and mod_revision.
-        event = _DELETE + field(_KVS, b"%b\x18%b" % (field(b"\x0a", key), varint(revision)))
+        pieces.append(_DELETE + field(_KVS, b"%b\x18%b" % (field(b"\x0a", key), varint(revision))))
     else:
-        event = b"".join(key_values((key,), (new,)))
+        add_key_value(pieces, key, new)
     if previous and old is not None:
-        event += b"".join(key_values((key,), (old,), prefix=_PREV_KV_SIZE))
-    return field(_EVENTS, event)
+        add_key_value(pieces, key, old, prefix=_PREV_KV_SIZE)
+    return field(_EVENTS, b"".join(pieces))
 
 
 def split_events(events: bytes, bytes_max: int) -> Iterator[bytes]:

@@ -14,19 +14,20 @@ from typing import Any, Final, cast
 
 import msgspec
 from google.protobuf.json_format import MessageToDict, Parse, ParseError
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
 from raftkv.api.parameters import TIMEOUT
-from raftkv.api.request import Handler, Plan, Planned, Request, Streamed
+from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
 from raftkv.errors import BadRequest, Forbidden, RaftkvError
-from raftkv.etcd import locks
+from raftkv.etcd import calls, locks
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.cluster import SERIES, VERSION
+from raftkv.etcd.conversions import serialized
 from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, grpc_status
 from raftkv.etcd.leader_wait import wait_until_current
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
-from raftkv.etcd.responses import MESSAGE, LargeMessage
+from raftkv.etcd.responses import MESSAGE
 from raftkv.etcd.watching import WatchStream
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
@@ -63,7 +64,7 @@ def open_route(name: str, path: str, *parameters: Parameter) -> Route:
 
 
 def _message_handler(method: Method) -> Handler:
-    planned = Planned(request_body, partial(_decode, method))
+    planned = Planned(request_body, partial(calls.decode, method))
     # The pipeline tries to serve a `Planned` without a task. It can't if the method has no plan.
     return planned if method.plan is not None else planned.__call__
 
@@ -84,49 +85,8 @@ def _route(path: str, produces: str, method: Method | None = None) -> Route:
     )
 
 
-def _decode(method: Method, request: Request) -> Plan:
-    try:
-        message = method.request.FromString(request.value)
-    except DecodeError as error:
-        raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
-    return _plan(method, request, message)
-
-
-def _plan(method: Method, request: Request, message: Message) -> Plan:
-    if method.keeps_history:
-        request.service.make_history_last()
-    plan = None if method.plan is None else method.plan(request, message)
-    return plan or partial(_respond, method, request, message)
-
-
-async def _respond(method: Method, request: Request, message: Message) -> Response | Streamed:
-    if method.responses is not None:
-        messages = method.responses(request, message)
-        first = await anext(messages)  # so that a rejection is audited and counted like any other
-        return Streamed(Response(200, content_type=MESSAGE), _encode_stream(first, messages))
-    assert method.handler is not None
-    response = await method.handler(request, message)
-    if isinstance(response, LargeMessage):
-        head = Response(200, content_type=MESSAGE)
-        return Streamed(head, response.chunks, holds=response.holds, size_bytes=response.size_bytes)
-    return Response(200, _encode(response), MESSAGE)
-
-
-def _encode(message: Message | bytes) -> bytes:
-    return message if isinstance(message, bytes) else message.SerializeToString()
-
-
-async def _encode_stream(
-    first: Message | bytes, remaining: AsyncGenerator[Message | bytes, None]
-) -> AsyncIterator[bytes]:
-    async with aclosing(remaining):
-        yield _encode(first)
-        async for message in remaining:
-            yield _encode(message)
-
-
 async def _respond_in_json(method: Method, request: Request) -> Response | Streamed:
-    plan = _plan(method, request, await _read_json(request, method.request))
+    plan = calls.plan_call(method, request, await _read_json(request, method.request))
     response = await request.pipeline.execute(request, plan)
     if isinstance(response, Streamed):
         return Streamed(
@@ -225,7 +185,7 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
     try:
         async with aclosing(responses):
             async for response in responses:
-                yield await _in_json(kind, _encode(response), wrapped=True) + b"\n"
+                yield await _in_json(kind, serialized(response), wrapped=True) + b"\n"
     except RaftkvError as error:
         code, message = grpc_status(error.code, str(error))
         details = {

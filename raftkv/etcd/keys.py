@@ -17,7 +17,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import Compacted, Overloaded
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import compacted, header, inline_value, key_value, unsigned
-from raftkv.etcd.encoding import range_kvs, varint
+from raftkv.etcd.encoding import Piece, add_key_value, varint
 from raftkv.etcd.errors import FUTURE_REVISION, LEASE_PROVIDED, NO_KEY, VALUE_PROVIDED, Refused
 from raftkv.etcd.ranges import bounds
 from raftkv.etcd.responses import MESSAGE, header_field
@@ -73,10 +73,13 @@ def single_key(message: pb.RangeRequest) -> Key | None:
 
 def _encode_get(request: Request, key: Key, stored: Record | None) -> Response:
     assert request.revision is not None
-    response = header_field(request.pipeline.service, request.revision)
-    if stored is not None:
-        response += range_kvs((key,), (stored,), keys_only=False) + _COUNT_ONE
-    return Response(200, response, MESSAGE)
+    encoded_header = header_field(request.pipeline.service, request.revision)
+    if stored is None:
+        return Response(200, encoded_header, MESSAGE)
+    pieces: list[Piece] = [encoded_header]
+    add_key_value(pieces, key, stored)
+    pieces.append(_COUNT_ONE)
+    return Response(200, b"".join(pieces), MESSAGE)
 
 
 def plan_put(request: Request, message: pb.PutRequest) -> Write | None:
@@ -206,6 +209,7 @@ def delete_of(message: pb.DeleteRangeRequest) -> Delete | DeleteRange | RangeTra
 
 
 def delete_response(header: pb.ResponseHeader, result: Result) -> pb.DeleteRangeResponse:
+    items: tuple[Item, ...]
     match result:
         case Deleted(deleted=deleted, previous=previous):
             items = () if previous is None else (previous,)

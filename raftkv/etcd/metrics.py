@@ -6,7 +6,7 @@ Most are raftkv's own metrics under a second name. `docs/etcd.md` lists those th
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
@@ -53,9 +53,10 @@ class EtcdMetrics:
     """Counts gRPC calls by path, and derives everything else at scrape time. `routes` are both APIs'."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
-        self._started: Counter[tuple[str, str]] = Counter()  # by path, and the version of the client's API
+        # Every call is counted twice, and a `Counter` takes several times as long for that.
+        self._started: defaultdict[tuple[str, str], int] = defaultdict(int)  # by path and client's version
+        self.handled: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._api_versions: set[str] = {"unknown"}
-        self.handled: Counter[tuple[str, Code]] = Counter()
         self._writes = {(route.template, route.method) for route in routes if route.effect == "write"}
         self._grpc_types = {method.path: _grpc_type(method) for method in methods()}
         self._grpc_types |= {WATCH: "bidi_stream", OBSERVE: "server_stream"}

@@ -7,9 +7,9 @@ import itertools
 import logging
 import secrets
 import time
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping, MutableSet
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raftkv.access.audit import Audit
 from raftkv.access.certificates import Notes
@@ -139,7 +139,7 @@ class ApiServer:
         self.closing = False
 
         # State shared by all connections.
-        self.connections: set[AnyConnection] = set()
+        self.connections: MutableSet[AnyConnection] = set()
         self.watch_streams: set[WatchStream] = set()
         self.slots = Budget(limits.connections_max)
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
@@ -230,14 +230,15 @@ class ApiServer:
         self.service.consensus.on_tunnel(self.connect)
         self.check_timeouts()
 
-    def connect(self, *, ops: bool = False) -> Connection:
-        """Returns the protocol for a newly accepted connection."""
+    def connect(self, *, ops: bool = False) -> asyncio.Protocol:
+        """Returns the protocol for a newly accepted connection. It has the methods of `asyncio.Protocol`
+        without being one, because a compiled class can't extend an interpreted one."""
         self.connections_accepted += 1
-        return Connection(self, ops=ops)
+        return cast(asyncio.Protocol, Connection(self, ops=ops))
 
-    def speak_http2(self, *, ops: bool) -> Http2Connection:
+    def speak_http2(self, *, ops: bool) -> asyncio.Protocol:
         """Returns the protocol for a connection that has switched to HTTP/2."""
-        return Http2Connection(self, ops=ops)
+        return cast(asyncio.Protocol, Http2Connection(self, ops=ops))
 
     def announce_stop(self) -> None:
         """Reports that the node is not ready, and ends each HTTP/1.1 connection with its next response.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, MutableSet
+from contextlib import aclosing
 from ipaddress import IPv6Address
 from time import monotonic
 from typing import Final, Protocol, cast
@@ -47,7 +47,7 @@ class Server(BodyServer, Protocol):
 
     pipeline: Pipeline
     response_heads: ResponseHeads
-    connections: set[AnyConnection]
+    connections: MutableSet[AnyConnection]
     slots: Budget
     ops_slots: Budget  # for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
@@ -66,18 +66,17 @@ class Server(BodyServer, Protocol):
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
 
 
-@asynccontextmanager
-async def chunks_of(
-    pipeline: Pipeline, request: Request, response: Streamed
-) -> AsyncIterator[AsyncIterator[bytes]]:
-    """Yields the chunks of a streamed response, and measures it at the end.
+async def send_streamed(
+    pipeline: Pipeline, request: Request, response: Streamed, send: Callable[[], Awaitable[None]]
+) -> None:
+    """Runs `send`, which writes a streamed response. Then closes the response's chunks, and measures it.
 
     It is too late for a problem document by then, so any error becomes ConnectionResetError. The response
     must then be cut off without an end, so that the client can't mistake it for a complete one.
     """
     try:
-        async with aclosing(cast(AsyncGenerator[bytes, None], response.chunks)) as chunks:
-            yield chunks
+        async with aclosing(cast(AsyncGenerator[bytes, None], response.chunks)):
+            await send()
     except ConnectionError:
         raise
     except RaftkvError as error:

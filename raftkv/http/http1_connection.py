@@ -18,13 +18,14 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
+from functools import partial
 from math import inf
 from time import monotonic, time
 from typing import Final, cast
 
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.http.connection import EVICTION_S, LINGER_S, Server, address_of, certificate_of, chunks_of
+from raftkv.http.connection import EVICTION_S, LINGER_S, Server, address_of, certificate_of, send_streamed
 from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
 from raftkv.http.http1_states import (
     CLOSED,
@@ -442,9 +443,8 @@ class Connection(ClientSocket):
         request_id = head.request_id or server.new_request_id()
         pipeline = self._pipeline
         endpoint, query = pipeline.router.unmatched(line[1]), pipeline.router.no_query
-        request = Request(
-            pipeline, self, endpoint, head, line[2], query, request_id, self._active_at, ending=head.ending
-        )
+        request = Request(pipeline, self, endpoint, head, line[2], query, request_id, self._active_at)
+        request.ending = head.ending
         request.due, self._restarted_due = self._restarted_due, inf
         self.pending.append(request)
         server.requests_in_flight += 1
@@ -622,8 +622,8 @@ class Connection(ClientSocket):
                 self.abort()
         finally:
             body.release()
-            # An error's traceback refers to the request, which the garbage collector skips. If the request
-            # kept its error as well, both would stay in memory.
+            # An error's traceback refers to the request. If the request kept its error as well, both would
+            # stay in memory until the next garbage collection.
             request.stream = request.head.refusal = self._task = None
 
     async def _stream(self, request: Request, response: Streamed, *, chunked: bool) -> None:
@@ -633,17 +633,8 @@ class Connection(ClientSocket):
             request.ending = CLOSES
         self._stream_bytes = response.holds
         try:
-            async with chunks_of(self._pipeline, request, response) as chunks:
-                self._write(self._stream_head(request, response.head, chunked=chunked))
-                await self._drain()  # the next protocol would not learn that writing is paused
-                if request.method != "HEAD":
-                    async for chunk in chunks:
-                        if chunk:
-                            self._stream_bytes = max(0, self._stream_bytes - len(chunk))
-                            self._write(*(_framed(chunk) if chunked else (chunk,)))
-                            await self._drain()
-                    if chunked and response.then is None:
-                        self._write(b"0\r\n\r\n")
+            send = partial(self._send_chunks, request, response, chunked=chunked)
+            await send_streamed(self._pipeline, request, response, send)
         finally:
             self._stream_bytes = 0
         if self.state is CLOSED:
@@ -657,6 +648,18 @@ class Connection(ClientSocket):
         else:
             self._end_task()
             self._loop.call_soon(self._resume)
+
+    async def _send_chunks(self, request: Request, response: Streamed, *, chunked: bool) -> None:
+        self._write(self._stream_head(request, response.head, chunked=chunked))
+        await self._drain()  # the next protocol would not learn that writing is paused
+        if request.method != "HEAD":
+            async for chunk in response.chunks:
+                if chunk:
+                    self._stream_bytes = max(0, self._stream_bytes - len(chunk))
+                    self._write(*(_framed(chunk) if chunked else (chunk,)))
+                    await self._drain()
+            if chunked and response.then is None:
+                self._write(b"0\r\n\r\n")
 
     def _stream_head(self, request: Request, response: Response, *, chunked: bool) -> bytes:
         fields = fields_of(response, chunked=chunked)

@@ -23,7 +23,7 @@ from raftkv.wire.body import no_room
 JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write
 
 
-class ClientSocket(asyncio.Protocol):
+class ClientSocket:
     __slots__ = (
         "_active_at",
         "_delivered",

@@ -32,7 +32,6 @@ from raftkv.wire.http2.frames import (
     ENHANCE_YOUR_CALM,
     FLOW_CONTROL_ERROR,
     FRAME_SIZE_ERROR,
-    HEAD,
     HEAD_BYTES,
     NO_ERROR,
     PAYLOAD_BYTES_MAX,
@@ -50,11 +49,12 @@ from raftkv.wire.http2.streams import (
     GRPC_UNIMPLEMENTED,
     ROOM_BYTES,
     Grpc,
+    Link,
     Stream,
-    StreamEnded,
     UnaryStream,
 )
 from raftkv.wire.pause_detector import reset as reset_transport
+from raftkv.wire.problems import StreamEnded
 
 log = logging.getLogger("raftkv.http")
 
@@ -78,9 +78,8 @@ class Server(connection.Server, Protocol):
     grpc: Grpc
 
 
-class Http2Connection(asyncio.Protocol):
+class Http2Connection(Link):
     __slots__ = (  # see docs/profile.md
-        "__dict__",
         "_block",
         "_block_bytes_max",
         "_block_since",
@@ -183,6 +182,10 @@ class Http2Connection(asyncio.Protocol):
         self.server.connections.discard(self)
         if self._slot is not None:
             self._slot.release()
+
+    def eof_received(self) -> bool:
+        """Returns False, so that the transport closes: HTTP/2 has no use for a half-closed connection."""
+        return False
 
     def _end(self) -> None:
         self._closed = True
@@ -320,8 +323,7 @@ class Http2Connection(asyncio.Protocol):
         self._taking = True
         try:
             while end - at >= HEAD_BYTES and budget > 0:
-                high, low, kind, flags, number = HEAD.unpack_from(data, at)
-                size = high << 8 | low
+                size, kind, flags, number = frames.read_head(data, at)
                 if size > PAYLOAD_BYTES_MAX:
                     raise Broken(
                         FRAME_SIZE_ERROR, f"a frame has {size} bytes; {PAYLOAD_BYTES_MAX} are allowed"
@@ -332,7 +334,7 @@ class Http2Connection(asyncio.Protocol):
                 payload = data[at + HEAD_BYTES : stop]
                 at = stop
                 budget -= 1 if kind == frames.DATA else 1 + size // HEADER_BYTES_PER_FRAME
-                self._take_frame(kind, flags, number & frames.STREAM_MAX, payload)
+                self._take_frame(kind, flags, number, payload)
         except Broken as error:
             self._fail(error)
         self._taking = False

@@ -10,14 +10,15 @@ import asyncio
 import math
 import re
 from collections.abc import Coroutine
-from functools import lru_cache
+from functools import lru_cache, partial
 from time import monotonic
 from typing import Any
 
 from raftkv.access.caller import ANYONE
 from raftkv.api.request import Request, Streamed
 from raftkv.errors import Overloaded, RaftkvError
-from raftkv.http.connection import Server, chunks_of
+from raftkv.http.connection import Server, send_streamed
+from raftkv.http.http2_transport import StreamTransport
 from raftkv.wire.body import EVICTION_GRACE_S, Body, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
@@ -111,18 +112,21 @@ class RequestStream(Stream):
         """Streams a body. With `then`, that protocol sends the rest of the body."""
         self.holds = response.holds
         try:
-            async with chunks_of(self.server.pipeline, request, response) as chunks:
-                self._begin(request, response.head, fields_of(response.head, chunked=False), ends=False)
-                if request.method != "HEAD":
-                    async for chunk in chunks:
-                        self.holds = max(0, self.holds - len(chunk))
-                        await self.write(chunk)
+            send = partial(self._send_chunks, request, response)
+            await send_streamed(self.server.pipeline, request, response, send)
         finally:
             self.holds = 0
         if response.then is None or request.method == "HEAD":
             self.end()
         elif not self.ended:
             self._leave_to(response.then(False))
+
+    async def _send_chunks(self, request: Request, response: Streamed) -> None:
+        self._begin(request, response.head, fields_of(response.head, chunked=False), ends=False)
+        if request.method != "HEAD":
+            async for chunk in response.chunks:
+                self.holds = max(0, self.holds - len(chunk))
+                await self.write(chunk)
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
         """`protocol` sends the rest of the response, without a task."""
@@ -199,41 +203,6 @@ class RequestStream(Stream):
 
     def is_next(self, request: Request) -> bool:
         return True
-
-
-class StreamTransport(asyncio.Transport):
-    """Presents a stream as a write-only transport."""
-
-    def __init__(self, stream: RequestStream, protocol: asyncio.Protocol) -> None:
-        super().__init__()
-        self._stream = stream
-        self._protocol = protocol
-        self._paused = False
-        stream.on_lost = self._lost
-        stream.on_sent = self._sent
-
-    def write(self, data: Any) -> None:
-        self._stream.send(data)
-        if self._stream.waits and not self._paused:
-            self._paused = True
-            self._protocol.pause_writing()
-
-    def _sent(self) -> None:
-        if self._paused:
-            self._paused = False
-            self._protocol.resume_writing()
-
-    def _lost(self) -> None:
-        self._protocol.connection_lost(None)
-
-    def is_closing(self) -> bool:
-        return self._stream.ended
-
-    def close(self) -> None:
-        self._stream.end()
-
-    def abort(self) -> None:
-        self._stream.cut(INTERNAL_ERROR)
 
 
 def _read_head(received: RequestHeaders, server: Server, *, ends: bool) -> tuple[re.Match[bytes], Head]:

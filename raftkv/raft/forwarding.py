@@ -28,8 +28,6 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-import msgspec
-
 from raftkv import errors
 from raftkv.errors import (
     BadRequest,
@@ -65,12 +63,15 @@ _ERRORS: Final[dict[str, type[RaftkvError]]] = {
 Send = Callable[[str, Message], None]
 
 
-class _Write(msgspec.Struct, eq=False):
-    number: int
-    command: bytes
-    owner: str
-    done: Done
-    deadline: float
+class _Write:
+    __slots__ = ("command", "deadline", "done", "number", "owner")
+
+    def __init__(self, number: int, command: bytes, owner: str, done: Done, deadline: float) -> None:
+        self.number = number
+        self.command = command
+        self.owner = owner
+        self.done = done
+        self.deadline = deadline
 
 
 @dataclass(slots=True)

@@ -18,8 +18,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
-import msgspec
-
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, Overloaded, RaftkvError
 from raftkv.kv.command import encode_entry
 from raftkv.metrics import COUNT_BUCKETS, Histogram
@@ -37,18 +35,20 @@ EXPIRE_S = 0.05  # how late a timeout may be reported; checking 10,000 deadlines
 Done = Callable[[Sequence[Applied] | RaftkvError], None]
 
 
-class Ticket(msgspec.Struct, eq=False):
-    """Commands that are proposed together in one entry. `commands` is emptied once they are in the log.
+class Ticket:
+    """Commands that are proposed together in one entry. `commands` is emptied once they are in the log."""
 
-    One is created for every write, and a struct costs a quarter of a dataclass.
-    """
+    __slots__ = ("commands", "count", "deadline", "done", "size", "timeout_s")
 
-    commands: Sequence[bytes]
-    count: int
-    size: int  # bytes of all commands
-    done: Done
-    deadline: float  # on the engine's clock
-    timeout_s: float
+    def __init__(
+        self, commands: Sequence[bytes], count: int, size: int, done: Done, deadline: float, timeout_s: float
+    ) -> None:
+        self.commands = commands
+        self.count = count
+        self.size = size  # bytes of all commands
+        self.done = done
+        self.deadline = deadline  # on the engine's clock
+        self.timeout_s = timeout_s
 
     def time_out(self, error: RaftkvError) -> None:
         """Reports a timeout to the caller, who is not called again."""

@@ -7,8 +7,6 @@ import hashlib
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-import msgspec
-
 from raftkv.api.reads import has_changed, not_changed, read_barrier
 from raftkv.api.request import Request, Streamed, bounded, no_body
 from raftkv.api.writes import write
@@ -71,7 +69,7 @@ async def list_keys(request: Request) -> Response | Streamed:
     size_bytes = sum(page.sizes())
     if size_bytes >= STREAMED_BYTES_MIN:
         return Streamed(head, _scheduled(request, parts), holds=size_bytes)
-    return msgspec.structs.replace(head, body=b"".join(parts))
+    return Response(200, b"".join(parts), head.content_type, head.headers)
 
 
 def _json_parts(page: Selection, cursor: str | None, keys_only: bool, *, folds: bool) -> Iterator[bytes]:

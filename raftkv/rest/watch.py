@@ -197,7 +197,7 @@ class WatchStream(asyncio.Protocol):
         if batch.message:
             self._write(batch.message)
         if self._paused:
-            return Taken.NOT_READING
+            return Taken.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
         caught_up = self._feed.is_caught_up(batch.position)
         if last and caught_up:
             self._finish(b"")

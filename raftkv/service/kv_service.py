@@ -112,7 +112,6 @@ class KVService:
         self.check_leads = self.writes.check_leads
         self.write_soon = self.writes.write_soon
         self.read_barrier = self.reads.read_barrier
-        self.read_barrier_soon = self.reads.read_barrier_soon
 
     @property
     def machine(self) -> Machine:

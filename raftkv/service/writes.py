@@ -13,8 +13,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, takewhile
 
-import msgspec
-
 from raftkv.errors import (
     BadRequest,
     CommitTimeout,
@@ -432,15 +430,26 @@ class _Group:
         self._done(self._start, self.count, outcome)
 
 
-class _Pending(msgspec.Struct, eq=False):
+class _Pending:
     """Writes that succeed or fail together. They are in flight until they complete or time out."""
 
-    writes: Writes
-    keys: Sequence[Idempotency]
-    count: int
-    size_bytes: int
-    response_bytes: int
-    done: Done
+    __slots__ = ("count", "done", "keys", "response_bytes", "size_bytes", "writes")
+
+    def __init__(
+        self,
+        writes: Writes,
+        keys: Sequence[Idempotency],
+        count: int,
+        size_bytes: int,
+        response_bytes: int,
+        done: Done,
+    ) -> None:
+        self.writes = writes
+        self.keys = keys
+        self.count = count
+        self.size_bytes = size_bytes
+        self.response_bytes = response_bytes
+        self.done = done
 
     def begin(self) -> None:
         writes = self.writes

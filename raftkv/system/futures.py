@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -92,3 +92,11 @@ def raising_in_block(background: Completion[None]) -> Iterator[None]:
 def _call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
     with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
         loop.call_soon_threadsafe(callback)
+
+
+async def for_each(items: AsyncGenerator[T, None], use: Callable[[T], Awaitable[None]]) -> None:
+    """Awaits `use` for each item, and closes the generator in any case. It is for compiled modules, which
+    must not await while they handle an exception (`docs/profile.md`)."""
+    async with aclosing(items):
+        async for item in items:
+            await use(item)

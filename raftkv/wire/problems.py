@@ -29,6 +29,10 @@ from raftkv.model import Cold, IdempotencyExpired, IdempotencyMismatch, Result
 PROBLEM = "application/problem+json"
 
 
+class StreamEnded(ConnectionError):
+    """An HTTP/2 stream was reset, or its connection is lost. Nobody is left to tell."""
+
+
 class KeyNotFound(RaftkvError):
     code = "key_not_found"
 

@@ -16,8 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from copy import copy
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 from raftkv.access.caller import Caller
 from raftkv.config.limits import Limits
@@ -73,6 +72,7 @@ class Head:
     """
 
     __slots__ = (
+        "_limits",
         "caller",
         "content_type",
         "ending",
@@ -99,6 +99,7 @@ class Head:
         host: str = "",
         from_browser: bool = False,
     ) -> None:
+        self._limits = limits
         self.from_browser = from_browser
         self.headers = headers
         self.host = host
@@ -126,14 +127,16 @@ class Head:
 
     def under_key(self, key: str) -> Head:
         """Returns a copy with an idempotency key that the client did not send."""
-        head = copy(self)
-        head.headers = {**self.headers, "Idempotency-Key": key}
-        return head
+        return self._with_headers({**self.headers, "Idempotency-Key": key})
 
     def without_token(self) -> Head:
-        head = copy(self)
-        head.headers = {name: value for name, value in self.headers.items() if name != "Authorization"}
-        return head
+        headers = {name: value for name, value in self.headers.items() if name != "Authorization"}
+        return self._with_headers(headers)
+
+    def _with_headers(self, headers: dict[str, str]) -> Head:
+        return Head(
+            headers, self.length, self.ending, self.refusal, self._limits, self.host, self.from_browser
+        )
 
 
 def or_none(parse: Callable[[], T]) -> T | None:
@@ -147,9 +150,9 @@ class Heads:
     """Caches parsed heads by their bytes, since clients repeat them. Heads with per-request headers are not
     cached."""
 
-    HEADS_MAX = 1024
-    HEAD_BYTES_MAX = 512
-    ONCE = frozenset({"Idempotency-Key", "Traceparent", "Request-Id"})
+    HEADS_MAX: Final = 1024
+    HEAD_BYTES_MAX: Final = 512
+    ONCE: Final = frozenset({"Idempotency-Key", "Traceparent", "Request-Id"})
 
     def __init__(self, limits: Limits, sites: AllowedSites) -> None:
         self._limits = limits

@@ -98,16 +98,27 @@ def transaction_body(done: TransactionDone, command: Transaction) -> dict[str, A
 # --- complete responses ------------------------------------------------------------------------------------
 
 
-class Response(msgspec.Struct, frozen=True, gc=False):
+class Response:
     """A complete response. `headers` are added to the common ones, and `close` closes the connection
     afterwards. `fields` holds preformatted header lines for the most frequent responses."""
 
-    status: int
-    body: bytes = b""
-    content_type: str = JSON
-    headers: tuple[tuple[str, str], ...] = ()
-    close: bool = False
-    fields: str = ""
+    __slots__ = ("body", "close", "content_type", "fields", "headers", "status")
+
+    def __init__(
+        self,
+        status: int,
+        body: bytes = b"",
+        content_type: str = JSON,
+        headers: tuple[tuple[str, str], ...] = (),
+        close: bool = False,
+        fields: str = "",
+    ) -> None:
+        self.status = status
+        self.body = body
+        self.content_type = content_type
+        self.headers = headers
+        self.close = close
+        self.fields = fields
 
 
 def json_response(status: int, body: object, *headers: tuple[str, str]) -> Response:

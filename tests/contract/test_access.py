@@ -551,6 +551,7 @@ async def test_authentication_precedes_header_validation(guarded: Node) -> None:
 # --- The token cache -------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 async def test_a_token_is_hashed_once_and_then_needs_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
     verified = []
     original = hasher.is_secret_of

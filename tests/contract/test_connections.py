@@ -21,7 +21,6 @@ from time import monotonic
 
 import pytest
 
-from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Request, Streamed
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotLeader, Overloaded, RaftkvError
@@ -197,15 +196,13 @@ async def both() -> AsyncIterator[tuple[Node, Node]]:
 def tasks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """Records the target of every request that is served by a task."""
     targets: list[bytes] = []
-    serve = Pipeline.serve
 
-    async def recording_serve(
-        pipeline: Pipeline, request: Request, method: bytes, *, ops: bool
-    ) -> Response | Streamed:
-        targets.append(request.target)
-        return await serve(pipeline, request, method, ops=ops)
+    def recording_body(length, connection, **options) -> Body:
+        """A connection makes a `Body` for each task. Unlike the pipeline, both builds let us patch it."""
+        targets.append(connection.pending[-1].target)
+        return Body(length, connection, **options)
 
-    monkeypatch.setattr(Pipeline, "serve", recording_serve)
+    monkeypatch.setattr(connections, "Body", recording_body)
     return targets
 
 
@@ -707,6 +704,7 @@ async def test_a_queued_write_is_forwarded_after_leadership_is_lost(
     await leader.api.close()
 
 
+@pytest.mark.interpreted
 async def test_bytes_after_a_malformed_body_are_not_parsed_as_a_request(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -738,6 +736,7 @@ async def test_bytes_after_a_malformed_body_are_not_parsed_as_a_request(
     assert node.consensus.proposed == []
 
 
+@pytest.mark.interpreted
 async def test_a_protocol_upgrade_waits_until_the_client_reads(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -212,9 +212,9 @@ async def read_frames(client: Client, kind: int, flags: int, count: int) -> None
 
 
 @pytest.fixture
-def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_refill(node: Node) -> None:
     """Stops the flood budget from refilling over time, so that a slow machine cannot mask a failure."""
-    monkeypatch.setattr(Http2Connection, "check_timeouts", lambda self, now: None)
+    node.api._timeout_check.cancel()
 
 
 @pytest.mark.usefixtures("no_refill")

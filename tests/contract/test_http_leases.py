@@ -266,6 +266,7 @@ async def test_a_lock_is_rejected_if_its_prefix_has_too_many_keys(
     assert (await node.http("PUT", f"/v1/kv/a?lock=jobs&token={token}", b"")).json["code"] == "lock_lost"
 
 
+@pytest.mark.interpreted
 async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A batch of 256 lines guarded by a lock with 10,000 keys could block all nodes for seconds."""
     http = node.http

@@ -774,6 +774,7 @@ async def test_only_one_snapshot_runs_at_a_time(node: Node) -> None:
     node.consensus.release()
 
 
+@pytest.mark.interpreted
 async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
     """A disconnect closes the generator at a yield, which is not a failure of its tasks."""
 

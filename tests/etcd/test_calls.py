@@ -51,6 +51,7 @@ async def test_puts_with_ignore_value_are_each_applied_once(node: Node) -> None:
     assert node.consensus.machine.get(b"a") == item
 
 
+@pytest.mark.interpreted
 async def test_a_long_range_is_deleted_in_parts(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleting a million keys at once would block every node's loop for longer than an election timeout."""
     monkeypatch.setattr(keys, "RANGE_KEYS_MAX", 3)

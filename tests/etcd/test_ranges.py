@@ -45,6 +45,7 @@ async def fill(node: Node, count: int, value: bytes = b"v") -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"limit": 100}, {"sort_order": "DESCEND"}, {"keys_only": True}])
+@pytest.mark.interpreted
 async def test_a_list_is_the_state_at_the_revision_in_its_header(
     node: Node, client: Caller, monkeypatch: pytest.MonkeyPatch, options: dict
 ) -> None:

@@ -132,6 +132,7 @@ async def test_a_node_that_lost_its_leader_long_ago_rejects_only_what_requires_o
 
 
 @pytest.mark.parametrize("method", ["Lease/LeaseGrant", "KV/Txn"])
+@pytest.mark.interpreted
 async def test_a_write_waits_for_a_node_that_has_not_applied_its_log(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:

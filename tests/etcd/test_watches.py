@@ -226,7 +226,7 @@ def test_records_are_encoded_as_the_protobuf_library_does(
     key: bytes, revision: int, old: bytes, new: bytes
 ) -> None:
     expected: Any = etcd.RangeResponse(kvs=[stored(key, old), stored(key, new)])
-    encoded = encoding.range_kvs([key, key], [old, new], keys_only=False)
+    encoded = b"".join(encoding.key_values([key, key], [old, new]))
     assert etcd.RangeResponse.FromString(encoded) == expected
     put = etcd.Event(kv=stored(key, new), prev_kv=stored(key, old))
     delete = etcd.Event(type="DELETE", kv=etcd.KeyValue(key=key, mod_revision=revision))

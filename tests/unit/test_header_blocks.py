@@ -76,7 +76,7 @@ def test_decoded_block_is_reused_only_while_the_table_is_unchanged() -> None:
     first = encoder.encode(GRPC)
     repeated = encoder.encode(GRPC)
     assert first != repeated
-    assert blocks.request(first, 1) == blocks.request(repeated, 3) == blocks.request(repeated, 5)
+    assert blocks.request(first, 1) is blocks.request(repeated, 3) is blocks.request(repeated, 5)
     assert blocks.request(repeated, 7) is blocks.request(repeated, 9)
     other = encoder.encode([*GRPC[:3], (":authority", "n2:8400"), *GRPC[4:]])
     assert blocks.request(other, 11).authority == b"n2:8400"

@@ -15,13 +15,22 @@ from typing import Final
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 HEAD: Final = struct.Struct(">HBBBI")  # the size in two parts: its first 16 bits, and the last 8
-HEAD_BYTES: Final = HEAD.size
+HEAD_BYTES: Final = 9
 PAYLOAD_BYTES_MAX: Final = 16_384  # the size that every receiver must accept; we never advertise more
 WINDOW_MAX: Final = (1 << 31) - 1
 STREAM_MAX: Final = (1 << 31) - 1
 
-DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS = range(5)
-PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(5, 10)
+# Frame types (§6).
+DATA: Final = 0x0
+HEADERS: Final = 0x1
+PRIORITY: Final = 0x2
+RST_STREAM: Final = 0x3
+SETTINGS: Final = 0x4
+PUSH_PROMISE: Final = 0x5
+PING: Final = 0x6
+GOAWAY: Final = 0x7
+WINDOW_UPDATE: Final = 0x8
+CONTINUATION: Final = 0x9
 
 ACK: Final = 0x1  # of SETTINGS and PING
 END_STREAM: Final = 0x1
@@ -45,6 +54,13 @@ class Broken(Exception):
         super().__init__(reason)
         self.code = code
         self.stream = stream
+
+
+def read_head(data: bytes, at: int) -> tuple[int, int, int, int]:
+    """Returns the payload's size, the type, the flags and the stream of the frame at `at`."""
+    head: tuple[int, int, int, int, int] = HEAD.unpack_from(data, at)
+    high, low, kind, flags, stream = head
+    return high << 8 | low, kind, flags, stream & STREAM_MAX
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:

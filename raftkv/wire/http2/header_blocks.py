@@ -12,9 +12,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
-import msgspec
 from hpack import Encoder, NeverIndexedHeaderTuple
 from hpack.table import HeaderTable
 
@@ -22,7 +21,6 @@ from raftkv.wire.http2 import huffman
 from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, PROTOCOL_ERROR, Broken
 
 Headers = tuple[tuple[str, str], ...]
-Field = tuple[bytes, bytes, int]  # name, value, and the size that the RFC gives it (§4.1)
 
 TABLE_BYTES_MAX: Final = 4096  # the default size of a client's dynamic table
 FIELD_OVERHEAD: Final = 32
@@ -32,8 +30,14 @@ CACHED_MAX: Final = 32  # cached blocks per connection
 CACHED_BYTES_MAX: Final = 2048  # the decoded size of a cached block
 
 
+class Field(NamedTuple):
+    name: bytes
+    value: bytes
+    size: int  # as the RFC counts it (§4.1)
+
+
 STATIC: Final = tuple(
-    (name, value, len(name) + len(value) + FIELD_OVERHEAD)
+    Field(name, value, len(name) + len(value) + FIELD_OVERHEAD)
     for name, value in ((b"", b""), *HeaderTable.STATIC_TABLE)
 )
 _STATIC_END: Final = len(STATIC)
@@ -70,7 +74,7 @@ class Table:
                     continue
                 else:
                     field, at = self._take(block, at, first)
-                size += field[2]
+                size += field.size
                 if size > self._list_bytes_max:
                     raise Broken(
                         ENHANCE_YOUR_CALM, f"the headers have more than {self._list_bytes_max} bytes"
@@ -91,15 +95,15 @@ class Table:
         # 01xxxxxx: a literal that is added to the table. 0000xxxx and 0001xxxx: for this block only.
         index, at = _integer(block, at, 0x3F if first & 0x40 else 0x0F)
         if index:
-            name = fields[index][0]
+            name = fields[index].name
         else:
             name, at = _string(block, at)
         value, at = _string(block, at)
-        field = name, value, len(name) + len(value) + FIELD_OVERHEAD
+        field = Field(name, value, len(name) + len(value) + FIELD_OVERHEAD)
         if first & 0x40:
             self.changes += 1
             fields.insert(_STATIC_END, field)
-            self._bytes += field[2]
+            self._bytes += field.size
             self._shrink()
         return field, at
 
@@ -112,7 +116,7 @@ class Table:
 
     def _shrink(self) -> None:
         while self._bytes > self._bytes_max:
-            self._bytes -= self._fields.pop()[2]
+            self._bytes -= self._fields.pop().size
 
 
 def _integer(block: bytes, at: int, maximum: int) -> tuple[int, int]:
@@ -156,17 +160,35 @@ def _broken(reason: str) -> Broken:
 # --- requests --------------------------------------------------------------------------------------------
 
 
-class RequestHeaders(msgspec.Struct, frozen=True, gc=False):
+class RequestHeaders:
     """`fields` holds the headers as received, without pseudo-headers. `headers` holds them as text, with
     repeats joined. gRPC's `timeout` is in neither, since it differs from call to call."""
 
-    method: bytes
-    path: bytes
-    authority: bytes | None
-    fields: tuple[tuple[bytes, bytes], ...]
-    headers: Mapping[str, str]
-    grpc: bool
-    timeout: str | None = None
+    __slots__ = ("authority", "fields", "grpc", "headers", "method", "path", "timeout")
+
+    def __init__(
+        self,
+        method: bytes,
+        path: bytes,
+        authority: bytes | None,
+        fields: tuple[tuple[bytes, bytes], ...],
+        headers: Mapping[str, str],
+        grpc: bool,
+        timeout: str | None = None,
+    ) -> None:
+        self.method = method
+        self.path = path
+        self.authority = authority
+        self.fields = fields
+        self.headers = headers
+        self.grpc = grpc
+        self.timeout = timeout
+
+    def with_timeout(self, timeout: str) -> RequestHeaders:
+        """Returns a copy, since many requests share this object."""
+        return RequestHeaders(
+            self.method, self.path, self.authority, self.fields, self.headers, self.grpc, timeout
+        )
 
 
 class Malformed(Exception):
@@ -210,9 +232,9 @@ class HeaderBlocks:
 def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], RequestHeaders]) -> RequestHeaders:
     """Raises Malformed."""
     for at in range(len(fields) - 1, -1, -1):  # clients send it near the end
-        if fields[at][0] == b"grpc-timeout":
-            timeout = fields.pop(at)[1].decode("latin-1")  # nothing but `wire.grpc.timeout_s` ever reads it
-            return msgspec.structs.replace(read(tuple(fields)), timeout=timeout)
+        if fields[at].name == b"grpc-timeout":
+            timeout = fields.pop(at).value.decode("latin-1")  # only `wire.grpc.timeout_s` reads it
+            return read(tuple(fields)).with_timeout(timeout)
     return read(tuple(fields))
 
 

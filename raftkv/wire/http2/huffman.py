@@ -7,45 +7,47 @@ would block the event loop for tens of milliseconds.
 
 from __future__ import annotations
 
+from typing import Final
+
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
-END = 256  # the EOS symbol, which is never sent
+END: Final = 256  # the EOS symbol, which is never sent
 
 
-class Node(dict[int, tuple["Node", bytes]]):
-    """A node of the code tree. Maps the next byte to the next node and the decoded characters."""
+class Node:
+    """A node of the code tree, with the subtree that `bits` lead to."""
 
-    __slots__ = ("_next", "may_end")
+    __slots__ = ("children", "may_end", "transitions")
 
-    def __init__(self, *, may_end: bool = False) -> None:
-        """`may_end`: the bits since the last character are ones, and fewer than 8."""
-        self.may_end = may_end
-        self._next: list[Node | int] = []  # the children for bits 0 and 1: a node or a character
+    def __init__(self, bits: str, codes: dict[str, int]) -> None:
+        self.may_end = len(bits) < 8 and "0" not in bits  # the bits since the last character are padding
+        self.transitions: dict[int, Transition] = {}  # by the next byte
+        self.children: list[Node | int] = [  # for the bits 0 and 1: a node or a character
+            codes[code] if code in codes else Node(code, codes) for code in (bits + "0", bits + "1")
+        ]
 
-    def __missing__(self, byte: int) -> tuple[Node, bytes]:
+
+class Transition:
+    """Where one byte leads from a node, and the characters that it completes."""
+
+    __slots__ = ("node", "text")
+
+    def __init__(self, node: Node, byte: int) -> None:
         """Raises ValueError if there is no such code."""
-        node, text = self, b""
+        text = b""
         for shift in range(7, -1, -1):
-            transition = node._next[byte >> shift & 1]
-            if transition == END:
+            child = node.children[byte >> shift & 1]
+            if isinstance(child, Node):
+                node = child
+            elif child == END:
                 raise ValueError
-            if isinstance(transition, int):
-                node, text = START, text + bytes((transition,))
             else:
-                node = transition
-        self[byte] = node, text
-        return node, text
-
-    @classmethod
-    def after(cls, bits: str, codes: dict[str, int]) -> Node:
-        """Builds the subtree that these bits lead to."""
-        node = cls(may_end=len(bits) < 8 and "0" not in bits)
-        for prefix in (bits + "0", bits + "1"):
-            node._next.append(codes[prefix] if prefix in codes else cls.after(prefix, codes))
-        return node
+                node, text = START, text + bytes((child,))
+        self.node = node
+        self.text = text
 
 
-START = Node.after(
+START: Final = Node(
     "",
     {
         format(code, f"0{length}b"): character
@@ -58,8 +60,11 @@ def decode(data: bytes) -> bytes:
     """Raises ValueError."""
     node, parts = START, []
     for byte in data:
-        node, text = node[byte]
-        parts.append(text)
+        transition = node.transitions.get(byte)
+        if transition is None:
+            transition = node.transitions[byte] = Transition(node, byte)
+        node = transition.node
+        parts.append(transition.text)
     if not node.may_end:
         raise ValueError
     return b"".join(parts)

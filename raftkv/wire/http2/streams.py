@@ -41,6 +41,7 @@ from raftkv.wire.http2.frames import (
 )
 from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded, encoded_once
 from raftkv.wire.parsing import body_too_large
+from raftkv.wire.problems import StreamEnded
 
 GRPC_HEADERS: Final[Headers] = ((":status", "200"), ("content-type", "application/grpc"))
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
@@ -67,10 +68,6 @@ class Grpc:
 
     unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
     serve: Callable[[Stream], Awaitable[None]] | None = None
-
-
-class StreamEnded(ConnectionError):
-    """The stream was reset, or its connection is lost."""
 
 
 class Link(Protocol):
@@ -238,9 +235,9 @@ class Stream:
             )
         else:
             link.control_credit += size // PAYLOAD_BYTES_MAX
-            first = PAYLOAD_BYTES_MAX - len(prefix)
-            rest = data_frames(number, memoryview(data)[first:])
-            link.send(head + frame(DATA, 0, number, prefix + data[:first]), *rest, tail)
+            view, first = memoryview(data), PAYLOAD_BYTES_MAX - len(prefix)
+            head += HEAD.pack(PAYLOAD_BYTES_MAX >> 8, 0, DATA, 0, number) + prefix
+            link.send(head, view[:first], *data_frames(number, view[first:]), tail)
         self._on_end()
 
     # --- sending -----------------------------------------------------------------------------------

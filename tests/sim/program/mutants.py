@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.backup import log_shipper, restore_plan
-from raftkv.etcd import grpc, keys, ranges, watching
+from raftkv.etcd import grpc_streams, keys, ranges, watching
 from raftkv.http import http1_connection
 from raftkv.journal import reserve
 from raftkv.kv import history
@@ -154,7 +154,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "keepalives-one-by-one",
         "each keepalive of a stream waits for its own round to a majority",
-        (Edit(grpc.EtcdGrpc, "_keep_alive", "if batch and not request.sent_on:", "if False:"),),
+        (Edit(grpc_streams.StreamingCalls, "_keep_alive", "if batch and not request.sent_on:", "if False:"),),
         exposed_by=scenario("distance"),
     ),
     Mutant(

@@ -1,0 +1,42 @@
+"""Turns one call of a method into a plan for the pipeline, whether it came over gRPC or as JSON."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from google.protobuf.message import DecodeError, Message
+
+from raftkv.api.request import Plan, Request, Streamed
+from raftkv.errors import BadRequest
+from raftkv.etcd.conversions import serialized, serialized_stream
+from raftkv.etcd.methods import Method
+from raftkv.etcd.responses import MESSAGE, LargeMessage
+from raftkv.wire.responses import Response
+
+
+def decode(method: Method, request: Request) -> Plan:
+    try:
+        message = method.request.FromString(request.value)
+    except DecodeError as error:
+        raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
+    return plan_call(method, request, message)
+
+
+def plan_call(method: Method, request: Request, message: Message) -> Plan:
+    if method.keeps_history:
+        request.service.make_history_last()
+    plan = None if method.plan is None else method.plan(request, message)
+    return plan or partial(_respond, method, request, message)
+
+
+async def _respond(method: Method, request: Request, message: Message) -> Response | Streamed:
+    if method.responses is not None:
+        messages = method.responses(request, message)
+        first = await anext(messages)  # so that a rejection is audited and counted like any other
+        return Streamed(Response(200, content_type=MESSAGE), serialized_stream(first, messages))
+    assert method.handler is not None
+    response = await method.handler(request, message)
+    if isinstance(response, LargeMessage):
+        head = Response(200, content_type=MESSAGE)
+        return Streamed(head, response.chunks, holds=response.holds, size_bytes=response.size_bytes)
+    return Response(200, serialized(response), MESSAGE)

@@ -1,0 +1,217 @@
+"""The gRPC methods that take a stream of requests: watches, keepalives and an election's observers.
+
+A stream opens with a request that goes through the pipeline like a unary call (`grpc.py`). That authenticates
+the caller and measures the call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Final, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from raftkv.api.pipeline import Pipeline
+from raftkv.api.request import Request
+from raftkv.errors import BadRequest, NotLeader, RaftkvError
+from raftkv.etcd import leases, locks
+from raftkv.etcd.errors import Code, Status, grpc_status
+from raftkv.etcd.gateway import response_status
+from raftkv.etcd.grpc import CONTENT, OK, UnaryCalls, encoding_of, send_status
+from raftkv.etcd.leader_wait import wait_until_current
+from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
+from raftkv.etcd.methods import OBSERVE, WATCH
+from raftkv.etcd.watching import RECHECK_S, WatchStream
+from raftkv.kv.operations import GetRange
+from raftkv.service.kv_service import LONG_BYTES
+from raftkv.wire import grpc
+from raftkv.wire.http2.streams import Stream
+from raftkv.wire.problems import StreamEnded
+from raftkv.wire.responses import Response
+
+M = TypeVar("M", bound=Message)
+
+MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease
+RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
+
+
+class StreamingCalls:
+    def __init__(self, calls: UnaryCalls, pipeline: Pipeline) -> None:
+        self._calls = calls
+        self._metrics = calls.metrics
+        self._pipeline = pipeline
+
+    async def serve(self, stream: Stream) -> None:
+        """Serves a method that takes a stream of requests, or that is unknown."""
+        if not self._metrics.knows(stream.path):
+            send_status(stream, Status(Code.UNIMPLEMENTED, f"unknown method {stream.path}"))
+            return
+        self._metrics.start(stream.path, stream.headers)
+        serve = {WATCH: self._watch, OBSERVE: self._observe}.get(stream.path, self._keep_alive)
+        status = Status(Code.CANCELLED, "")
+        try:
+            status = await serve(stream)
+        except RaftkvError as error:
+            status = grpc_status(error.code, str(error))
+        except ConnectionError:  # the client is gone
+            return
+        finally:
+            self._metrics.handled[stream.path, status.code] += 1
+        send_status(stream, status)
+
+    async def _read_while_led(self, stream: Stream) -> bytes:
+        """Like `Stream.read`, but raises NoLeader when the leader is lost, even if the client is silent."""
+        while True:
+            self._calls.check_leader()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RECHECK_S):
+                    return await stream.read()
+
+    async def _exchange(self, stream: Stream, message: bytes) -> tuple[Request, Response]:
+        """Runs one message of the stream through the pipeline."""
+        request = self._calls.request(
+            self._pipeline.router.by_path(stream.path), stream, message, monotonic()
+        )
+        response = await self._pipeline.serve(request)
+        assert isinstance(response, Response)
+        self._pipeline.measure(request, response, monotonic())
+        return request, response
+
+    async def _keep_alive(self, stream: Stream) -> Status:
+        """Renews the leases that arrive together in one batch. One request of each batch goes through the
+        pipeline, which authenticates the caller and measures the call."""
+        headers_sent = False
+        read = partial(self._read_while_led, stream) if "hasleader" in stream.headers else stream.read
+        async for batch in _message_batches(stream, read):
+            while batch:
+                request, response = await self._exchange(stream, batch.pop(0))
+                if response.status != 200:
+                    return response_status(request, response)
+                if not headers_sent:  # as in etcd, the headers come with the first response
+                    stream.begin(200, CONTENT)
+                    headers_sent = True
+                await stream.write(grpc.framed(response.body))
+                if batch and not request.sent_on:
+                    await stream.write(await _renew_batch(request, batch))
+        return OK
+
+    async def _open(self, stream: Stream) -> tuple[Request, Status]:
+        """Checks that the caller may open the stream."""
+        request, response = await self._exchange(stream, b"")
+        if response.status != 200:
+            return request, response_status(request, response)
+        stream.begin(200, CONTENT)
+        return request, OK
+
+    async def _watch(self, stream: Stream) -> Status:
+        """Requests are read while responses are sent, so a task reads them."""
+        request, status = await self._open(stream)
+        if status is not OK:
+            return status
+        wants_leader = "hasleader" in stream.headers
+        await wait_until_current(request.service, wants_leader=wants_leader)
+
+        def permit(operation: GetRange) -> None:
+            """Authorizes a watch. Each is audited separately, since the response has already begun."""
+            request.touched = request.admission.touched(request.route, None, {})
+            request.permit(operation)
+            request.record(200)
+
+        def reserve_slots(count: int) -> bool:
+            """The stream keeps its connection slots until it ends."""
+            slot = stream.slot
+            return slot is not None and (count <= slot.size or slot.resize(count))
+
+        watching = WatchStream(
+            request.service,
+            permit,
+            lambda: request.admission.recheck_token(request.caller),
+            reserve_slots=reserve_slots,
+            wants_leader=wants_leader,
+        )
+
+        async def listen() -> None:
+            """Reads requests. A client that half-closes the stream still gets events until it disconnects."""
+            try:
+                async for message in _messages(stream):
+                    watching.handle(_decode(WatchRequest, message))
+                    await watching.wait_for_room()
+            except RaftkvError as error:
+                watching.end(error)
+            except StreamEnded:
+                return  # the responding task is cancelled
+
+        listening = self._pipeline.spawn(listen())
+        try:
+            async for response in watching.responses():
+                await stream.write(grpc.framed(response))
+        finally:
+            listening.cancel()
+        return OK
+
+    async def _observe(self, stream: Stream) -> Status:
+        payload = b""
+        async for message in _messages(stream):
+            payload = message
+        request, status = await self._open(stream)
+        if status is not OK:
+            return status
+        request.touched = request.admission.touched(request.route, None, {})
+        leaders = locks.observe(request, _decode(LeaderRequest, payload))
+        request.record(200)
+        async for response in leaders:
+            await stream.write(grpc.framed(response.SerializeToString()))
+        return OK
+
+
+async def _renew_batch(request: Request, batch: list[bytes]) -> bytes:
+    """Takes requests from the front of the batch, and returns their framed responses. Takes none if they have
+    to be relayed to the leader one by one, as below level 5."""
+    requests = [_decode(LeaseKeepAliveRequest, message) for message in batch[:RENEWALS_MAX]]
+    request.restart_deadline(request.timeout_s)
+    try:
+        responses = await leases.keep_alive_batch(request, requests)
+    except NotLeader:
+        return b""
+    del batch[:RENEWALS_MAX]
+    return b"".join([grpc.framed(message.SerializeToString()) for message in responses])
+
+
+def _decode(kind: type[M], message: bytes) -> M:
+    try:
+        return kind.FromString(message)
+    except DecodeError as error:
+        raise BadRequest(f"a message of the stream is not a {kind.DESCRIPTOR.name} ({error})") from error
+
+
+async def _message_batches(
+    stream: Stream, read: Callable[[], Awaitable[bytes]]
+) -> AsyncIterator[list[bytes]]:
+    """Yields the messages that have arrived together. Raises BadRequest, NotImplementedHere, StreamEnded."""
+    too_large = partial(BadRequest, f"a message on this stream may have {MESSAGE_BYTES_MAX} bytes")
+    rest = b""
+    while data := await read():
+        messages, rest = grpc.split_messages(rest + data, MESSAGE_BYTES_MAX)
+        batch: list[bytes] = []
+        inflated = 0
+        for message, compressed in messages:
+            if not compressed:
+                batch.append(message)
+                continue
+            batch.append(grpc.decompress(message, encoding_of(stream), MESSAGE_BYTES_MAX, too_large))
+            inflated += len(batch[-1])
+            if inflated > LONG_BYTES:  # or one read could inflate to a hundred megabytes
+                yield batch
+                batch, inflated = [], 0
+        if batch:
+            yield batch
+
+
+async def _messages(stream: Stream) -> AsyncIterator[bytes]:
+    async for batch in _message_batches(stream, stream.read):
+        for message in batch:
+            yield message
