@@ -46,7 +46,7 @@ def test_every_listed_module_is_compiled_and_keeps_its_source(compiled: Build) -
 
 
 def test_assertions_survive_compiling(compiled: Build) -> None:
-    program = "from raftkv.kv.state_hash import HashChain; HashChain(b'too short')"
+    program = "from raftkv.raft.proposals import _complete; _complete([], ['a result without a ticket'])"
     result = subprocess.run(compiled.python("-c", program), capture_output=True, text=True, check=False)
     assert "AssertionError" in result.stderr
 

@@ -39,6 +39,7 @@ from raftkv.raft import (
     read_index,
     transfer,
 )
+from raftkv.system.build import BUILD
 
 
 @dataclass(frozen=True, slots=True)
@@ -625,6 +626,8 @@ _SOURCES: dict[tuple[Any, str], str] = {}
 
 def read_sources(mutants: Sequence[Mutant]) -> None:
     """Reads all sources up front, since the files may change during a long search."""
+    if BUILD == "compiled":  # Its functions can't be replaced, so it runs only seeds without a mutant.
+        return
     for edit in (edit for mutant in mutants for edit in mutant.edits):
         target = _function(edit)
         _SOURCES[edit.owner, edit.name] = (

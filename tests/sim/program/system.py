@@ -41,7 +41,7 @@ def install() -> None:
     """Installs the patches. Call this before importing raftkv."""
     if time.monotonic is _monotonic:
         return
-    assert not any(name.startswith("raftkv") for name in sys.modules), "raftkv was imported too early"
+    assert "raftkv" not in sys.modules, "raftkv was imported too early"
     time.monotonic = time.perf_counter = _monotonic
     time.process_time = lambda real=time.process_time: real() if running is None else 0.0
     time.time = _time
