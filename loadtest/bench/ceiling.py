@@ -40,6 +40,7 @@ class ConstantService:
 
     name = "n1"
     leads = True
+    in_flight = 0
     draining = False
     leadership_moves = False
     leadership = Leadership("leader", 1, "n1", "http://127.0.0.1:8400")
@@ -51,9 +52,7 @@ class ConstantService:
         )
         self.values = None
         self.resolver = Resolver(None)
-        self.reads = SimpleNamespace(in_flight=0)
-        self.writes = SimpleNamespace()
-        self.consensus = self
+        self.reads = self.writes = self.consensus = self
         self._applied = Applied(REVISION, Written(REVISION, False))
 
     def read_barrier_soon(
