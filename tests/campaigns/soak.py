@@ -19,7 +19,7 @@
     crashes      tests/fault: a crash at every operation of the journal, with new workloads
     examples     tests/unit: every Hypothesis test with new examples
     mutation     tests/campaigns/mutation: plants small bugs, and reports those that no test notices
-    compiled-*   program, nemesis, robustness, kubernetes, etcd-suite and fuzz again, on the compiled build
+    compiled-*   simulation, nemesis, robustness, kubernetes, etcd-suite and fuzz, on the compiled build
 
 Each campaign gets a share of the time and runs in rounds. Each round's seeds are derived from --seed, so the
 same seed runs the same cases, as far as time allows. The output of every round is saved in build/soak/, and a
@@ -193,7 +193,7 @@ def campaigns() -> list[Campaign]:
         Campaign("crashes", 0.10, pytest("tests/fault")),
         Campaign("examples", 0.10, pytest("tests/unit")),
         Campaign("mutation", 0.10, mutation),
-        Campaign("compiled-program", 0.10, compiled(program)),
+        Campaign("compiled-simulation", 0.10, compiled(simulation)),
         Campaign("compiled-nemesis", 0.15, compiled(nemesis)),
         Campaign("compiled-robustness", 0.05, compiled(robustness)),
         Campaign("compiled-kubernetes", 0.005, compiled(suite("kubernetes"))),
