@@ -126,7 +126,13 @@ class ParallelBuild(build_ext):  # type: ignore[misc]
 
 
 def is_switched_on() -> bool:
-    return os.environ.get("RAFTKV_COMPILE") == "1"
+    """Rejects a value that it doesn't know, since ignoring it would silently give the interpreted build."""
+    value = os.environ.get("RAFTKV_COMPILE", "")
+    if value.lower() in ("1", "true", "yes", "on"):
+        return True
+    if value.lower() in ("", "0", "false", "no", "off"):
+        return False
+    sys.exit(f"raftkv: RAFTKV_COMPILE must be 1 or 0, not {value!r}")
 
 
 def has_compiler() -> bool:

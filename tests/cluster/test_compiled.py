@@ -116,7 +116,14 @@ def test_only_a_build_that_compiles_requires_mypy(project: Path) -> None:
 
     assert requires_mypy("wheel")
     assert not requires_mypy("wheel", RAFTKV_COMPILE="")
+    assert requires_mypy("wheel", RAFTKV_COMPILE="true")
     assert not requires_mypy("editable")
+
+
+def test_an_unknown_value_of_the_switch_is_rejected(project: Path) -> None:
+    with pytest.raises(subprocess.CalledProcessError) as failed:
+        call_backend(project, "build_wheel('dist')", RAFTKV_COMPILE="please")
+    assert "RAFTKV_COMPILE must be 1 or 0, not 'please'" in failed.value.stderr
 
 
 def test_without_a_compiler_the_build_is_interpreted_and_says_so(project: Path) -> None:
