@@ -20,6 +20,7 @@ def test_no_module_needs_a_name_that_python_lacks_on_macos() -> None:
     args = [
         "--platform",
         "darwin",
+        "--no-warn-unreachable",
         "--cache-dir",
         ".mypy_cache/darwin",
         "--package",

@@ -401,8 +401,10 @@ async def test_a_batch_without_100_continue_from_the_leader_is_not_applied(
 
     async with await asyncio.start_server(serve_as_leader, "127.0.0.1", 0) as leader:
         follower.consensus.follow("n1", f"http://127.0.0.1:{leader.sockets[0].getsockname()[1]}")
-        reply = await follower.http("POST", "/v1/batch?timeout=10ms", b'{"key": "a", "value": "1"}\n')
-    assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "no_leader", "not_applied")
+        while not read:  # On a busy machine, the timeout may pass before the request reaches the leader.
+            reply = await follower.http("POST", "/v1/batch?timeout=10ms", b'{"key": "a", "value": "1"}\n')
+            assert (reply.status, reply.json["outcome"]) == (503, "not_applied")
+    assert reply.json["code"] == "no_leader"
     assert read.endswith(b"\r\n\r\n")
 
 

@@ -14,6 +14,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raftkv.config.limits import Limits
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
@@ -39,6 +41,7 @@ def add_multiply(package: Path) -> None:
     )
 
 
+@pytest.mark.interpreted  # Its copy of the source is interpreted anyway.
 def test_a_new_operation_is_available_on_every_path(tmp_path: Path) -> None:
     add_multiply(tmp_path / "raftkv")
     result = subprocess.run(
