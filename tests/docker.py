@@ -23,6 +23,7 @@ import pytest
 from tests.authorities import download_environment
 
 ROOT = Path(__file__).parents[1]
+BUILD_SECONDS_MAX = 2700  # Building the image takes 2 minutes on an idle machine, and over 15 on a busy one.
 
 
 class Docker:
@@ -70,6 +71,7 @@ class Docker:
 
         Optimizing would take minutes, and no test of the image measures its speed.
         """
+        signal.alarm(BUILD_SECONDS_MAX)  # replaces the timeout of conftest.py
         self.shell("scripts/image", "--newest", extra_env={"CFLAGS": "-O0"})
         return "raftkv:dev"
 
