@@ -472,6 +472,7 @@ class Pipeline(RequestPipeline):
             )
             kind = InternalErrorOnWrite if write else InternalError
             error = kind(f"internal error; see request id {request.request_id} in this node's log")
+        error.bare()  # A frame of its traceback may refer to it, and that cycle would keep the body.
         self.admission.denied(request.caller, request.what, error, request.request_id)
         leader_url = self.service.leadership.leader_url
         body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)
