@@ -28,7 +28,8 @@ def configure_log(
     handler = logging.StreamHandler(non_blocking(stream))
     handler.setFormatter(Redacting(_formatter(log_format, node), secrets))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
-    for library in ("aiohttp", "boto3", "botocore", "urllib3"):  # botocore's debug lines have session tokens
+    # botocore's debug lines have session tokens, and hpack has one for each header.
+    for library in ("aiohttp", "boto3", "botocore", "hpack", "urllib3"):
         logging.getLogger(library).setLevel(logging.WARNING)
     logging.getLogger("raftkv.audit").setLevel(logging.INFO)  # regardless of the log level
 
