@@ -55,6 +55,8 @@ EXPECTED_VIOLATIONS = {
 REGRESSION_SEEDS = {
     "a cold retry finds its own key in flight": 118342,
     "an uploader is redirected to a second dropped connection": 202675,
+    "a large range goes through a window of 200 bytes": 404153,
+    "an upload's task keeps its context": 510363,
 }
 
 

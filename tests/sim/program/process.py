@@ -62,7 +62,7 @@ class Handle:
     ) -> None:
         self.callback: Callable[..., Any] | None = callback
         self.arguments = arguments
-        self.context = context or contextvars.copy_context()
+        self.context = contextvars.copy_context() if context is None else context  # An empty one is false.
         self._when = when
 
     def cancel(self) -> None:
