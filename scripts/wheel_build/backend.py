@@ -26,7 +26,7 @@ from typing import Any
 
 import setuptools
 from setuptools import build_meta
-from setuptools.build_meta import (  # noqa: F401
+from setuptools.build_meta import (  # noqa: F401  # pip looks for these hooks in this module
     build_editable,
     build_sdist,
     get_requires_for_build_editable,
@@ -111,7 +111,7 @@ def extensions() -> list[Any]:
     return generated
 
 
-class ParallelBuild(build_ext):  # type: ignore[misc]
+class ParallelBuild(build_ext):  # type: ignore[misc]  # setuptools has no type annotations
     """Compiles an extension's files on all cores. setuptools only builds whole extensions in parallel."""
 
     def build_extensions(self) -> None:
