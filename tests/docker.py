@@ -23,7 +23,7 @@ import pytest
 from tests.authorities import download_environment
 
 ROOT = Path(__file__).parents[1]
-BUILD_SECONDS_MAX = 2700  # Building the image takes 2 minutes on an idle machine, and over 15 on a busy one.
+BUILD_SECONDS_MAX = 2700  # Building the image takes 3 minutes alone, and much longer beside other tests.
 
 
 class Docker:
