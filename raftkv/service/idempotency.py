@@ -16,12 +16,14 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raftkv.errors import InFlight, NotLeader, Overloaded, RaftkvError
+from raftkv.errors import Draining, InFlight, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.kv.command import meaning
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Command, Idempotency
 from raftkv.model import Applied, IdempotencyMismatch
+from raftkv.raft.proposals import Done
 from raftkv.service.consensus import Consensus
+from raftkv.system.clock import Deadline
 
 C = TypeVar("C", bound=Command)
 
@@ -124,10 +126,26 @@ class IdempotencyKeys:
         decided = error.outcome == "unknown" or isinstance(error, NotLeader)  # the leader will know
         if decided or not any(self._may_be_committed(keyed.key) for keyed in keys):
             return error
-        return InFlight(
-            "an earlier request with this idempotency key may still be committed; retry to get its "
-            f"outcome. This request was rejected: {error}"
-        )
+        return _in_doubt(error)
+
+    def reject_later(self, error: RaftkvError, keyed: Idempotency, done: Done, deadline: Deadline) -> bool:
+        """Holds a rejection on a new leader until it has applied the entries of earlier terms, and returns
+        whether it did. Before that any key may be in the log, so the outcome would have to be unknown."""
+        consensus, rejection = self._consensus, error.bare()
+        if consensus.machine.applied_index >= consensus.inherited_index:
+            return False
+        if isinstance(error, NoLeader | Draining):
+            return False  # A follower resends such a write, and later ones may have overtaken it by then.
+
+        def report(failure: RaftkvError | None) -> None:
+            is_used = keyed.key in self._in_flight or consensus.machine.outcome(keyed) is not None
+            done(_in_doubt(rejection) if failure or is_used else self.truthful(rejection, (keyed,)))
+
+        try:
+            consensus.read_soon(report, deadline=deadline)
+        except RaftkvError:
+            return False
+        return True
 
     def _may_be_committed(self, key: bytes) -> bool:
         """Whether this node's log may hold a write under that key that is not applied yet."""
@@ -159,6 +177,13 @@ class IdempotencyKeys:
             "keep each for 2 minutes. They expire within 4 minutes. Until then, write without an idempotency "
             "key. If this recurs, raise the flag, or read large values outside of transactions that write"
         )
+
+
+def _in_doubt(rejection: RaftkvError) -> InFlight:
+    return InFlight(
+        "an earlier request with this idempotency key may still be committed; retry to get its "
+        f"outcome. This request was rejected: {rejection}"
+    )
 
 
 class Shares:

@@ -120,7 +120,8 @@ class Writes:
         command that is `pipelined` must not be overtaken, so it is not proposed again if it is `Cold`.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
-        CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied).
+        CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied). On a
+        new leader, it may also get a rejection that had to wait: see `IdempotencyKeys.reject_later`.
 
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
         Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
@@ -311,10 +312,13 @@ class Writes:
             if keys and owner:
                 self.keys.charge(owner, keys, response_bytes)
         except RaftkvError as error:
-            reported = self.keys.truthful(error, keys_of(commands[:1]))
+            keys = keys_of(commands[:1])
+            reported = self.keys.truthful(error, keys)
             if reported is error:
                 raise
-            raise reported from error
+            if not self.keys.reject_later(error, keys[0], done, deadline):
+                raise reported from error
+            return 1
         return count
 
     def check_response_size(self, command: Command, size_bytes: int) -> None:

@@ -57,6 +57,7 @@ REGRESSION_SEEDS = {
     "an uploader is redirected to a second dropped connection": 202675,
     "a large range goes through a window of 200 bytes": 404153,
     "an upload's task keeps its context": 510363,
+    "a leader is overloaded just after a handover": 520039,
 }
 
 

@@ -171,6 +171,30 @@ async def test_a_new_leader_does_not_claim_not_applied_while_inherited_entries_m
         await service.write(keyed(PUT, b"k"), deadline=deadline_in(5))
 
 
+@pytest.mark.parametrize(
+    ("inherited", "read_error", "expected"),
+    [
+        (PUT, None, Overloaded),
+        (keyed(PUT, b"other"), None, Overloaded),
+        (keyed(PUT, b"k"), None, InFlight),
+        (PUT, TimeoutError(), InFlight),
+        (PUT, Overloaded("too many reads"), InFlight),
+    ],
+    ids=["no key", "another key", "the same key", "no majority", "no barrier"],
+)
+async def test_a_new_leader_rejects_a_keyed_write_once_it_has_applied_the_inherited_entries(
+    inherited: Command, read_error: Exception | None, expected: type[Exception]
+) -> None:
+    consensus, service = make_service(idempotency_records_max=-1)
+    consensus.inherited_index, consensus.read_error = 1, read_error
+    write = asyncio.create_task(service.write(keyed(PUT, b"k"), deadline=deadline_in(5)))
+    await asyncio.sleep(0)
+    consensus.machine.apply(1, 0, inherited)
+    with pytest.raises(expected):
+        await write
+    assert (consensus.proposed, service.writes.in_flight) == ([], 0)
+
+
 async def test_a_rejection_by_consensus_does_not_claim_not_applied_for_an_earlier_attempt() -> None:
     consensus, service = make_service()
     command = keyed(PUT, b"k")
