@@ -24,7 +24,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.values.store import ValueStore
 from tests.contract.backends import backend
 from tests.contract.local import LocalConsensus
-from tests.contract.plain import Http
+from tests.contract.plain import Http, Reply
 
 __all__ = ["backend"]
 
@@ -41,6 +41,17 @@ class Node:
     @property
     def http(self) -> Http:
         return Http("127.0.0.1", self.api.port, tls=self.tls)
+
+    async def time_out(
+        self, method: str, path: str, body: bytes, headers: dict[str, str] | None = None
+    ) -> Reply:
+        """Sends a write that is meant to get stuck, with a short timeout. On a busy machine the timeout can
+        pass before the write gets that far. Nothing has happened then, so it is repeated with more time."""
+        for timeout_ms in (200, 1_000, 5_000, 25_000):
+            reply = await self.http(method, f"{path}?timeout={timeout_ms}ms", body, headers or {})
+            if reply.json["outcome"] != "not_applied":
+                break
+        return reply
 
     async def close(self) -> None:
         await self.api.close()

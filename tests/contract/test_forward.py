@@ -86,7 +86,7 @@ async def test_a_rejection_after_a_lost_response_is_inconclusive(
 async def test_an_unresolved_write_has_an_unknown_outcome(follower: Node, refusal: Reply) -> None:
     async with FakeNode(written(), LOST, refusal) as leader:
         await warm_up(follower, leader)
-        reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")
+        reply = await follower.time_out("PUT", "/v1/kv/a", b"v")
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (504, "commit_timeout", "unknown")
 
 
@@ -355,7 +355,7 @@ async def test_a_batch_ends_when_the_only_leader_is_unresponsive(
     monkeypatch.setattr(batch, "SILENCE_S", 0.0)
     async with FakeNode(Silence()) as leader:
         follower.consensus.follow("n1", leader.url)
-        reply = await follower.http("POST", "/v1/batch?timeout=10ms", b'{"key": "a", "value": "1"}\n')
+        reply = await follower.time_out("POST", "/v1/batch", b'{"key": "a", "value": "1"}\n')
         assert (reply.status, reply.json["outcome"]) == (504, "unknown")
 
 
@@ -491,5 +491,5 @@ async def test_a_malformed_leader_response_counts_as_no_response(follower: Node)
     """Without a length, the end of the response cannot be found."""
     async with FakeNode(Raw(b"HTTP/1.1 200 OK\r\n\r\nall is well")) as leader:
         follower.consensus.follow("n1", leader.url)
-        reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")
+        reply = await follower.time_out("PUT", "/v1/kv/a", b"v")
         assert (reply.status, reply.json["outcome"]) == (504, "unknown")

@@ -169,7 +169,7 @@ async def test_a_forward_to_an_unreachable_node_is_not_applied(pair: tuple[Node,
 async def test_a_forward_without_a_response_has_an_unknown_outcome(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     leader.consensus.hold()
-    reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")
+    reply = await follower.time_out("PUT", "/v1/kv/a", b"v")
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (504, "commit_timeout", "unknown")
 
 
@@ -323,7 +323,7 @@ async def test_a_duplicate_idempotency_key_is_rejected_while_in_flight(node: Nod
 async def test_a_timed_out_write_can_be_retried(node: Node) -> None:
     node.consensus.hold()
     headers = {"Idempotency-Key": "k"}
-    timed_out = await node.http("PUT", "/v1/kv/a?timeout=50ms", b"1", headers)
+    timed_out = await node.time_out("PUT", "/v1/kv/a", b"1", headers)
     assert (timed_out.status, timed_out.json["code"], timed_out.json["outcome"]) == (
         504,
         "commit_timeout",
