@@ -21,6 +21,7 @@ def test_no_module_needs_a_name_that_python_lacks_on_macos() -> None:
         "--platform",
         "darwin",
         "--no-warn-unreachable",
+        "--no-warn-unused-ignores",
         "--cache-dir",
         ".mypy_cache/darwin",
         "--package",
