@@ -65,6 +65,10 @@ _ADVICE = (
     ),
     ("unauthenticated", "--token-file or RAFTKV_TOKEN_FILE names the file with your token"),
     (
+        "NO QUORUM",
+        "start or reconnect the silent members; if their disks are lost, see raftkv cluster recover --help",
+    ),
+    (
         "unreachable",
         "is this the right address? --endpoints, RAFTKV_ENDPOINTS or `raftkv context` names the nodes; "
         "`raftkv up` starts some on this machine",

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from urllib.parse import urlsplit
 
@@ -73,6 +73,7 @@ class Attempts:
         self._patient = patient
         self._ambiguous_problem: Problem | None = None
         self._last: Problem | None = None
+        self._no_leader: Problem | None = None
         self._retries = 0
 
     def responded(self, response: Response) -> Step:
@@ -116,10 +117,16 @@ class Attempts:
         """Returns the error to raise when the deadline passes."""
         if self._ambiguous_problem is not None:
             return OutcomeUnknown(self._ambiguous_problem)
-        return Unavailable(self._last or transient("deadline", "no response before the deadline"))
+        last, no_leader = self._last, self._no_leader
+        if last is not None and last.code == "unreachable" and no_leader is not None:
+            # Without a quorum most nodes are down, but only one that responded can name the cause.
+            return Unavailable(replace(no_leader, detail=f"{no_leader.detail} (last attempt: {last.detail})"))
+        return Unavailable(last or transient("deadline", "no response before the deadline"))
 
     def _retry(self, problem: Problem, delay_s_min: float) -> Step:
         self._last = problem
+        if problem.status:
+            self._no_leader = problem if problem.code == "no_leader" else None
         if self._write and problem.outcome == "unknown":
             self._ambiguous_problem = problem
             if not self.repeatable:

@@ -209,3 +209,19 @@ def test_first_failure_is_final_without_retries() -> None:
     assert isinstance(step, Fail)
     assert isinstance(step.error, Unavailable)
     assert step.error.problem.code == "unreachable"
+
+
+@pytest.mark.parametrize(
+    ("codes", "reported"),
+    [([], "unreachable"), (["no_leader"], "no_leader"), (["no_leader", "draining"], "unreachable")],
+)
+def test_a_dead_node_does_not_hide_that_another_has_no_leader(codes: list[str], reported: str) -> None:
+    request = attempts()
+    for code in codes:
+        request.responded(rejection(503, code, retryable=True))
+    request.not_sent("connection refused")
+    request.not_sent("connection refused")
+    error = request.out_of_time()
+    assert isinstance(error, Unavailable)
+    assert error.problem.code == reported
+    assert "connection refused" in str(error)
