@@ -100,6 +100,7 @@ class CatchUp:
         self._ports = ports
         self._clock = clock
         self._fetch: _Fetch | None = None
+        self._failure = (0, "")  # the index of the last snapshot that could not be fetched, and the cause
         self._offers: dict[str, tuple[float, float]] = {}  # per peer: (next offer due, delay after it)
         self._served: dict[str, tuple[str, float]] = {}  # per peer: (snapshot last requested, when)
         compaction.served = self._recently_served
@@ -108,6 +109,15 @@ class CatchUp:
     @property
     def running(self) -> bool:
         return self._fetch is not None
+
+    def why_behind(self) -> str:
+        """Returns "" unless this node is fetching a snapshot, or still lacks one that it failed to fetch."""
+        if self._fetch is not None:
+            return "the node is catching up through a snapshot"
+        index, cause = self._failure
+        if index > self._core.commit_index and not self._core.is_leader:
+            return f"the node needs a snapshot to catch up, and its last attempt failed: {cause}"
+        return ""
 
     # --- the follower's side ------------------------------------------------------------------------------
 
@@ -371,6 +381,7 @@ class _Fetch:
                 self._requested_at = self._catch_up._clock()
             elif isinstance(result, BaseException):
                 log.error("snapshot_fetch_failed snapshot=%s error=%s", self.manifest.id, result)
+                self._catch_up._failure = (self.manifest.index, str(result))
                 self._catch_up._ended(self)
             else:
                 self._catch_up._owner.handle(lambda: on_done(result))

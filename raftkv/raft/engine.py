@@ -545,8 +545,8 @@ class Engine:
 
     def why_behind(self) -> str:
         """Explains why this member cannot apply what its leader has committed, or returns "" if it can."""
-        if self.catch_up.running:
-            return "the node is catching up through a snapshot"
+        if reason := self.catch_up.why_behind():
+            return reason
         if self.full_journal.waits and not self.core.is_leader:
             return "the disk is full, and the journal waits for space: free some, or enlarge the volume"
         if self.disk_hangs_s and not self.core.is_leader:

@@ -807,6 +807,21 @@ def test_far_behind_follower_takes_the_snapshot() -> None:
     assert lagging.engine.machine.keys == 41
 
 
+def test_a_follower_that_cannot_store_the_snapshot_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*arguments: object) -> None:
+        raise OSError("No space left on device")
+
+    trio, leader, lagging = leader_with_lagging_follower()
+    with monkeypatch.context() as patches:
+        patches.setattr(lagging.engine.catch_up._store, "receive", full)
+        trio.reconnect()
+        trio.wait(1)
+        assert lagging.engine.why_behind().endswith("its last attempt failed: No space left on device")
+    trio.wait(10)
+    assert has_caught_up(trio, leader, lagging)
+    assert lagging.engine.why_behind() == ""
+
+
 def test_corrupt_part_is_rejected_and_fetched_again() -> None:
     """Row 5: data that does not match its manifest is neither installed nor acknowledged."""
     trio, _, lagging = leader_with_lagging_follower()
