@@ -407,7 +407,8 @@ def older_copy(name: str, last_index: int, lost_index: int) -> JournalDamaged:
     return JournalDamaged(
         f"the journal of {name} ends at index {last_index} and lacks entry {lost_index}, but it has told the "
         "cluster that this entry is on its disk: the data directory is an older copy, or the disk lost what "
-        f"it had synced. Put back the directory's latest state, or {READMIT}. If the others have no quorum "
+        f"it had synced. If {name} is running elsewhere, this is a clone: delete it, and change nothing "
+        f"else. Otherwise put back the directory's latest state, or {READMIT}. If the others have no quorum "
         "without it, see raftkv cluster recover --help"
     )
 

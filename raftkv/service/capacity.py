@@ -73,6 +73,10 @@ def memory_of(machine: Machine) -> int:
     return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys
 
 
+def _clear_level(minimum: int) -> int:
+    return minimum + minimum // CLEAR_DIVISOR
+
+
 class Capacity:
     """A quota or a minimum of 0 disables that check."""
 
@@ -112,8 +116,8 @@ class Capacity:
         if self._is_low("memory", None if available is None else available + reusable, minimum):
             self._low["memory"] = (
                 f"the node has {available} bytes of memory left; below {minimum} "
-                "(--memory-available-bytes-min) writes that add data are rejected: add memory, or delete "
-                "keys"
+                "(--memory-available-bytes-min) writes that add data are rejected, until there are "
+                f"{_clear_level(minimum)}: add memory, or delete keys"
             )
         rooms = (None if room is None else room.bytes, reading.least_room_of_others)
         could_be_low = any(
@@ -173,7 +177,8 @@ class Capacity:
         return (
             f"the data directory's file system has {max(0, self.room_bytes or 0)} bytes left after the next "
             f"snapshot; below {self.room_bytes_min} (--disk-free-bytes-min) writes that add data are "
-            "rejected: free some space, or delete keys"
+            f"rejected, until there are {_clear_level(self.room_bytes_min)}: free some space, enlarge the "
+            "volume, or delete keys if they are what fills it"
         )
 
     @property
@@ -195,7 +200,7 @@ class Capacity:
         if free is None or not minimum:
             low = False
         else:
-            low = free < (minimum + minimum // CLEAR_DIVISOR if was_low and hysteresis else minimum)
+            low = free < (_clear_level(minimum) if was_low and hysteresis else minimum)
         if low and not was_low:
             log.warning("room_low what=%s left=%d least=%d", reason, free, minimum)
         if was_low and not low:
