@@ -113,11 +113,11 @@ def duration(minimum: float, maximum: float, unit: Unit = "s", *, or_zero: bool 
 
 def whole_duration(minimum: int, maximum: int, unit: Unit = "s") -> Kind:
     """A duration that is a whole number of `unit`."""
-    kind = duration(minimum, maximum, unit)
+    kind, name = duration(minimum, maximum, unit), "milliseconds" if unit == "ms" else "seconds"
 
     def parse(text: str) -> int:
         value = kind.parse(text)
-        _require(value.is_integer(), f"not a whole number of {'milliseconds' if unit == 'ms' else 'seconds'}")
+        _require(value.is_integer(), f"it is not a whole number of {name}")
         return int(value)
 
     return replace(kind, parse=parse, schema=_bounds("integer", minimum, maximum, _DURATION_PATTERN))
