@@ -98,7 +98,8 @@ install_wheel() {
     "$python" -m venv --clear --system-site-packages "$release" ||
         refuse "$python can't create a virtual environment. On Debian: apt-get install python3-venv."
     "$release/bin/python" -m pip install --quiet --disable-pip-version-check --no-warn-conflicts \
-        --ignore-installed "$1[s3,otel]" || refuse "pip could not install ${1##*/}."
+        --ignore-installed "$1[s3,otel]" ||
+        refuse "pip could not install ${1##*/} for $("$python" --version) ($python) on $(uname -m)."
     sync -f "$release"
     touch "$release/complete"
     unfinished=
