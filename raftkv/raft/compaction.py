@@ -379,6 +379,7 @@ class Compaction:
         if self.manifest is None or manifest.index > self.manifest.index:
             self._adopt(manifest)
             self._covered = None
+            self.failures_in_row = 0  # It replaces the ones that failed, so there is nothing to retry.
             self._retain()
 
     def _retain(self, count: int = SNAPSHOTS_KEPT) -> None:

@@ -822,6 +822,17 @@ def test_a_follower_that_cannot_store_the_snapshot_says_why(monkeypatch: pytest.
     assert lagging.engine.why_behind() == ""
 
 
+def test_a_snapshot_from_the_leader_ends_a_series_of_failed_ones() -> None:
+    """Until the next write there is nothing to retry, so the alarm would outlast its cause."""
+    trio, leader, lagging = leader_with_lagging_follower()
+    lagging.engine.compaction.failures_in_row = 2
+    lagging.engine.compaction.suspend(lambda: None)
+    trio.reconnect()
+    trio.wait(1)
+    assert has_caught_up(trio, leader, lagging)
+    assert lagging.engine.compaction.failures_in_row == 0
+
+
 def test_corrupt_part_is_rejected_and_fetched_again() -> None:
     """Row 5: data that does not match its manifest is neither installed nor acknowledged."""
     trio, _, lagging = leader_with_lagging_follower()
