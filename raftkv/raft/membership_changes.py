@@ -45,7 +45,8 @@ class MembershipChanges:
         self._proposals = proposals
         self._check_leads = check_leads
         self._clock = clock
-        self._catch_up_to: dict[str, tuple[int, float]] = {}  # per learner: (target index, round start)
+        # Each learner's catch-up round: its target index, its start, and when it was last seen unfinished.
+        self._rounds: dict[str, tuple[int, float, float]] = {}
 
     def plan(self, change: Change) -> Membership:
         """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`."""
@@ -136,17 +137,19 @@ class MembershipChanges:
     def _has_kept_up(self, name: str) -> bool:
         """Returns whether the learner finished its latest catch-up round within an election timeout.
 
-        If so, it would not delay a commit for longer than that as a voter (thesis §4.2.1).
+        If so, it would not delay a commit for longer than that as a voter (thesis §4.2.1). A round is timed
+        until it was last seen unfinished, because the time between two calls may exceed an election timeout.
         """
         core = self._core
         now = self._clock()
-        index, since = self._catch_up_to.get(name, (core.commit_index, now))
+        next_round = (core.commit_index, now, now)
+        index, since, until = self._rounds.get(name, next_round)
         if core.match_index[name] < index:
-            self._catch_up_to[name] = (index, since)
+            self._rounds[name] = (index, since, now)
             return False
-        self._catch_up_to[name] = (core.commit_index, now)
-        return index > 1 and now - since <= core.timing.election_timeout_s_min and name in core.reachable
+        self._rounds[name] = next_round
+        return index > 1 and until - since <= core.timing.election_timeout_s_min and name in core.reachable
 
     def forget_former_learners(self) -> None:
         learners = self._core.membership.learners
-        self._catch_up_to = {name: goal for name, goal in self._catch_up_to.items() if name in learners}
+        self._rounds = {name: each for name, each in self._rounds.items() if name in learners}

@@ -58,6 +58,7 @@ REGRESSION_SEEDS = {
     "a large range goes through a window of 200 bytes": 404153,
     "an upload's task keeps its context": 510363,
     "a leader is overloaded just after a handover": 520039,
+    "learners are checked only once in an election timeout": 631037,
 }
 
 

@@ -367,6 +367,46 @@ def test_a_learner_that_does_not_respond_is_not_promoted(leader: Node) -> None:
         propose(leader, Promote("n4"))
 
 
+def rejoin_as_learner(leader: Node) -> Node:
+    """Makes a follower a learner that awaits promotion, and lacks a write because its disk is held."""
+    bench, learner = leader.bench, leader.bench.follower_of(leader)
+    member = leader.engine.membership.member(learner.name)
+    for change in (Remove(learner.name), Add(member, promote=True), Bind(learner.name, learner.instance)):
+        change_and_settle(bench, leader, change)
+    bench.reconnect()
+    bench.wait(0.2)
+    learner.held_lanes = {"journal"}
+    leader.put(b"a")
+    bench.settle()
+    return learner
+
+
+def maintain_and_wait(leader: Node) -> None:
+    leader.engine.maintain_members(lambda _: None)
+    leader.bench.wait(1.2 * leader.bench.timing.election_timeout_s_min)
+
+
+def test_a_learner_is_promoted_although_it_is_checked_less_often_than_elections(leader: Node) -> None:
+    learner = rejoin_as_learner(leader)
+    leader.engine.maintain_members(lambda _: None)
+    learner.held_lanes = set()
+    leader.bench.wait(1.2 * leader.bench.timing.election_timeout_s_min)
+    maintain_and_wait(leader)
+    assert learner.name in leader.engine.membership.voters
+
+
+def test_a_learner_that_was_slow_is_promoted_only_after_another_round(leader: Node) -> None:
+    learner = rejoin_as_learner(leader)
+    maintain_and_wait(leader)
+    leader.engine.maintain_members(lambda _: None)
+    learner.held_lanes = set()
+    leader.bench.settle()
+    maintain_and_wait(leader)
+    assert leader.engine.membership.learners == (learner.name,)
+    maintain_and_wait(leader)
+    assert learner.name in leader.engine.membership.voters
+
+
 # --- Admission -------------------------------------------------------------------------------------------
 
 
