@@ -27,7 +27,8 @@ log = logging.getLogger("raftkv.raft")
 ASSESS_S: Final = 0.2
 # Members notice a shared fault at different times, because they poll their disks and the store.
 PATIENCE_S: Final = 3.0
-REPORT_ELECTIONS: Final = 3  # A report is repeated after one election timeout, and expires after this many.
+# A report is repeated once per election timeout, but at most once per assessment. It expires after this many.
+REPORT_INTERVALS: Final = 3
 # Some jobs run only on the leader, and seem to recover on a follower. If such a job fails everywhere,
 # leadership would circle forever, unless the failure is held against a member for a while.
 JOB_MEMORY_S: Final = 600.0
@@ -133,7 +134,7 @@ class FitnessMonitor:
         if name == self._core.name:
             return self._reasons
         report = self._reports.get(name)
-        valid_s = REPORT_ELECTIONS * self._core.timing.election_timeout_s_max
+        valid_s = REPORT_INTERVALS * max(self._core.timing.election_timeout_s_max, ASSESS_S)
         return None if report is None or self._clock() - report.received_at > valid_s else report.reasons
 
     def _current_reports(self) -> dict[str, FitnessReport]:

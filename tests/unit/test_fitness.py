@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftkv.raft.core import Timing
 from raftkv.raft.fitness import Condition, assess
 from raftkv.raft.fitness_monitor import PATIENCE_S
 from raftkv.raft.messages import FitnessReport
@@ -29,8 +30,8 @@ UNFIT = {
 
 
 class Cluster(Trio):
-    def __init__(self, level: int = WITH_FITNESS) -> None:
-        super().__init__()
+    def __init__(self, level: int = WITH_FITNESS, timing: Timing | None = None) -> None:
+        super().__init__(timing=timing)
         self.leader = self.elect()
         self.second, self.third = (node for node in self.nodes.values() if node is not self.leader)
         self.leader.engine.maintain_members(lambda name: None, level=level)
@@ -78,6 +79,13 @@ def test_an_unfit_leader_hands_over(reason: str) -> None:
     assert cluster.third.engine.fitness.reasons_of(cluster.leader.name) == {reason}
     cluster.wait(20)
     assert cluster.elections == 1
+
+
+def test_an_unfit_leader_hands_over_with_very_short_election_timeouts() -> None:
+    cluster = Cluster(timing=Timing(0.03, 0.05, heartbeat_s=0.01))
+    afflict(cluster.leader, NO_STORE)
+    cluster.wait(PATIENCE_S + 0.5)
+    assert cluster.elect() is not cluster.leader
 
 
 @pytest.mark.parametrize("reason", UNFIT)
