@@ -40,7 +40,7 @@ x-node: &node
   healthcheck:
     test: ["CMD", "raftkv", "probe", "readyz"]
     interval: 5s
-    timeout: 3s
+    timeout: 30s  # includes starting the probe, which is slow on a busy host
     retries: 3
     start_period: 60s
   restart: unless-stopped

@@ -59,7 +59,8 @@ VOLUME /var/lib/raftkv
 EXPOSE 8400 8401 8402
 
 # Check liveness, not readiness, so that losing the quorum does not get every node restarted. The compose file
-# overrides this with /readyz.
-HEALTHCHECK --interval=10s --timeout=3s --start-period=30s --retries=3 CMD ["raftkv", "probe", "livez"]
+# overrides this with /readyz. The probe itself gives the node 2 s to respond. Docker's timeout is much longer,
+# because it includes starting Python, which takes several seconds on a busy host.
+HEALTHCHECK --interval=10s --timeout=30s --start-period=30s --retries=3 CMD ["raftkv", "probe", "livez"]
 ENTRYPOINT ["tini", "--", "raftkv"]
 CMD ["serve"]

@@ -99,6 +99,17 @@ def inspect(docker: Docker, name: str) -> dict[str, Any]:
     return details
 
 
+def wait_healthy(docker: Docker, container: str) -> None:
+    def health() -> Any:
+        return inspect(docker, container)["State"]["Health"]
+
+    try:
+        wait_for(f"{container} healthy", lambda: health()["Status"] == "healthy")
+    except AssertionError as error:
+        error.add_note(f"its last checks: {health()['Log']}")
+        raise
+
+
 def test_image_is_small_and_labeled(docker: Docker, image: str) -> None:
     details = inspect(docker, image)
     record_figure(f"image of {details['Size'] / 1e6:.0f} MB")
@@ -237,7 +248,7 @@ def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
     output = docker.run("exec", name, "sh", "-c", touch)
     assert output.count("Read-only file system") == 2
     assert output.rstrip().endswith("writable")
-    wait_for("healthy", lambda: inspect(docker, name)["State"]["Health"]["Status"] == "healthy")
+    wait_healthy(docker, name)
 
     docker.run("stop", "--time=300", name)
     assert inspect(docker, name)["State"]["ExitCode"] == 0
@@ -306,12 +317,7 @@ class Compose:
 
     def wait_healthy(self, *names: str) -> None:
         for name in names:
-            container = self.container(name)
-
-            def healthy(container: str = container) -> bool:
-                return bool(inspect(self.docker, container)["State"]["Health"]["Status"] == "healthy")
-
-            wait_for(f"{name} healthy", healthy)
+            wait_healthy(self.docker, self.container(name))
 
     def wait_ready(self) -> None:
         for name in NAMES:

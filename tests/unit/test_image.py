@@ -62,6 +62,7 @@ def test_scripts_image_reads_the_configuration_that_docker_build_reads() -> None
     check = config["Healthcheck"]
     assert check["Test"] == ["CMD", "raftkv", "probe", "livez"]
     assert (check["Interval"], check["StartPeriod"], check["Retries"]) == (10 * 10**9, 30 * 10**9, 3)
+    assert check["Timeout"] == 30 * 10**9, "a busy host takes several seconds to start the probe"
 
 
 def test_an_unknown_dockerfile_instruction_is_an_error() -> None:

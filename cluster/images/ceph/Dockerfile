@@ -14,5 +14,5 @@ COPY scripts/ceph-dev.sh cluster/images/ceph/run /usr/local/bin/
 ENV CEPH_DIR=/var/lib/raftkv-ceph/state
 USER 10001:10001
 VOLUME /var/lib/raftkv-ceph
-HEALTHCHECK --interval=5s --timeout=8s --start-period=90s --retries=3 CMD ["ceph-dev.sh", "status"]
+HEALTHCHECK --interval=5s --timeout=30s --start-period=90s --retries=3 CMD ["ceph-dev.sh", "status"]
 ENTRYPOINT ["tini", "--", "/usr/local/bin/run"]

@@ -7,7 +7,7 @@ RUN apt-get update \
 USER prometheus
 VOLUME /var/lib/prometheus
 EXPOSE 9090
-HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=3 \
+HEALTHCHECK --interval=5s --timeout=30s --start-period=30s --retries=3 \
   CMD ["promtool", "query", "instant", "http://127.0.0.1:9090", "vector(1)"]
 ENTRYPOINT ["tini", "--", "prometheus", "--config.file=/etc/prometheus/prometheus.yml", \
   "--storage.tsdb.path=/var/lib/prometheus"]
