@@ -108,11 +108,11 @@ def _request(command: object) -> Json | None:
     match command:
         case operations.Put() | operations.Delete():
             return {"Type": "txn", "Txn": {"OperationsOnSuccess": [_step(command)]}}
-        case operations.RangeTransaction(ranges=compares, success=success, failure=failure):
+        case operations.RangeTransaction(compares=compares, success=success, failure=failure, ranges=()):
             names = {"version": "ExpectedVersion", "mod_revision": "ExpectedRevision"}
             transaction = {
                 "Conditions": [
-                    {"Key": compare.start.decode(), names[compare.target]: compare.value}
+                    {"Key": compare.key.decode(), names[compare.target]: compare.value}
                     for compare in compares
                 ],
                 "OperationsOnSuccess": [_step(step) for step in success],
@@ -135,8 +135,8 @@ def _step(step: object) -> Json:
             return {"Type": "put-operation", "Put": put | {"LeaseID": signed(getattr(step, "lease", 0))}}
         case operations.Delete(key=key):
             return {"Type": "delete-operation", "Delete": {"Key": key.decode()}}
-        case operations.GetRange(start=start, end=end) if end == start + b"\0":
-            return {"Type": "range-operation", "Range": {"Start": start.decode()}}
+        case operations.Get(key=key):
+            return {"Type": "range-operation", "Range": {"Start": key.decode()}}
     raise ValueError(f"etcd's model has no such step: {step}")
 
 
