@@ -108,7 +108,7 @@ def _request(command: object) -> Json | None:
     match command:
         case operations.Put() | operations.Delete():
             return {"Type": "txn", "Txn": {"OperationsOnSuccess": [_step(command)]}}
-        case operations.RangeTransaction(compares=compares, success=success, failure=failure, ranges=()):
+        case operations.RangeTransaction(compare=compares, success=success, failure=failure, ranges=()):
             names = {"version": "ExpectedVersion", "mod_revision": "ExpectedRevision"}
             transaction = {
                 "Conditions": [
@@ -119,6 +119,8 @@ def _request(command: object) -> Json | None:
                 "OperationsOnFailure": [_step(step) for step in failure],
             }
             return {"Type": "txn", "Txn": transaction}
+        case operations.Transaction():
+            raise ValueError(f"etcd's model has no such transaction: {command}")
         case operations.GrantLease(lease=lease):
             return {"Type": "leaseGrant", "LeaseGrant": {"LeaseID": signed(lease)}}
         case operations.EndLease(lease=lease):
