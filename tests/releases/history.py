@@ -39,6 +39,7 @@ RELEASES = (
     Release("0.1.0", "e1de67b", level=1, data_kinds=("plain",), value_kinds=()),
     Release("0.1.0", "683bbb5", level=4, value_kinds=()),
     Release("0.2.0", "347a8e21", level=5),
+    Release("0.3.0", "a7144801", level=6),
 )
 
 

@@ -32,6 +32,7 @@ DELIBERATE = {
         r"Problem > accepts > (settled|request_id|fields) at position \d is gone",
     ],
     "347a8e21": [],
+    "a7144801": [],
 }
 
 
