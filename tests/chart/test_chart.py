@@ -583,7 +583,7 @@ def test_an_install_without_an_image_fails_and_says_how_to_get_one() -> None:
     without = machine("registry.example/pause:3.10")
     with pytest.raises(helm_python.HelmError, match=r"--set image\.repository=REGISTRY/raftkv"):
         render(existing=without, is_install=True)
-    assert render(existing=machine("docker.io/library/raftkv:0.3.0"), is_install=True)
+    assert render(existing=machine("docker.io/library/raftkv:0.4.0"), is_install=True)
     for image in ({"repository": "registry.example/raftkv"}, {"pullPolicy": "Never"}):
         assert render({"image": image}, existing=without, is_install=True)
 
