@@ -36,6 +36,7 @@ The request path (start with `requests.py` to follow a `put`):
     cache.py           caches values and tracks their age                       PURE
     responses.py       defines results and errors                               PURE
     environment.py     finds the endpoints, the token and the certificates
+    compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
 """
 
 from importlib import import_module
