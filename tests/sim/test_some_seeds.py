@@ -1,0 +1,23 @@
+"""A few seeds of each simulation, for the first group. The other files run more, from seed 0."""
+
+import pytest
+
+from tests.sim.test_simulation import simulate
+
+SEEDS = {
+    "--nodes 3": 10,
+    "--members": 4,
+    "--read-lease": 4,
+    "--large-state": 2,
+    "--backups": 2,
+    "--program": 3,
+    "--program --stores": 1,
+}
+
+
+@pytest.mark.parametrize("mode", SEEDS)
+def test_no_seed_breaks_a_guarantee(mode: str) -> None:
+    result = simulate(*mode.split(), "--start", "1000", "--seeds", str(SEEDS[mode]))
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"{SEEDS[mode]} seeds, 0 violations" in result.stdout
