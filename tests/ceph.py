@@ -5,7 +5,6 @@ It starts on first use, stops at the end of the test run, and keeps all its stat
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import secrets
 import shutil
@@ -144,8 +143,6 @@ class Ceph:
 
 @pytest.fixture(scope="session")
 def ceph() -> Iterator[Ceph]:
-    if shutil.which("ceph-mon", path="/usr/bin:/usr/sbin") is None or not importlib.util.find_spec("rados"):
-        pytest.skip("needs Debian's ceph-mon, ceph-osd and python3-rados: see scripts/requirements/apt")
     load_binding()
     # The path must be short, because it holds admin sockets, whose paths are limited to 107 bytes.
     directory = Path(tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp")) / "c"

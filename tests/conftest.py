@@ -59,27 +59,6 @@ settings.register_profile(
 settings.load_profile("default")
 
 
-# These tests take at least a second of CPU each. They are marked slow, so `scripts/check` skips them.
-SLOW = {
-    "test_diff_and_rollback_agree_with_the_model",
-    "test_a_kill_at_any_disk_operation_leaves_all_members_or_none",
-    "test_a_page_outside_the_navigation_is_detected",
-    "test_a_planted_dead_link_is_detected",
-    "test_a_port_in_use_is_reported_with_its_flag",
-    "test_a_hanging_test_is_aborted_and_the_others_run",
-    "test_append_string_agrees_with_brute_force",
-    "test_counter_agrees_with_brute_force",
-    "test_every_alert_fires_only_when_it_should",
-    "test_five_thousand_operations_on_a_key_take_few_steps_each",
-    "test_growing_string_agrees_with_brute_force",
-    "test_the_site_builds_and_fetches_nothing",
-    "test_estimated_growth_is_an_upper_bound",
-    "test_register_agrees_with_brute_force",
-    "test_last_change_matches_the_model",
-    "test_torn_tail_is_cut_and_bit_flip_is_rejected_for_any_payload",
-}
-
-
 # These files take a minute or more. They run first, so that none of them is left running alone at the end.
 LONG_FILES = [
     "releases/test_mixed_cluster.py",
@@ -136,8 +115,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     items.sort(key=rank)
     for item in items:
-        if getattr(item, "originalname", None) in SLOW:
-            item.add_marker(pytest.mark.slow)
         if BUILD == "compiled" and item.get_closest_marker("interpreted"):
             item.add_marker(pytest.mark.skip(reason="needs the interpreted build"))
 

@@ -78,21 +78,21 @@ class Docker:
 
 @contextmanager
 def running_docker() -> Iterator[Docker]:
-    """Yields a running Docker, starting a daemon if necessary. Skips the test if that is impossible."""
+    """Yields a running Docker, starting a daemon if necessary."""
     # Prefer Debian's client. Another one in PATH may lack the build plugin.
     command = shutil.which("docker", path="/usr/bin") or shutil.which("docker")
     if command is None:
-        pytest.skip("needs docker: see scripts/requirements/apt")
+        pytest.fail("needs docker: see scripts/requirements/apt")
     existing = Docker(command, os.environ.get("DOCKER_HOST"))
     if existing.is_responding():
         yield existing
         return
     if os.geteuid() != 0:
-        pytest.skip("no Docker daemon responds, and only root can start one")
+        pytest.fail("no Docker daemon responds, and only root can start one")
     daemon = shutil.which("dockerd", path=f"{os.environ['PATH']}:/usr/sbin:/sbin")
     missing = [name for name in ("mmdebstrap", "iptables") if shutil.which(name) is None]
     if daemon is None or missing:
-        pytest.skip(f"not installed: {', '.join(['dockerd', *missing])}: see scripts/requirements/apt")
+        pytest.fail(f"not installed: {', '.join(['dockerd', *missing])}: see scripts/requirements/apt")
     with private_daemon(daemon, command) as docker:
         yield docker
 
@@ -115,7 +115,7 @@ def private_daemon(daemon: str, command: str) -> Iterator[Docker]:
         while not docker.is_responding():
             if process.poll() is not None:
                 log_tail = (directory / "log").read_text(errors="replace")[-2000:]
-                pytest.skip(f"dockerd does not run on this machine: {log_tail}")
+                pytest.fail(f"dockerd does not run on this machine: {log_tail}")
             time.sleep(0.05)
         yield docker
     finally:

@@ -1,4 +1,4 @@
-"""A real S3 server on loopback: SeaweedFS, found in PATH or where `scripts/test` installs it.
+"""A real S3 server on loopback: SeaweedFS, found in PATH or where `scripts/test --all` installs it.
 
 It starts on first use and stops at the end of the test run. Meanwhile the AWS environment variables point to
 it, and nodes inherit them.
@@ -25,7 +25,7 @@ from cluster.local import find_base_port
 
 ROOT = Path(__file__).parents[1]
 SEARCH_PATH = os.pathsep.join([os.environ.get("PATH", ""), str(ROOT / ".cache" / "seaweedfs" / "bin")])
-MISSING = "needs SeaweedFS 4.18 or newer: scripts/test installs it where there is micromamba"
+MISSING = "needs SeaweedFS 4.18 or newer: scripts/test --all installs it where there is micromamba"
 START_TIMEOUT_S = 60.0
 BUCKET = "raftkv"
 KEY, SECRET = "test", "a-secret-of-this-test"
@@ -142,7 +142,5 @@ def running_s3(directory: Path) -> Iterator[S3Server]:
 
 @pytest.fixture(scope="session")
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    if not s3_is_installed():
-        pytest.skip(MISSING)
     with running_s3(tmp_path_factory.mktemp("s3")) as server:
         yield server

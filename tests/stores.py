@@ -38,7 +38,13 @@ def in_radosgw(radosgw: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.fixture(
-    params=["directory", *(pytest.param(kind, marks=pytest.mark.soak) for kind in ("ceph", "radosgw"))]
+    params=[
+        "directory",
+        *(
+            pytest.param(kind, marks=[pytest.mark.soak, pytest.mark.needs(kind)])
+            for kind in ("ceph", "radosgw")
+        ),
+    ]
 )
 def stores(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """What the URLs of a test's stores begin with."""

@@ -21,7 +21,7 @@ MIB = 1 << 20
 
 
 class Volume:
-    """`kind` is "tmpfs" or "ext4". Skips the test if this user may not mount it."""
+    """`kind` is "tmpfs" or "ext4". A test that uses it has the marker `needs("mounts")`."""
 
     def __init__(self, mount_point: Path, size_mib: int, *, kind: str = "tmpfs", inodes: int = 4096) -> None:
         mount_point.mkdir()
@@ -42,7 +42,7 @@ class Volume:
         self._numbers = itertools.count()
         if not self._run(f"mount {source} {mount_point}"):
             self.close()
-            pytest.skip(f"this user may not mount {kind}")
+            pytest.fail(f"this user may not mount {kind}")
 
     def _run(self, command: str) -> bool:
         with suppress(BrokenPipeError):

@@ -205,6 +205,9 @@ def campaigns() -> list[Campaign]:
 def main() -> int:
     options = _options()
     chosen = [campaign for campaign in campaigns() if not options.only or campaign.name in options.only]
+    if options.list:
+        print(*(campaign.name for campaign in chosen), sep="\n")
+        return 0
     total = sum(candidate.share for candidate in chosen)
     logs = ROOT / "build" / "soak" / time.strftime("%Y%m%d-%H%M%S")
     logs.mkdir(parents=True)
@@ -228,6 +231,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--only", action="append", choices=[campaign.name for campaign in campaigns()], help="this one"
     )
+    parser.add_argument("--list", action="store_true", help="only print the names of the campaigns")
     return parser.parse_args()
 
 

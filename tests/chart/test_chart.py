@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -771,7 +770,7 @@ def test_alert_rules_are_scoped_to_the_release() -> None:
         assert {**before, "expr": ""} == {**after, "expr": ""}
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: apt-get install prometheus")
+@pytest.mark.needs("promtool")
 def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
     monitor = one(objects(MONITORING), "ServiceMonitor")["spec"]
     assert monitor["jobLabel"] == "app.kubernetes.io/instance", "the job must be named after the release"
@@ -815,7 +814,7 @@ def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: apt-get install prometheus")
+@pytest.mark.needs("promtool")
 def test_failed_restore_drill_fires_an_alert(tmp_path: Path) -> None:
     values = {**MONITORING, "snapshots": {"url": "s3://backups/kv"}, "drill": {"enabled": True}}
     (tmp_path / "rules.yml").write_text(yaml.safe_dump(one(objects(values), "PrometheusRule")["spec"]))

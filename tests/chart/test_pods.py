@@ -11,12 +11,10 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
-from tests.campaigns import network
 from tests.chart.pods import Namespace
 from tests.chart.rendering import NAME
 
-_skip_reason = network.unavailable()
-pytestmark = pytest.mark.skipif(_skip_reason is not None, reason=str(_skip_reason))
+pytestmark = pytest.mark.needs("namespaces")
 
 VALUES = {"leaveSeconds": 0}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import urllib.request
 from collections.abc import Iterator
@@ -15,10 +14,6 @@ from raftkv.client import SyncClient
 from raftkv.etcd.methods import WATCH, methods
 from tests.chart.rendering import Object, objects
 from tests.chart.test_examples import VALUES
-
-needs_nginx = pytest.mark.skipif(
-    shutil.which("nginx", path="/usr/sbin") is None, reason="needs nginx: apt-get install nginx"
-)
 
 
 def ingresses() -> list[Object]:
@@ -71,7 +66,7 @@ def proxied(tmp_path: Path) -> Iterator[tuple[LocalCluster, int, int]]:
             nginx.wait(10)
 
 
-@needs_nginx
+@pytest.mark.needs("nginx")
 def test_ingress_does_not_buffer_watches_on_either_protocol(
     proxied: tuple[LocalCluster, int, int],
 ) -> None:

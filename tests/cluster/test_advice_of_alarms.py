@@ -102,6 +102,7 @@ def test_a_client_url_is_corrected(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 # ----------------------------------------------------------------------------------
 
 
+@pytest.mark.needs("mounts")
 @advice("disk_low", "no_room")
 def test_space_and_inodes_are_freed(tmp_path: Path) -> None:
     """`test_full_volumes.py` follows the other advice, which is to delete keys."""
@@ -121,6 +122,7 @@ def test_space_and_inodes_are_freed(tmp_path: Path) -> None:
             operator.finds_all_well()
 
 
+@pytest.mark.needs("mounts")
 @advice("snapshot_failing")
 @soak
 def test_a_failed_snapshot_is_repeated_once_its_cause_is_removed(tmp_path: Path) -> None:
@@ -255,6 +257,7 @@ def test_the_keys_of_an_issuer_are_made_available(tmp_path: Path) -> None:
         operator.finds_all_well()
 
 
+@pytest.mark.needs("mounts")
 @advice("audit_failing")
 def test_space_is_freed_for_the_audit_file_and_it_lacks_no_line(tmp_path: Path) -> None:
     with closing(Volume(tmp_path / "logs", 1)) as volume:
@@ -324,6 +327,7 @@ def test_the_backup_catches_up_once_its_store_works_again(tmp_path: Path) -> Non
             assert file.read() == LARGE
 
 
+@pytest.mark.needs("mounts")
 @advice("log_archive_gap")
 @soak
 def test_a_gap_in_the_backup_closes_once_the_store_has_room_for_a_snapshot(tmp_path: Path) -> None:

@@ -194,6 +194,7 @@ def test_a_node_on_the_directory_of_another_gets_its_own(operator: Operator, dir
     operator.finds_all_well()
 
 
+@pytest.mark.needs("mounts")
 @advice("disk_full", "config")
 @soak
 def test_space_is_freed_and_the_old_key_is_kept_for_a_change_of_keys(tmp_path: Path) -> None:

@@ -99,6 +99,7 @@ def test_tokens_are_revoked(tmp_path: Path) -> None:
         operator.finds_all_well()
 
 
+@pytest.mark.needs("mounts")
 @advice("not_audited")
 def test_the_audit_file_is_repaired(tmp_path: Path) -> None:
     def is_refused() -> bool:

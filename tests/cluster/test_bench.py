@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -20,8 +19,6 @@ from loadtest.bench.systems import EtcdGateway, Raftkv
 ROOT = Path(__file__).parents[2]
 PUT = Case("put", 128, 16)
 
-needs_wrk = pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed")
-
 
 def bench(directory: Path, *args: str) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
     result = subprocess.run(
@@ -33,7 +30,7 @@ def bench(directory: Path, *args: str) -> tuple[subprocess.CompletedProcess[str]
     return result, json.loads((directory / "results.json").read_text())
 
 
-@needs_wrk
+@pytest.mark.needs("wrk")
 def test_bench_measures_raftkv_against_its_ceiling(tmp_path: Path) -> None:
     result, document = bench(
         tmp_path,
@@ -50,7 +47,7 @@ def test_bench_measures_raftkv_against_its_ceiling(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-@needs_wrk
+@pytest.mark.needs("wrk")
 def test_bench_measures_raftkv_with_tls_and_tokens(tmp_path: Path) -> None:
     result, document = bench(
         tmp_path,
@@ -63,7 +60,7 @@ def test_bench_measures_raftkv_with_tls_and_tokens(tmp_path: Path) -> None:
     assert all(sample.operations > 0 for sample in samples)
 
 
-@needs_wrk
+@pytest.mark.needs("wrk")
 @pytest.mark.parametrize(
     ("name", "situations"),
     [
@@ -88,12 +85,11 @@ def test_probe_runs_its_scenarios(tmp_path: Path, name: str, situations: int) ->
     assert [path.name for path in tmp_path.iterdir() if path.name.startswith("data-")] == []
 
 
+@pytest.mark.needs("etcd")
 @pytest.mark.soak  # It compiles etcd, for minutes.
-@needs_wrk
+@pytest.mark.needs("wrk")
 def test_etcd_retains_acknowledged_writes(tmp_path: Path) -> None:
     system = EtcdGateway(tmp_path)
-    if (lacking := system.missing()) is not None:
-        pytest.skip(lacking)
     try:
         system.start(tmp_path)
         sample = measure(1, system, PUT, seconds=1)
@@ -103,7 +99,7 @@ def test_etcd_retains_acknowledged_writes(tmp_path: Path) -> None:
     assert sample.operations > 0
 
 
-@needs_wrk
+@pytest.mark.needs("wrk")
 def test_failed_requests_invalidate_a_sample(tmp_path: Path) -> None:
     """The keys were never written, so every read returns 404."""
 

@@ -99,6 +99,7 @@ def test_the_table_has_every_client() -> None:
     ]
 
 
+@pytest.mark.needs("curl", "wget", "node")
 @pytest.mark.parametrize(
     ("client", "what", "code"), cells(), ids=[f"{client}, {what}" for client, what, _ in cells()]
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pty
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -23,10 +22,6 @@ CASES = [
     ("raftkv kv get --sta", "raftkv kv get --stale"),
     ("raftkv kv get hello -o js", "raftkv kv get hello -o json"),
 ]
-
-
-def needs(shell: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(shutil.which(shell) is None, reason=f"needs {shell}")
 
 
 def typed(shell: list[str], setup: str, keys: str) -> str:
@@ -53,7 +48,7 @@ def typed(shell: list[str], setup: str, keys: str) -> str:
 SHOW = "\t\x01echo "
 
 
-@needs("bash")
+@pytest.mark.needs("bash")
 @pytest.mark.parametrize(("line", "completed"), CASES)
 def test_bash_completes(line: str, completed: str) -> None:
     setup = "set +o history; source <(raftkv completion bash)"
@@ -61,7 +56,7 @@ def test_bash_completes(line: str, completed: str) -> None:
     assert completed in [candidate.strip() for candidate in output.splitlines()], output
 
 
-@needs("zsh")
+@pytest.mark.needs("zsh")
 @pytest.mark.parametrize(("line", "completed"), CASES)
 def test_zsh_completes(line: str, completed: str) -> None:
     setup = "bindkey -e; autoload -Uz compinit; compinit -D -u; source <(raftkv completion zsh)"
@@ -69,7 +64,7 @@ def test_zsh_completes(line: str, completed: str) -> None:
     assert completed in [candidate.strip() for candidate in output.splitlines()], output
 
 
-@needs("fish")
+@pytest.mark.needs("fish")
 @pytest.mark.parametrize(("line", "completed"), CASES)
 def test_fish_completes(line: str, completed: str, tmp_path: Path) -> None:
     result = subprocess.run(

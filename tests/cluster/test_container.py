@@ -353,7 +353,7 @@ def compose_commands() -> list[str]:
     """Returns the command for Debian's docker-compose, which is 1.29 on Debian 12 and 2 on Debian 13."""
     command = shutil.which("docker-compose", path="/usr/bin") or shutil.which("docker-compose")
     if command is None:
-        pytest.skip("needs docker-compose: see scripts/requirements/apt")
+        pytest.fail("needs docker-compose: see scripts/requirements/apt")
     return [command]
 
 
@@ -469,8 +469,6 @@ def export(url: str) -> bytes:
 
 
 def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
-    if not (Path(sys.executable).parent / "k6").exists():
-        pytest.skip("k6 comes with the bench extra")
     compose.wait_ready()
     environment = {**compose.docker.environment, **compose.environment, "RAFTKV_COMPOSE": compose.args[0]}
     result = subprocess.run(
@@ -511,12 +509,11 @@ def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     assert len(compose.raftkv("snapshot", "list").strip().splitlines()) >= 3  # a header and two snapshots
 
 
+@pytest.mark.needs("node", "npm")
 @pytest.mark.soak
 def test_postman_collection_passes(compose: Compose) -> None:
     """Runs from the host, which cannot reach the advertised addresses, with the previous test's store. It
     targets the leader, which serves the publishing operations."""
-    if shutil.which("node") is None or shutil.which("npm") is None:
-        pytest.skip("needs node and npm")
     wait_for("the store responds", lambda: _snapshot_created(compose))
     leader = compose.leader()
     follower = next(name for name in NAMES if name != leader)

@@ -123,7 +123,7 @@ def test_the_history_shows_the_right_time_after_the_clock_is_corrected(tmp_path:
                 wait_until(lambda offset_s=offset_s: abs(error_s() - offset_s) < 600)
 
 
-@pytest.mark.skipif(not Path("/usr/sbin/nginx").exists(), reason="needs nginx: apt-get install nginx")
+@pytest.mark.needs("nginx")
 def test_streams_pass_through_nginx_with_only_proxy_pass(node: LocalCluster, tmp_path: Path) -> None:
     port = node.base_port + 10
     temporary = "".join(

@@ -15,6 +15,8 @@ from raftkv.client import SyncClient, Unavailable
 from tests.volumes import MIB, ClusterOnVolumes, cluster_on_volumes
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.needs("mounts")
+
 VALUE_BYTES = 256 << 10
 SMALL_MINIMUM = ("--disk-free-bytes-min", "12MiB")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -192,7 +191,7 @@ def test_an_unknown_member_is_reported_with_the_known_ones(option: str) -> None:
     )
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd: apt-get install systemd")
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_accepts_the_unit_and_rates_it_as_hardened() -> None:
     store = 'file:///mnt/100%25 "backups"'
     run("init", "--snapshots", store, *THREE)

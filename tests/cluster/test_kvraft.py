@@ -21,7 +21,6 @@ from random import Random
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from tests.campaigns import network
 from tests.campaigns.network import HUB_ADDRESS, Network, both_ways
 from tests.campaigns.traffic import PatientTraffic
 from tests.cluster.unreliable import unreliable_endpoints
@@ -29,9 +28,7 @@ from tests.model.patient import PatientClient
 from tests.model.protocol import address_of
 from tests.model.store import Append, Get, Put, Range
 from tests.model.workload import KEYS, succeeded
-
-NO_PARTITIONS_REASON = network.unavailable()
-needs_partitions = pytest.mark.skipif(NO_PARTITIONS_REASON is not None, reason=str(NO_PARTITIONS_REASON))
+from tests.needs import has
 
 WORK_SECONDS = 4.0
 CALM_SECONDS = 0.5
@@ -80,7 +77,7 @@ async def running_world(
     names = [f"n{number}" for number in range(1, nodes + 1)]
     async with AsyncExitStack() as stack:
         links: Network | None = None
-        if NO_PARTITIONS_REASON is None:
+        if has("namespaces"):
             links = stack.enter_context(Network(names))
             stack.enter_context(links.entered())
         cluster = stack.enter_context(
@@ -141,6 +138,7 @@ SINGLE_FAULTS = [  # single faults, to narrow down a failure
 SNAPSHOT_OFTEN = ("--snapshot-entries-max", "50")
 
 
+@pytest.mark.needs("namespaces")
 @pytest.mark.parametrize(
     "scenario",
     [*COMBINED, *(pytest.param(fault, marks=pytest.mark.soak) for fault in SINGLE_FAULTS)],
@@ -149,8 +147,6 @@ SNAPSHOT_OFTEN = ("--snapshot-entries-max", "50")
 async def test_appends_apply_exactly_once_and_history_is_linearizable(
     scenario: Scenario, tmp_path: Path
 ) -> None:
-    if scenario.partitions and NO_PARTITIONS_REASON is not None:
-        pytest.skip(NO_PARTITIONS_REASON)
     extra_args = SNAPSHOT_OFTEN if scenario.snapshots else ()
     async with running_world(
         tmp_path, nodes=scenario.nodes, unreliable=scenario.unreliable, extra_args=extra_args
@@ -198,7 +194,7 @@ async def _partition_for_a_while(world: World) -> None:
 # --- one partition, step by step ----------------------------------------------------------------------------
 
 
-@needs_partitions
+@pytest.mark.needs("namespaces")
 async def test_progress_in_the_majority_and_none_in_the_minority(tmp_path: Path) -> None:
     async with running_world(tmp_path, nodes=5) as world:
         assert world.links is not None
@@ -226,7 +222,7 @@ async def test_progress_in_the_majority_and_none_in_the_minority(tmp_path: Path)
         await world.check()
 
 
-@needs_partitions
+@pytest.mark.needs("namespaces")
 async def test_partitioned_leader_steps_down_without_acknowledging_its_tail(tmp_path: Path) -> None:
     """The old leader accepts a write that it cannot commit. The writes of the majority survive."""
     async with running_world(tmp_path) as world:
@@ -248,7 +244,7 @@ async def test_partitioned_leader_steps_down_without_acknowledging_its_tail(tmp_
         await world.check()
 
 
-@needs_partitions
+@pytest.mark.needs("namespaces")
 @pytest.mark.parametrize("direction", ["deaf", "mute"])
 async def test_one_way_partition_of_the_leader_does_not_stop_the_cluster(
     direction: str, tmp_path: Path

@@ -11,16 +11,12 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = pytest.mark.skipif(
-    not (Path(sys.executable).parent / "k6").exists(), reason="k6 comes with the bench extra"
-)
-
 
 @pytest.mark.parametrize(
     ("name", "duration", "words"),
     [
         ("smoke", "2s", "smoke: passed"),
-        ("failover", "5s", "killed the leader"),
+        pytest.param("failover", "5s", "killed the leader", marks=pytest.mark.slow),
         pytest.param("cas", "5s", "cas: passed", marks=pytest.mark.soak),
         pytest.param("redirect", "5s", "redirect: passed", marks=pytest.mark.soak),
     ],

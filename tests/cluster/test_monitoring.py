@@ -6,7 +6,6 @@ from __future__ import annotations
 import http.client
 import json
 import re
-import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -257,7 +256,7 @@ def put(nodes: LocalCluster, name: str, key: str, **headers: str) -> int:
         connection.close()
 
 
-@pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus: apt-get install prometheus")
+@pytest.mark.needs("prometheus")
 def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: Path) -> None:
     leader = nodes.wait_leader()
     follower = next(name for name in nodes.names if name != leader)

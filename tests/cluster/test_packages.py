@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -12,9 +11,8 @@ from tests.campaigns import packages
 RECORDS = 1000
 
 
+@pytest.mark.needs("apt-cache")
 def test_package_index_sample_survives_leader_kills(tmp_path: Path) -> None:
-    if shutil.which("apt-cache") is None:
-        pytest.skip("needs Debian's apt-cache")
     index = packages.read_index(RECORDS)
     output: list[str] = []
     packages.run(index, tmp_path, echo=output.append)

@@ -73,6 +73,7 @@ def install(wheel: Path, interpreter: str, venv: Path) -> None:
     subprocess.run(command, env=download_environment(), check=True)
 
 
+@pytest.mark.needs("git history")
 def test_the_wheel_has_every_file_that_the_code_needs(release: Path) -> None:
     (wheel,) = release.glob("raftkv-*-py3-none-any.whl")
     tracked = subprocess.run(
@@ -207,11 +208,7 @@ def node(root: Path, machine: str) -> Iterator[SyncClient]:
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the root directory")
-@pytest.mark.skipif(
-    not all(map(shutil.which, ("qemu-aarch64-static", "aarch64-linux-gnu-gcc"))),
-    reason="see scripts/release for what it needs",
-)
+@pytest.mark.needs("root", "qemu-aarch64-static", "aarch64-linux-gnu-gcc")
 @pytest.mark.parametrize("machine", MACHINES)
 def test_image_keeps_its_data_on_each_architecture(image: Path, machine: str, tmp_path: Path) -> None:
     unpack(image, machine, tmp_path)

@@ -45,8 +45,6 @@ def raftkv(*args: str) -> subprocess.CompletedProcess[str]:
 
 
 def end_to_end(url: str, tmp_path: Path, **environment: str) -> list[packages.Package]:
-    if shutil.which("apt-cache") is None:
-        pytest.skip("needs Debian's apt-cache")
     output: list[str] = []
     index = packages.read_index(RECORDS)
     backup_restore.run(index, url, tmp_path, environment=environment, echo=output.append)
@@ -54,19 +52,23 @@ def end_to_end(url: str, tmp_path: Path, **environment: str) -> list[packages.Pa
     return packages.packages_of(index)
 
 
+@pytest.mark.needs("apt-cache")
 @pytest.mark.soak  # the encrypted-store test also covers a directory
 def test_restore_from_a_directory_after_losing_all_disks(tmp_path: Path) -> None:
     end_to_end((tmp_path / "store").as_uri(), tmp_path)
 
 
+@pytest.mark.needs("apt-cache")
 def test_restore_from_ceph_after_losing_all_disks(tmp_path: Path, ceph: Ceph) -> None:
     end_to_end(ceph.url(ceph.new_location()), tmp_path)
 
 
+@pytest.mark.needs("apt-cache")
 def test_restore_from_s3_after_losing_all_disks(tmp_path: Path, s3: S3Server) -> None:
     end_to_end(s3.new_url(), tmp_path)
 
 
+@pytest.mark.needs("apt-cache")
 def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) -> None:
     keys, url = tmp_path / "backup-keys", (tmp_path / "store").as_uri()
     keys.touch(0o600)

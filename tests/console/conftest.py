@@ -14,18 +14,12 @@ from playwright.sync_api import Browser, ConsoleMessage, Page, expect
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
-from tests.console.browser import CHROMIUM, chromium
+from tests.console.browser import chromium
 
 DEADLINE_MS = 120_000
 LIMITS = json.dumps({"requests": 50, "timeout": "2s"}, indent=2)
 
 OpenPage = Callable[..., Page]
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if item.path.parent.name == "console" and CHROMIUM is None:
-            item.add_marker(pytest.mark.skip(reason="needs Debian's package chromium"))
 
 
 @pytest.fixture(scope="module")

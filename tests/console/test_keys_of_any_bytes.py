@@ -6,10 +6,10 @@ import pytest
 
 from raftkv.client import SyncClient
 from raftkv.config.limits import Limits
-from tests.console.browser import CHROMIUM, chromium
+from tests.console.browser import chromium
 from tests.contract.conftest import start_node
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="needs the package chromium")
+pytestmark = pytest.mark.needs("chromium")
 
 
 def test_a_key_that_is_not_text_can_be_found_and_opened() -> None:

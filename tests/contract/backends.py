@@ -75,7 +75,14 @@ class S3Backend(Backend):
         return set(self._bucket.names(""))
 
 
-@pytest.fixture(params=["directory", "encrypted directory", "rados", "s3"])
+@pytest.fixture(
+    params=[
+        "directory",
+        "encrypted directory",
+        pytest.param("rados", marks=pytest.mark.needs("ceph")),
+        pytest.param("s3", marks=pytest.mark.needs("weed")),
+    ]
+)
 def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Backend]:
     backend: Backend
     match request.param:

@@ -82,7 +82,7 @@ def test_two_processes_can_write_the_same_object_to_a_directory(
     assert (first.read("part"), os.listdir(tmp_path / "objects")) == (b"first", ["part"])
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.needs("root")
 def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
     """Otherwise the nodes could not read their backup after `sudo raftkv backup rekey`."""
     nodes = 12345

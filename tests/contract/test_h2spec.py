@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shutil
 from asyncio.subprocess import PIPE, STDOUT
 from pathlib import Path
 
@@ -20,15 +19,14 @@ H2SPEC = "github.com/summerwind/h2spec/cmd/h2spec@latest"
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("go") is None, reason="needs go")
+@pytest.mark.needs("go")
 async def test_h2spec_passes(tmp_path: Path) -> None:
     """Runs over TLS, because the plaintext port treats anything other than HTTP/2 as HTTP/1.1."""
     install = await asyncio.create_subprocess_exec(
         "go", "install", H2SPEC, env={**os.environ, "GOBIN": str(tmp_path)}, stdout=PIPE, stderr=STDOUT
     )
     output, _ = await install.communicate()
-    if install.returncode:
-        pytest.skip(f"h2spec could not be installed: {output.decode()}")
+    assert install.returncode == 0, output.decode()
     node = await start_node(Limits(), security=Security(Certificates(tmp_path).api()))
     address = ["-h", "127.0.0.1", "-p", str(node.api.port), "-t", "-k", "-o", "20"]
     h2spec = await asyncio.create_subprocess_exec(tmp_path / "h2spec", *address, stdout=PIPE)

@@ -139,6 +139,7 @@ async def test_a_larger_window_is_acknowledged_before_it_is_used(client: Client)
     assert b"ok" in (await client.event(DataReceived, stream)).data
 
 
+@pytest.mark.needs("curl")
 async def test_curl_speaks_http2_with_and_without_tls(tmp_path: Path, node: Node) -> None:
     certificates = Certificates(tmp_path)
     tls_node = await start_node(Limits(), security=Security(certificates.api()))

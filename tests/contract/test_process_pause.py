@@ -45,9 +45,7 @@ def test_a_connection_opened_after_a_pause_is_not_stale() -> None:
     assert not detector.missed(0.008)
 
 
-@pytest.mark.skipif(
-    not hasattr(time, "CLOCK_BOOTTIME"), reason="the platform does not report a connection's age"
-)
+@pytest.mark.needs("linux")
 def test_the_clock_advances_during_system_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLOCK_MONOTONIC does not, so a request that is an hour old would look new."""
     clock, offsets = time.clock_gettime, {time.CLOCK_BOOTTIME: 3600.0}

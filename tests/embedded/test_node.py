@@ -292,7 +292,7 @@ for other in (during, state()):
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.needs("linux")
 def test_no_process_wide_state_changes(tmp_path: Path) -> None:
     assert python(HOST_PROGRAM, tmp_path / "data") == ""
 

@@ -16,11 +16,11 @@ BUILT = Path(__file__).parents[2] / "build" / f"etcd-{RELEASE}"
 
 @cache
 def newest(name: str) -> str:
-    """Returns the path of the program, whose first build takes minutes. Skips the test without Go."""
+    """Returns the path of the program, whose first build takes minutes."""
     target, module, go = BUILT / name, f"go.etcd.io/etcd/{MODULES[name]}/v3", go_tool()
     if not target.exists():
         if go is None:
-            pytest.skip(f"needs Go to build {name} {RELEASE}")
+            pytest.fail(f"needs Go to build {name} {RELEASE}")
         BUILT.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=BUILT) as scratch:
             # `go install` rejects these modules, because they have `replace` directives.

@@ -30,7 +30,7 @@ from tests.contract.conftest import start_node
 from tests.etcd.peers import ETCD, Caller, real_etcd
 from tests.etcd.programs import newest
 
-pytestmark = pytest.mark.skipif(ETCD is None, reason="needs the package etcd-server")
+pytestmark = pytest.mark.needs("etcd")
 
 KEYS = (b"a", b"a/1", b"a/2", b"a/22", b"b", b"b/1", b"\xff", b"\xc3\xa4", b"\0")
 ENDS = (b"", b"", b"\0", b"a0", b"b", b"a/2", b"\xff\xff")

@@ -13,7 +13,7 @@ from tests.etcd.peers import etcd_cluster
 from tests.etcd.programs import newest
 from tests.waiting import HANG_S
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.needs("go")]
 
 # etcd rejects membership changes for a few seconds after a member has connected.
 TRANSIENT = re.compile("unhealthy cluster|one at a time")

@@ -16,12 +16,11 @@ import yaml
 from cluster.private_files import write_private
 from tests.campaigns import network
 from tests.etcd.programs import newest
-from tests.kubernetes import missing, program
-from tests.kubernetes.control_plane import MISSING, ControlPlane
+from tests.kubernetes import program
+from tests.kubernetes.control_plane import ControlPlane
 from tests.waiting import wait_until
 
-UNAVAILABLE = network.unavailable() or ", ".join([*MISSING, *missing("kubeadm", "curl")])
-pytestmark = [pytest.mark.soak, pytest.mark.skipif(bool(UNAVAILABLE), reason=f"missing: {UNAVAILABLE}")]
+pytestmark = [pytest.mark.soak, pytest.mark.needs("kubernetes", "kubeadm", "curl", "namespaces", "go")]
 
 NAMES = ("cp1", "cp2", "cp3")
 RAFTKV = (sys.executable, "-m", "raftkv")

@@ -18,7 +18,7 @@ from raftkv.client import BadRequest, Client
 from tests.campaigns.network import Network
 from tests.documentation.walk import START_CLUSTER, Walk
 from tests.kubernetes import SEARCH_PATH
-from tests.kubernetes.control_plane import ADMIN, MISSING, ControlPlane
+from tests.kubernetes.control_plane import ADMIN, ControlPlane
 
 PAGE = Path(__file__).parents[2] / "docs" / "kubernetes-on-raftkv.md"
 
@@ -35,7 +35,7 @@ LABELS = {"app": "trial"}
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}: see scripts/test"),
+    pytest.mark.needs("kubernetes"),
 ]
 
 

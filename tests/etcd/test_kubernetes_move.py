@@ -12,12 +12,12 @@ from cluster.local import LocalCluster, find_base_port
 from tests.etcd.peers import real_etcd
 from tests.etcd.programs import newest
 from tests.kubernetes import program
-from tests.kubernetes.control_plane import MISSING, ControlPlane
+from tests.kubernetes.control_plane import ControlPlane
 from tests.waiting import HANG_S
 
 pytestmark = [
     pytest.mark.soak,
-    pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}: see scripts/test"),
+    pytest.mark.needs("kubernetes", "etcd"),
 ]
 
 DEFAULT = "/api/v1/namespaces/default"

@@ -17,7 +17,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.etcd import messages_pb2 as etcd
 from tests.campaigns.network import Network
 from tests.documentation.walk import PATH, START_CLUSTER, Walk
-from tests.etcd.peers import ETCD, Caller, real_etcd
+from tests.etcd.peers import Caller, real_etcd
 
 PAGE = Path(__file__).parents[2] / "docs" / "moving-from-etcd.md"
 TIMEOUT_S = 60.0
@@ -27,7 +27,7 @@ CUT_EVERY = 150
 LEASES = (7, -8, 2**62)
 LEASE_SECONDS = 600
 
-pytestmark = pytest.mark.skipif(ETCD is None, reason="needs the package etcd-server")
+pytestmark = pytest.mark.needs("etcd")
 
 
 def test_the_documented_migration_from_etcd_works(tmp_path: Path) -> None:

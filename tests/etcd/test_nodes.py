@@ -20,7 +20,7 @@ from raftkv.client import Client, tls_context
 ETCDCTL = shutil.which("etcdctl")
 TIMEOUT_S = 60.0
 
-pytestmark = pytest.mark.skipif(ETCDCTL is None, reason="needs the package etcd-client")
+pytestmark = pytest.mark.needs("etcdctl")
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,6 @@ from raftkv.etcd.api import etcd_api
 from tests.campaigns import failover
 from tests.campaigns.failover import Commit, check_commits
 from tests.campaigns.network import Network
-from tests.campaigns.postgres import unavailable
 from tests.contract.conftest import start_node
 from tests.documentation.walk import PATH, START_CLUSTER, Walk
 
@@ -25,8 +24,6 @@ SKIPPED_COMMANDS = {"^sudo apt-get install": "scripts/test has installed them"}
 PATRONI = """#!/bin/sh
 exec setpriv --reuid postgres --regid postgres --clear-groups /usr/bin/patroni "$@"
 """
-SKIP_REASON = unavailable()
-needs_patroni = pytest.mark.skipif(SKIP_REASON is not None, reason=str(SKIP_REASON))
 
 
 async def test_version_accepts_a_get_with_a_body() -> None:
@@ -73,7 +70,7 @@ def test_a_lost_transaction_is_detected() -> None:
 
 
 @pytest.mark.slow
-@needs_patroni
+@pytest.mark.needs("patroni", "pg_lsclusters", "namespaces")
 @pytest.mark.soak  # the test of the manual also covers a failover
 def test_postgresql_fails_over_on_primary_loss_but_not_on_raftkv_leader_loss() -> None:
     report = failover.run(["kill-store-leader", "kill-primary"], seed=1, databases=2)
@@ -83,7 +80,7 @@ def test_postgresql_fails_over_on_primary_loss_but_not_on_raftkv_leader_loss() -
 
 
 @pytest.mark.slow
-@needs_patroni
+@pytest.mark.needs("patroni", "pg_lsclusters", "namespaces")
 def test_the_documented_setup_reaches_a_failover() -> None:
     """Runs in a network namespace, where the documented ports are free."""
     with tempfile.TemporaryDirectory(prefix="raftkv-patroni-") as name, Network([]) as links, links.entered():

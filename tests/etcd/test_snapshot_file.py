@@ -25,7 +25,7 @@ from raftkv.peers.identity import load_or_create
 from raftkv.server.main import serve
 from raftkv.system.etcd_directory import refuse_unrestored
 from raftkv.values.resolver import Resolver
-from tests.etcd.peers import ETCD, Caller, real_etcd
+from tests.etcd.peers import Caller, real_etcd
 
 KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")
@@ -162,7 +162,7 @@ async def contents(port):
         await caller.close()
 
 
-@pytest.mark.skipif(ETCD is None, reason="needs the packages etcd-server and etcd-client")
+@pytest.mark.needs("etcd", "etcdctl")
 async def test_data_moves_from_etcd_to_raftkv_and_back(tmp_path):
     for name in ("first", "second"):
         (tmp_path / name).mkdir()

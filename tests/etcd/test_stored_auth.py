@@ -46,7 +46,7 @@ async def check_access(client):
     assert (await client.do("UserGet", name="alice")).roles == ["admin"]
 
 
-@pytest.mark.skipif(ETCD is None, reason="needs the packages etcd-server and etcd-client")
+@pytest.mark.needs("etcd", "etcdctl")
 @pytest.mark.parametrize("release", ["installed", pytest.param("newest", marks=pytest.mark.soak)])
 async def test_users_move_from_etcd_to_raftkv_and_back(tmp_path, release):
     program = ETCD if release == "installed" else await asyncio.to_thread(newest, "etcd")

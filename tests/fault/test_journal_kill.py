@@ -70,6 +70,7 @@ def check_restart(directory: Path, output: str, states: Sequence[State], where: 
     assert sum(path.suffix == ".journal" for path in directory.iterdir()) == 1
 
 
+@pytest.mark.needs("strace")
 @pytest.mark.parametrize("call", CALLS)
 def test_sigkill_at_every_call_loses_nothing_acknowledged(
     call: str, calls: Counter[str], states: list[State], tmp_path: Path
@@ -83,6 +84,7 @@ def test_sigkill_at_every_call_loses_nothing_acknowledged(
         shutil.rmtree(directory)
 
 
+@pytest.mark.needs("strace")
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
@@ -105,6 +107,7 @@ def test_a_failing_call_stops_the_process_and_loses_nothing_acknowledged(
         check_restart(directory, result.stdout, states, f"{call} {number}")
 
 
+@pytest.mark.needs("strace")
 @pytest.mark.parametrize(("call", "error"), [("io_setup", "EPERM"), ("io_submit", "EINVAL")])
 def test_sync_falls_back_to_a_thread_without_kernel_support(
     call: str, error: str, states: list[State], tmp_path: Path
@@ -116,6 +119,7 @@ def test_sync_falls_back_to_a_thread_without_kernel_support(
     check_restart(directory, result.stdout, states, f"{call} refused")
 
 
+@pytest.mark.needs("strace")
 def test_a_journal_grows_on_write_without_preallocation(states: list[State], tmp_path: Path) -> None:
     directory = tmp_path / "journal"
     result = traced(directory, "-e", "trace=fallocate", "-e", "inject=fallocate:error=EOPNOTSUPP")

@@ -20,10 +20,7 @@ PAGE = bytes(4096)
 @pytest.fixture
 def full_device(tmp_path: Path) -> Iterator[int]:
     """A block device, open for writing, whose writes fail because its backing store is full."""
-    if os.geteuid() != 0 or shutil.which("losetup") is None:
-        pytest.skip("needs root, and losetup for a failing disk")
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", tmp_path], check=False).returncode:
-        pytest.skip("needs to mount a tmpfs, which containers may not do")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", tmp_path], check=True)
     device = ""
     try:
         with (tmp_path / "disk").open("wb") as disk:
@@ -31,8 +28,7 @@ def full_device(tmp_path: Path) -> Iterator[int]:
         result = subprocess.run(
             ["losetup", "--find", "--show", tmp_path / "disk"], capture_output=True, text=True, check=False
         )
-        if result.returncode:
-            pytest.skip(f"needs a loop device: {result.stderr}")
+        assert result.returncode == 0, result.stderr
         device = result.stdout.strip()
         (tmp_path / "filling").write_bytes(bytes(shutil.disk_usage(tmp_path).free))
         descriptor = os.open(device, os.O_RDWR)
@@ -44,6 +40,7 @@ def full_device(tmp_path: Path) -> Iterator[int]:
         subprocess.run(["umount", tmp_path], check=True)
 
 
+@pytest.mark.needs("mounts", "losetup")
 def test_a_disk_error_is_reported_once_as_by_fdatasync(full_device: int) -> None:
     loop = Loop()
     kernel_sync = KernelSync.open(loop)

@@ -14,8 +14,7 @@ import pytest
 from tests.campaigns import network
 from tests.campaigns.network import NAMESPACES, Network, both_ways
 
-_skip_reason = network.unavailable()
-pytestmark = pytest.mark.skipif(_skip_reason is not None, reason=str(_skip_reason))
+pytestmark = pytest.mark.needs("namespaces")
 
 PORT = 7000
 _LISTEN = f"""

@@ -30,7 +30,7 @@ def with_documented_differences(readme: str, release: Release) -> str:
     return readme
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+@pytest.mark.needs("curl", "git history")
 @pytest.mark.parametrize(
     "release",
     [RELEASES[0], *(pytest.param(release, marks=pytest.mark.soak) for release in RELEASES[1:])],

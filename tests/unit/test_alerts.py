@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -26,9 +25,6 @@ RULES: list[dict[str, Any]] = [
     for rule in group["rules"]
 ]
 
-needs_promtool = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="needs promtool: apt-get install prometheus"
-)
 
 STEP_S = 30
 Series = Mapping[str, str]
@@ -453,7 +449,7 @@ def promtool_test(alert: str, series: Series, minutes: int, *, fires: bool) -> d
     }
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 def test_every_alert_fires_only_when_it_should(tmp_path: Path) -> None:
     """Each case evaluates only its own rule."""
     files = []
@@ -494,7 +490,7 @@ RECORDINGS = {
 }
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 @pytest.mark.parametrize("name", RECORDINGS)
 def test_recorded_metrics_raise_only_the_expected_alerts_in_time(name: str, tmp_path: Path) -> None:
     recorded = RECORDINGS[name]
@@ -532,7 +528,7 @@ def test_every_alert_has_test_cases() -> None:
     assert list(dict.fromkeys(case.alert for case in CASES)) == [rule["alert"] for rule in RULES]
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 @pytest.mark.parametrize("check", [("rules", "alerts.yml"), ("config", "prometheus.yml")])
 def test_promtool_accepts_the_files(check: tuple[str, str]) -> None:
     command = ["promtool", "check", check[0], str(MONITORING / check[1])]

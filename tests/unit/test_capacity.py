@@ -49,6 +49,7 @@ def count_increments(command: Command) -> int:
     return sum(isinstance(operation, Increment) for operation in operations)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.lists(Commands, max_size=20), Commands)
 def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Command) -> None:

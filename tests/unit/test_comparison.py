@@ -127,6 +127,7 @@ def under_prefix(model: Model, prefix: bytes) -> Model:
     return {key: value for key, value in model.items() if key.startswith(prefix)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prelude", [[], [KeepHistory(3, 1 << 20, 1 << 40, 0)]])
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
@@ -169,6 +170,7 @@ def test_diff_and_rollback_agree_with_the_model(
         )
 
 
+@pytest.mark.slow
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     log=st.lists(commands, min_size=1, max_size=12),

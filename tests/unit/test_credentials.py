@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import ssl
-import subprocess
 from datetime import UTC, datetime, timedelta, tzinfo
 from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import serialization
 
 from cluster import certificate_authority
 from cluster.certificate_authority import Authority, Pair
@@ -81,11 +80,10 @@ def break_files(defect: str, files: PeerFiles, certificates: Certificates) -> No
         case "a server-only certificate":
             install_pair(files, certificates.server_only(NAME))
         case "an encrypted key":
-            openssl = shutil.which("openssl")
-            if openssl is None:
-                pytest.skip("encrypts a key with openssl")
-            command = f"{openssl} pkcs8 -topk8 -in {files.key} -out {files.key}.new -passout pass:secret"
-            subprocess.run(command.split(), check=True)
+            key = serialization.load_pem_private_key(Path(files.key).read_bytes(), None)
+            encoding = (serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8)
+            encrypted = key.private_bytes(*encoding, serialization.BestAvailableEncryption(b"secret"))
+            Path(f"{files.key}.new").write_bytes(encrypted)
             os.replace(f"{files.key}.new", files.key)
 
 

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 CONFTEST = """
 import tests.conftest
@@ -40,6 +42,7 @@ def test_the_next():
 """
 
 
+@pytest.mark.slow
 def test_a_hanging_test_is_aborted_and_the_others_run(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_some.py").write_text(TESTS)

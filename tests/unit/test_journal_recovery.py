@@ -209,6 +209,7 @@ Contents = st.lists(
 ).map(b"".join)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.integers(0, 600), Contents, st.data())
 def test_torn_tail_is_cut_and_bit_flip_is_rejected_for_any_payload(

@@ -64,7 +64,7 @@ def _result(kind: str, function: str, value: str) -> object:
     return ANY if function == ":write" else kind == ":ok"
 
 
-@pytest.mark.skipif(not HISTORIES, reason="needs Porcupine's test data in the folder $JEPSEN_HISTORIES")
+@pytest.mark.needs("JEPSEN_HISTORIES")
 def test_agrees_with_the_recorded_verdict() -> None:
     verdicts = dict(
         line.split("\t") for line in Path(HISTORIES, "verdicts.tsv").read_text().splitlines() if line
@@ -197,6 +197,7 @@ def test_known_cases(operations: list[Operation], linearizable: bool) -> None:
     assert brute_force(Register(), operations) is linearizable
 
 
+@pytest.mark.slow
 @settings(max_examples=1500, deadline=None)
 @given(histories(Register(), REGISTER_CALLS))
 @example(REDUNDANT_PUT_IS_NEEDED_LATER)
@@ -204,6 +205,7 @@ def test_register_agrees_with_brute_force(operations: list[Operation]) -> None:
     assert check(Register(), operations).linearizable is brute_force(Register(), operations)
 
 
+@pytest.mark.slow
 @settings(max_examples=1000, deadline=None)
 @given(histories(AppendString(), STRING_CALLS))
 def test_append_string_agrees_with_brute_force(operations: list[Operation]) -> None:
@@ -212,6 +214,7 @@ def test_append_string_agrees_with_brute_force(operations: list[Operation]) -> N
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=1000, deadline=None)
 @given(histories(AppendString(), GROWING_CALLS))
 def test_growing_string_agrees_with_brute_force(operations: list[Operation]) -> None:
@@ -220,6 +223,7 @@ def test_growing_string_agrees_with_brute_force(operations: list[Operation]) -> 
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=1000, deadline=None)
 @given(histories(Counter(), COUNTER_CALLS))
 def test_counter_agrees_with_brute_force(operations: list[Operation]) -> None:
@@ -261,6 +265,7 @@ def _busy_register(count: int, unknown_every: int) -> list[Operation]:
     return operations
 
 
+@pytest.mark.slow
 def test_five_thousand_operations_on_a_key_take_few_steps_each() -> None:
     operations = _busy_register(5000, 40)
     steps_max = 10 * len(operations)

@@ -19,7 +19,8 @@ EXTRAS = PYPROJECT["project"]["optional-dependencies"]
 GROUPS = PYPROJECT["dependency-groups"]
 REQUIREMENTS = {
     "node": [*NODE, *EXTRAS["otel"], *EXTRAS["s3"]],
-    "dev": [*NODE, *(requirement for extra in EXTRAS.values() for requirement in extra)],
+    "test": [*NODE, *EXTRAS["otel"], *EXTRAS["s3"], *EXTRAS["test"], *EXTRAS["bench"]],
+    "dev": [*NODE, *(each for extra in EXTRAS.values() for each in extra if each != "raftkv[test]")],
     "install": [*GROUPS["install"], *PYPROJECT["build-system"]["requires"]],
     "image": GROUPS["image"],
     "compile": GROUPS["compile"],
@@ -72,7 +73,9 @@ def test_pyproject_allows_the_locked_versions(name: str, machine: dict[str, str]
 
 @on_every_machine
 def test_the_image_pins_the_same_versions_as_the_tests(machine: dict[str, str]) -> None:
-    assert locked("node", machine).items() <= locked("dev", machine).items()
+    assert (
+        locked("node", machine).items() <= locked("test", machine).items() <= locked("dev", machine).items()
+    )
     assert locked("compile", machine)["mypy"] == locked("dev", machine)["mypy"]
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import platform
 import socket
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from cluster.local import find_base_port, ports_of
 from raftkv.server.main import listening_urls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flag", "log_format"), [("--api", "text"), ("--raft", "json"), ("--ops-listen", "text")]
 )
@@ -41,7 +41,7 @@ def test_a_port_in_use_is_reported_with_its_flag(flag: str, log_format: str, tmp
         assert [json.loads(line)["node"] for line in started.stderr.splitlines()][-1] == "n1"
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc's allocator")
+@pytest.mark.needs("glibc")
 def test_large_buffers_reuse_memory_pages() -> None:
     """Otherwise each transaction of 4 MiB costs thousands of page faults."""
     program = """
@@ -61,7 +61,7 @@ print([faults() for _ in range(5)][-1])
     assert int(result.stdout) < 100
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc's allocator")
+@pytest.mark.needs("glibc")
 @pytest.mark.parametrize(
     ("megabytes", "memory_is_low", "returned"), [(100, False, True), (20, True, True), (20, False, False)]
 )

@@ -22,7 +22,7 @@ LOADS = re.compile(
     r"|@import [\"']?([^\"';]+)|url\(([^)]+)\)"
 )
 
-pytestmark = pytest.mark.skipif(not MKDOCS.exists(), reason="mkdocs comes with the docs extra")
+pytestmark = pytest.mark.needs("mkdocs")
 
 
 def build(config: Path, site: Path) -> subprocess.CompletedProcess[str]:

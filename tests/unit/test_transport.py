@@ -381,9 +381,8 @@ def test_bytes_in_the_reverse_direction_close_the_connection(loop: str) -> None:
     run(loop, main())
 
 
+@pytest.mark.needs("linux")
 def test_kernel_timeouts_bound_the_detection_of_a_dead_peer(loop: str) -> None:
-    if not hasattr(socket, "TCP_USER_TIMEOUT"):
-        pytest.skip("only Linux bounds unacknowledged data")
 
     async def main() -> None:
         async with Node("n1", limits=Limits(peer_timeout_ms=1700)) as n1, Node("n2") as n2:
@@ -400,7 +399,7 @@ def test_kernel_timeouts_bound_the_detection_of_a_dead_peer(loop: str) -> None:
     run(loop, main())
 
 
-@pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="this machine has no IPv6")
+@pytest.mark.needs("ipv6")
 @pytest.mark.parametrize("secured", [False, True])
 def test_the_ipv6_wildcard_listens_on_both_address_families(loop: str, secured: bool, tmp_path: Path) -> None:
     async def main() -> None:

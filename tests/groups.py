@@ -1,0 +1,73 @@
+"""A pytest plugin that decides which tests run.
+
+pytest            the first group: tests that are fast, and need only Python
+pytest --all      also those marked `slow` or `needs`. A test fails if the machine lacks what it needs
+pytest PATH       the same for one folder, file or test, but such a test is skipped
+pytest -m soak    what the expression selects. Soak tests run in no other way
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests import needs
+
+TESTS = Path(__file__).parent
+
+# The tests in these folders start processes, so they count as `slow` without a marker. The first group does
+# not even import them, because some use large packages that `scripts/test` does not install.
+SLOW_FOLDERS = ("campaigns", "chart", "cluster", "console", "releases", "sim")
+FIRST_GROUP_FILES = (
+    "cluster/test_loadtest.py",
+    "cluster/test_main_job.py",
+    "cluster/test_readme.py",
+    "sim/test_mutants.py",
+    "sim/test_some_seeds.py",
+)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all", action="store_true", help="also run slow tests, and those that need more")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return (_is_first_group(config) and _is_slow_path(collection_path)) or None
+
+
+@pytest.hookimpl(tryfirst=True)  # so that `-m` sees the markers that are added here
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    for item in items:
+        for fixture in needs.OF_FIXTURES.keys() & item.fixturenames:
+            item.add_marker(pytest.mark.needs(*needs.OF_FIXTURES[fixture]))
+        if _is_slow_path(item.path) or _needs_of(item) - needs.COMMON:
+            item.add_marker(pytest.mark.slow)
+    if not config.option.markexpr:
+        config.option.markexpr = "not soak and not slow" if _is_first_group(config) else "not soak"
+
+
+@pytest.hookimpl(tryfirst=True)  # before any fixture starts
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    lacking = {name for name in _needs_of(item) if not needs.has(name)}
+    reason = f"needs {', '.join(sorted(lacking))}"
+    if item.config.getoption("all") and lacking - needs.NOT_INSTALLABLE:
+        pytest.fail(f"{reason}. Run `scripts/test --all` as root on Debian, in a full clone", pytrace=False)
+    if lacking:
+        pytest.skip(reason)
+
+
+def _is_first_group(config: pytest.Config) -> bool:
+    names_paths = config.args_source is pytest.Config.ArgsSource.ARGS
+    return not (config.getoption("all") or config.option.markexpr or names_paths)
+
+
+@cache
+def _is_slow_path(path: Path) -> bool:
+    in_slow_folder = any(path.is_relative_to(TESTS / folder) for folder in SLOW_FOLDERS)
+    return in_slow_folder and not any((TESTS / file).is_relative_to(path) for file in FIRST_GROUP_FILES)
+
+
+def _needs_of(item: pytest.Item) -> set[str]:
+    return {name for marker in item.iter_markers("needs") for name in marker.args}
