@@ -9,7 +9,11 @@ permissions:
   packages: write # for the image and the chart
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
   release:
+    needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # scripts/release needs root on Debian 12, and runs the image that it has built.

@@ -4,6 +4,7 @@ on:
   push:
     branches: ["**"]
   pull_request:
+  workflow_call: # by release.yml
 
 permissions:
   contents: read
@@ -13,7 +14,24 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  test:
+  first-group:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [ubuntu-24.04, macos-15]
+        python: ["3.11", "3.14"]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: PYTHON=python${{ matrix.python }} scripts/test
+
+  all:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # The tests need root on Debian 12, and create namespaces and a Docker daemon. That daemon's files can't be on
@@ -32,4 +50,4 @@ jobs:
           fetch-depth: 0 # tests/releases runs the earlier releases from the history
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2 # scripts/test installs Kubernetes and an S3 server with it
-      - run: scripts/test
+      - run: scripts/test --all
