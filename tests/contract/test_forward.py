@@ -139,6 +139,21 @@ async def test_a_node_that_becomes_leader_retries_locally_with_the_same_key(
         assert command.idempotency.key.decode() == idempotency_keys(leader)[0]
 
 
+@pytest.mark.parametrize("failure", [LOST, Silence()], ids=["no retry", "no more waiting"])
+async def test_a_relay_ends_at_the_deadline_however_long_the_timeout(
+    follower: Node, failure: Drop | Silence
+) -> None:
+    def use_up_the_time(_: Request) -> Drop | Silence:
+        (server_side,) = follower.api.connections
+        server_side.pending[0].due -= 600
+        return failure
+
+    async with FakeNode(use_up_the_time) as leader:
+        follower.consensus.follow("n1", leader.url)
+        response = await follower.http("PUT", "/v1/kv/a?timeout=60", b"v")
+        assert (response.json["outcome"], len(leader.requests)) == ("unknown", 1)
+
+
 async def test_a_paused_leader_is_abandoned_for_a_new_one(follower: Node) -> None:
     async with FakeNode(written(), Silence()) as paused, FakeNode(written(9)) as leader:
         await warm_up(follower, paused)

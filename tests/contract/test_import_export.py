@@ -114,6 +114,13 @@ def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
     assert stored(client) == before
 
 
+def test_a_dry_run_shows_a_content_type_that_the_file_changes(kv, client):
+    client.put("a", b"1")
+    line = b'{"key":"a","value":"1","content_type":"text/csv"}\n'
+    result = kv("import", "-", "--dry-run", stdin=line)
+    assert result.stdout.splitlines()[1:] == ["changed\ta\t<application/octet-stream>\t<text/csv>"]
+
+
 def test_a_rejected_record_is_reported_by_its_line_in_the_file(kv):
     result = kv("import", "-", stdin=b"# note\n\nkey,value\na,1\n,2\n")
     assert result.exit_code == 2

@@ -91,6 +91,22 @@ def test_a_read_lease_is_waited_out_although_the_leader_seems_dead() -> None:
     assert leaders(survivors)
 
 
+@pytest.mark.parametrize("backer", [0, 1])
+def test_a_follower_does_not_campaign_while_a_read_lease_rests_on_its_promise(backer: int) -> None:
+    """The other follower was cut off and has promised nothing, so it would vote for the backer."""
+    trio = Trio(timing=Timing(read_lease=True))
+    old = trio.elect()
+    survivors = others(trio, old)
+    trio.cut = {survivors[1 - backer].name}
+    trio.wait(1.5)
+    kill(trio, old, survivors[backer])
+    assert old.engine.holds_read_lease()
+    for _ in range(100):
+        trio.wait(0.02)
+        assert not (old.engine.holds_read_lease() and leaders(survivors))
+    assert leaders(survivors)
+
+
 def test_requests_wait_through_an_election() -> None:
     cluster = Cluster()
     earlier_read = cluster.follower.read()

@@ -9,7 +9,7 @@ import pytest
 from raftkv.raft.core import Timing
 from raftkv.raft.fitness import Condition, assess
 from raftkv.raft.fitness_monitor import PATIENCE_S
-from raftkv.raft.messages import FitnessReport
+from raftkv.raft.messages import FitnessReport, TimeoutNow
 from raftkv.raft.progress import IN_FLIGHT_MESSAGES_MAX
 from raftkv.raft.protocol import WITH_FITNESS
 from tests.unit.test_engine import Node, Trio, applied
@@ -79,6 +79,24 @@ def test_an_unfit_leader_hands_over(reason: str) -> None:
     assert cluster.third.engine.fitness.reasons_of(cluster.leader.name) == {reason}
     cluster.wait(20)
     assert cluster.elections == 1
+
+
+def test_writes_go_on_between_handovers_that_fail() -> None:
+    class Deaf(Cluster):
+        def reaches(self, sender: str, receiver: str) -> bool:
+            return not isinstance(self.seen[-1][2], TimeoutNow)
+
+    cluster = Deaf()
+    engine = cluster.leader.engine
+    afflict(cluster.leader, NO_ROOM)
+    cluster.wait(PATIENCE_S + 0.5)
+    assert engine.leadership_moves
+    cluster.wait(1.5)
+    outcome = cluster.leader.put(b"a")
+    cluster.settle()
+    applied(outcome)
+    cluster.wait(PATIENCE_S - 1.3)
+    assert engine.leadership_moves
 
 
 def test_an_unfit_leader_hands_over_with_very_short_election_timeouts() -> None:

@@ -99,6 +99,23 @@ async def test_a_cluster_can_move_back(leader: Leader) -> None:
     assert [leader.store(url).successor(CLUSTER) for url in (OLD, NEW)] == ["", OLD]
 
 
+async def test_at_the_switch_the_new_store_has_what_was_backed_up_during_the_copy(leader: Leader) -> None:
+    def restorable(url: str) -> int:
+        return recover(leader.store(url), Target()).machine.revision
+
+    def write_meanwhile(_name: str) -> None:
+        leader.apply(Put(b"late", b""))
+        leader.back_up()
+
+    leader.upload(b"a")
+    leader.take_snapshot()
+    leader.restart(NEW)
+    before = restorable(OLD)
+    leader.buckets[NEW].before_write = write_meanwhile
+    await leader.jobs["switch_store"]()  # After `run`, the leader's journal would have filled the gap.
+    assert restorable(NEW) == restorable(OLD) > before
+
+
 async def test_only_the_leader_moves_and_only_with_a_majority_of_the_voters(tmp_path: Path) -> None:
     leader = Leader(tmp_path, voters=("n1", "n2", "n3", "n4"))
     leader.upload(b"a")
