@@ -7,6 +7,7 @@ other commands: they would cost memory on every node and half a second on every 
 from __future__ import annotations
 
 import errno
+import gc
 import importlib
 import os
 import sys
@@ -62,6 +63,9 @@ _MOVED = {"restore": ("restore", "Now `raftkv backup restore`.")}
 _COMMANDS = {name: entry for section in (*_SECTIONS.values(), _MOVED) for name, entry in section.items()}
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+# Imports create many objects and almost no garbage, so no collection should run before they are done.
+_YOUNG_OBJECTS = 200_000
+_CA_FILE_VARIABLE = "SSL_CERT_FILE"  # OpenSSL reads it
 _ARGUMENTS = "raftkv.arguments"  # the key under which click's context holds the command line
 
 
@@ -74,9 +78,9 @@ class _Commands(Group):
             keys = self.load("kv")
             assert isinstance(keys, Group)
             return keys.get_command(click.Context(keys), name)
-        command = getattr(
-            importlib.import_module(f"cluster.commands.{_COMMANDS[name][0]}"), name.replace("-", "_")
-        )
+        with _without_system_authorities():
+            module = importlib.import_module(f"cluster.commands.{_COMMANDS[name][0]}")
+        command = getattr(module, name.replace("-", "_"))
         assert isinstance(command, click.Command)
         return command
 
@@ -91,6 +95,22 @@ class _Commands(Group):
     def invoke(self, ctx: click.Context) -> Any:
         with _option_advice(ctx):
             return super().invoke(ctx)
+
+
+@contextmanager
+def _without_system_authorities() -> Iterator[None]:
+    """Keeps aiohttp from parsing the system's CA certificates, which it does twice when it is imported
+    (aiohttp/connector.py, `_make_ssl_context`). That is a quarter of a short command's time. No command uses
+    aiohttp's default context: those that need these CAs call `system_context`."""
+    original = os.environ.get(_CA_FILE_VARIABLE)
+    os.environ[_CA_FILE_VARIABLE] = os.devnull
+    try:
+        yield
+    finally:
+        if original is None:
+            del os.environ[_CA_FILE_VARIABLE]
+        else:
+            os.environ[_CA_FILE_VARIABLE] = original
 
 
 @contextmanager
@@ -157,6 +177,7 @@ def main(**settings: Any) -> None:
     """The console script's entry point. Files that commands write hold keys, values or secrets, so the umask
     makes them private. The context's `obj` is the original umask, for the user's subprocesses."""
     _open_standard_files()
+    gc.set_threshold(_YOUNG_OBJECTS)
     try:
         cli(obj=os.umask(0o077), **settings)
     except OSError as error:
@@ -168,6 +189,8 @@ def main(**settings: Any) -> None:
             f"raftkv: can't write {target}: {error.strerror}. Changes already made are not undone", err=True
         )
         sys.exit(1)
+    finally:
+        gc.freeze()  # Otherwise Python would take every module apart before it exits.
 
 
 def _open_standard_files() -> None:

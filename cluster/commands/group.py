@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import pkgutil
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -23,6 +24,8 @@ class Group(click.Group):
     """`sections` names the commands under each heading of the help. Any others come last.
 
     `moved` names the commands that now belong to another group. They keep working here, but are not listed.
+
+    `lazy` has the commands that are imported only when they are needed, each as `module:function`.
     """
 
     def __init__(
@@ -31,12 +34,17 @@ class Group(click.Group):
         short_names: Mapping[str, str] | None = None,
         sections: Mapping[str, Collection[str]] | None = None,
         moved: Collection[str] = (),
+        lazy: Mapping[str, str] | None = None,
         **settings: Any,
     ) -> None:
         super().__init__(*args, **settings)
         self._short_names = short_names or {}
         self._sections = sections or {}
         self._moved = moved
+        self._lazy = lazy or {}
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return sorted({*self.commands, *self._lazy})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = self.load(self._short_names.get(cmd_name, cmd_name))
@@ -46,10 +54,14 @@ class Group(click.Group):
         return command
 
     def load(self, name: str) -> click.Command | None:
+        if name in self._lazy and name not in self.commands:
+            self.add_command(pkgutil.resolve_name(self._lazy[name]))
         return self.commands.get(name)
 
     def summary(self, name: str) -> str:
-        return self.commands[name].get_short_help_str(SUMMARY_CHARACTERS_MAX)
+        command = self.load(name)
+        assert command is not None
+        return command.get_short_help_str(SUMMARY_CHARACTERS_MAX)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """`--endpoints URL get KEY` becomes `get --endpoints URL KEY`, since the command has the option."""

@@ -19,10 +19,7 @@ from cluster.commands.connection import (
     yes_option,
 )
 from cluster.commands.duration import Duration
-from cluster.commands.edit import diff, edit
 from cluster.commands.group import Group
-from cluster.commands.kv_export import export
-from cluster.commands.kv_import import import_
 from cluster.commands.output import (
     STDOUT,
     Target,
@@ -36,7 +33,6 @@ from cluster.commands.output import (
     value_fields,
 )
 from cluster.commands.transfers import copy_value, upload_progress
-from cluster.commands.tree import tree
 from cluster.commands.value import VALUE, bytes_of, file_of
 from raftkv.client import ClientError, HeldLock, Item, SyncClient
 from raftkv.client.responses import fields_of_key, key_text, to_json
@@ -46,6 +42,13 @@ from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 @click.group(
     cls=Group,
     short_names={"ls": "list", "set": "put", "rm": "del"},
+    lazy={
+        "import": "cluster.commands.kv_import:import_",
+        "export": "cluster.commands.kv_export:export",
+        "edit": "cluster.commands.edit:edit",
+        "diff": "cluster.commands.edit:diff",
+        "tree": "cluster.commands.tree:tree",
+    },
     sections={
         "Read": ("get", "list", "tree", "diff"),
         "Write": ("put", "del", "edit", "cas", "incr", "append", "touch", "txn"),
@@ -447,10 +450,6 @@ def _transaction(data: bytes) -> dict[str, Any]:
             f"the transaction has {', '.join(sorted(unknown))}; allowed: compare, success, failure"
         )
     return body
-
-
-for _command in (import_, export, edit, diff, tree):
-    kv.add_command(_command)
 
 
 # --- output --------------------------------------------------------------------------------------------

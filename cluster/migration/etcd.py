@@ -16,6 +16,8 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from raftkv.net.tls.contexts import system_context
+
 PAGE_KEYS_FIRST: Final = 100
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES: Final = 4 << 20  # a target for a page's values; etcd limits only the number of keys
@@ -69,7 +71,7 @@ class Etcd:
         self._timeout_s = timeout_s
         self._headers: dict[str, str] = {}
         self._known: tuple[str, int] | None = None  # the cluster's id, and its newest revision
-        connector = aiohttp.TCPConnector(ssl=tls or True)
+        connector = aiohttp.TCPConnector(ssl=tls or system_context())
         self._session = aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20)
 
     async def close(self) -> None:

@@ -26,6 +26,7 @@ from yarl import URL
 from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF
 from raftkv.net.resolver import Resolver
+from raftkv.net.tls.contexts import system_context
 from raftkv.system.threads import FORKED
 
 CONNECT_SECONDS: Final = 1.0
@@ -108,6 +109,7 @@ class Connections:
             data=data,
             headers=self.with_token(headers),
             allow_redirects=False,
+            ssl=(self._tls or system_context()) if url.scheme == "https" else True,
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS),
             trace_request_ctx=link,
         )

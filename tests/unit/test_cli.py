@@ -65,7 +65,7 @@ def commands() -> Iterator[tuple[str, ...]]:
     for name in cli.list_commands(None):  # type: ignore[arg-type]
         command = cli.get_command(None, name)  # type: ignore[arg-type]
         yield (name,)
-        for sub in getattr(command, "commands", {}):
+        for sub in command.list_commands(click.Context(command)) if isinstance(command, click.Group) else ():
             yield (name, sub)
 
 

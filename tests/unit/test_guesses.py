@@ -87,3 +87,16 @@ def test_the_help_lists_every_command_without_importing_one():
     assert "raftkv.client" not in output
     for name in cli.list_commands(click.Context(cli)):
         assert (f"\n  {name} " in output) != ALL[f"raftkv {name}"].hidden
+
+
+def test_reading_a_key_loads_neither_other_commands_nor_the_systems_authorities():
+    code = """
+import sys, cluster.cli
+cluster.cli.cli(["kv", "get", "--help"], standalone_mode=False)
+from aiohttp.connector import _SSL_CONTEXT_VERIFIED
+from raftkv.net.tls.contexts import system_context
+assert not _SSL_CONTEXT_VERIFIED.get_ca_certs()
+assert system_context().get_ca_certs()  # An https endpoint still gets them.
+print(*sys.modules)"""
+    output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    assert not {"cluster.formats", "cluster.migration", "raftkv.kv", "rich"} & set(output.split())

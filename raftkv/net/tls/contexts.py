@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import IO
 
@@ -31,6 +32,15 @@ def client_context(
         load_ca(context, "CA file", ca_file)
     if cert_file is not None:
         load_pair(context, "certificate file", cert_file, "key file", key_file or cert_file)
+    return context
+
+
+@cache
+def system_context() -> ssl.SSLContext:
+    """Returns Python's default context for HTTP/1.1, which trusts the system's CAs. Loading them takes about
+    30 ms, so call this only for an https URL."""
+    context = ssl.create_default_context()
+    context.set_alpn_protocols(["http/1.1"])
     return context
 
 
