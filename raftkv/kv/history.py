@@ -38,8 +38,8 @@ In a snapshot each change is one record, and the bounds have a table of their ow
              "lasting" -> msgpack [the window for etcd's clients, whether it is in use]; from level 5 on
 
 A restore creates a new cluster from a state that may be older than what clients have seen. Its revisions
-therefore jump to the Unix time in µs, far above any that was issued. No revision or fencing token is reused,
-and a revision in the gap is recognized as rolled back.
+therefore jump to a number that grows with the clock, faster than a cluster writes: see `adoption_point`. No
+revision or fencing token is reused, and a revision in the gap is recognized as rolled back.
 
 An old length of 0 stands for the `new` of the key's previous change, which is in the snapshot as well, or for
 none. So a snapshot holds each record of the window once, as memory does.
@@ -70,8 +70,11 @@ _SLACK: Final = 64
 
 _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
-_REVISIONS_PER_MS = 1_000  # more than the writes that are possible in 1 ms
-_SKIPPED_MS = 1 << 26  # as many revisions as a month at 25,000 writes per second
+_REVISIONS_PER_POINT = 1_000
+_SKIPPED_POINTS = 1 << 26  # as many revisions as a month at 25,000 writes per second
+_LONG_REVISION = 10**14  # Lua's cjson, and so APISIX, rounds numbers from here on
+_EPOCH_MS = 1_767_225_600_000  # the start of 2026
+_POINT_MS = 10  # allows for 100,000 revisions per second, and reaches `_LONG_REVISION` in 2057
 _COMPACTOR_MS = 86_400_000
 _U64 = struct.Struct("<Q")
 _KEY = struct.Struct(">QI")
@@ -249,22 +252,25 @@ class History:
         """The id of the cluster that owns this state, or "" if it was never set."""
         return (self.bounds.get(_CLUSTER) or b"").decode()
 
-    def adoption_ms(self, revision: int, clock_ms: int) -> int:
-        """Returns the `time_ms` for `adopt`. If the new host's clock is behind the old cluster's, it serves
-        only to make several restores differ.
-        """
-        known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
-        if clock_ms >= known_ms:
-            return clock_ms
-        return max(known_ms, revision // _REVISIONS_PER_MS) + _SKIPPED_MS + clock_ms % _SKIPPED_MS
+    def adoption_point(self, revision: int, clock_ms: int) -> int:
+        """Returns where a restored state continues, in thousands of revisions.
 
-    def adopt(self, cluster: str, revision: int, time_ms: int) -> int:
+        Releases up to 0.3.0 jumped to the Unix time in µs. A state that has such long revisions stays on that
+        scale. If the new host's clock is behind the state, it serves only to make several restores differ.
+        """
+        epoch_ms, point_ms = (0, 1) if revision >= _LONG_REVISION else (_EPOCH_MS, _POINT_MS)
+        known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
+        reached = max((known_ms - epoch_ms) // point_ms, revision // _REVISIONS_PER_POINT + 1)
+        now = (clock_ms - epoch_ms) // point_ms
+        return now if now >= reached else reached + _SKIPPED_POINTS + now % _SKIPPED_POINTS
+
+    def adopt(self, cluster: str, revision: int, point: int) -> int:
         """Assigns the state to `cluster`, and returns the revision to continue from."""
         before = self.cluster
         self.bounds.set(_CLUSTER, cluster.encode())
         if before in ("", cluster):
             return revision
-        following = max(revision + 1, time_ms * _REVISIONS_PER_MS)
+        following = max(revision + 1, point * _REVISIONS_PER_POINT)
         self.gaps = (*(gap for gap in self.gaps if gap[1] > self.floor), (revision, following))
         self.bounds.set(_GAPS, _encode(self.gaps))
         return following

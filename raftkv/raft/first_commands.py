@@ -46,7 +46,7 @@ class FirstCommands:
             yield [KeepHistory(*window, time_ms)]
         if machine.history.cluster == self._cluster:
             return
-        adopt = Adopt(self._cluster, machine.history.adoption_ms(machine.revision, time_ms))
+        adopt = Adopt(self._cluster, machine.history.adoption_point(machine.revision, time_ms))
         leases = filter(None, map(machine.leases.get, self._locked_leases))
         commands: list[Command] = [adopt, *(EndLease(lease.id, granted=lease.granted) for lease in leases)]
         for at in range(0, len(commands), REVOKED_PER_ENTRY):

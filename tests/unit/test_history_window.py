@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -259,10 +260,44 @@ def test_no_revision_is_reused_after_restores_with_wrong_clocks() -> None:
     issued = backup.revision + 10**9  # the old cluster kept writing
     for clock_ms in (0, 3_600_000, KEEP.time_ms + 30 * 86_400_000):
         machine = reloaded(backup)
-        adoption_ms = machine.history.adoption_ms(machine.revision, clock_ms)
-        run(machine, KEEP, Adopt("new", adoption_ms), Put(b"a", b"2"))
+        point = machine.history.adoption_point(machine.revision, clock_ms)
+        run(machine, KEEP, Adopt("new", point), Put(b"a", b"2"))
         assert machine.revision > issued
         issued = machine.revision + 10**9
+
+
+YEAR_MS = 365 * 86_400_000
+IN_2027_MS = 1_800_000_000_000
+
+
+def restored(backup: Machine, clock_ms: int) -> Machine:
+    machine = reloaded(backup)
+    adopt = Adopt(f"at {clock_ms}", machine.history.adoption_point(machine.revision, clock_ms))
+    run(machine, KeepHistory(KEEP.changes, KEEP.bytes, KEEP.age_ms, clock_ms), adopt, Put(b"a", b""))
+    return machine
+
+
+@pytest.mark.parametrize(("first_point", "digits_max"), [(0, 14), (IN_2027_MS, 16)], ids=["short", "long"])
+def test_thirty_years_of_restores_neither_lengthen_nor_reuse_revisions(
+    first_point: int, digits_max: int
+) -> None:
+    """Lua's cjson keeps 14 digits. Long revisions come from a restore by an earlier release."""
+    backups = [Machine()]
+    run(backups[0], KEEP, Adopt("older", 0), Adopt("old", first_point))
+    random, before_ms = Random(0), IN_2027_MS
+    for now_ms in sorted(random.sample(range(IN_2027_MS, IN_2027_MS + 30 * YEAR_MS), 40)):
+        issued = backups[-1].revision + 90 * (now_ms - before_ms)  # at 90,000 writes per second
+        backups.append(restored(random.choice(backups), now_ms))
+        assert issued < backups[-1].revision < 10**digits_max
+        before_ms = now_ms
+
+
+@pytest.mark.parametrize("clock_ms", [0, IN_2027_MS])
+def test_a_restore_skips_revisions_of_a_state_that_is_ahead_of_the_clock(clock_ms: int) -> None:
+    """An etcd can have any revision, after `etcdutl snapshot restore --bump-revision`."""
+    backup = Machine()
+    run(backup, KEEP, Adopt("older", 0), Adopt("old", 10**10))
+    assert backup.revision + 10**10 < restored(backup, clock_ms).revision < 10**14
 
 
 def test_history_cannot_start_at_a_revision_skipped_by_a_restore() -> None:

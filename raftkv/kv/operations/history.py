@@ -81,12 +81,12 @@ class Adopt(ClusterOperation, frozen=True, tag="C"):
     since: ClassVar[int] = 2
 
     cluster: str
-    time_ms: int
+    point: int  # from `History.adoption_point`
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
         history, before = machine.open_history, machine.revision
-        machine.revision = history.adopt(self.cluster, before, self.time_ms)
+        machine.revision = history.adopt(self.cluster, before, self.point)
         if history.level and machine.revision != before:
             # The restore may have rolled back renewals, so every lease restarts.
             history.set_level(history.level, machine.log_time_ms)
