@@ -70,7 +70,7 @@ def test_the_admin_commands_show_the_cluster_move_its_leader_and_replace_a_membe
         assert all(name in output for name in cluster.names), output
 
     successor = a_follower(cluster)
-    operator.run("member", "transfer-leader", successor)
+    operator.run("member", "transfer-leader", "--to", successor)
     wait_until(lambda: cluster.leader() == successor)
 
     lost = a_follower(cluster)
