@@ -116,6 +116,7 @@ async def test_handshakes_and_connections_share_one_bound(node: Node) -> None:
         assert (await client.reply()).status == 200
 
 
+@pytest.mark.needs("linux")
 @pytest.mark.parametrize(
     "sent",
     [b"", b"GET /livez HT", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 900000\r\n\r\n"],

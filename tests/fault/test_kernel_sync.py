@@ -64,6 +64,7 @@ def test_a_disk_error_is_reported_once_as_by_fdatasync(full_device: int) -> None
     kernel_sync.close()
 
 
+@pytest.mark.needs("linux")
 def test_an_unsupported_kernel_sync_fails_immediately() -> None:
     kernel_sync = KernelSync.open(Loop())
     assert kernel_sync is not None

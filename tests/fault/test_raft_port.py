@@ -192,6 +192,7 @@ def test_the_oldest_unauthenticated_connection_is_evicted_and_members_connect(lo
     run(loop, main())
 
 
+@pytest.mark.needs("linux")
 def test_a_flood_from_one_address_evicts_no_other(loop: str) -> None:
     async def main() -> None:
         async with Node("n1", limits=Limits(unauthenticated_connections_max=5)) as n1, Node("n2") as n2:

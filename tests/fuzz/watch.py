@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import sys
 import time
 import tracemalloc
 from typing import Any
@@ -53,6 +54,8 @@ class Watch:
 
 def limit_memory() -> None:
     """Caps the address space. A larger allocation raises MemoryError, which no target documents."""
+    if sys.platform != "linux":  # macOS does not enforce this limit.
+        return
     with open("/proc/self/statm", encoding="ascii") as file:
         now = int(file.read().split()[0]) * resource.getpagesize()
     limits: Any = resource.getrlimit(resource.RLIMIT_AS)

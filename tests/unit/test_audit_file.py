@@ -39,6 +39,7 @@ def full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Audit
     file.stop()
 
 
+@pytest.mark.needs("linux")
 def test_lines_are_buffered_until_the_disk_accepts_them(full_disk: AuditFile) -> None:
     full_disk.emit(event("one"))
     wait_for(lambda: full_disk.failure != "")
@@ -65,6 +66,7 @@ def test_failed_open_is_retried_without_a_new_event(tmp_path: Path, monkeypatch:
     assert file.path.read_text() == "one\n"
 
 
+@pytest.mark.needs("linux")
 def test_audited_actions_are_rejected_while_the_file_is_unwritable(full_disk: AuditFile) -> None:
     required = Audit(file=full_disk, recorded="writes", required=True)
     required.check()
@@ -79,6 +81,7 @@ def test_audited_actions_are_rejected_while_the_file_is_unwritable(full_disk: Au
     required.check_touched(WRITE)
 
 
+@pytest.mark.needs("linux")
 def test_slow_disk_counts_as_a_failure(full_disk: AuditFile, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_file, "WAITING_MAX", 3)
     full_disk.emit(event("0"))
@@ -111,6 +114,7 @@ def test_partially_written_line_is_rewritten_in_full() -> None:
         assert list(complete) == ["first", "second", "third"]
 
 
+@pytest.mark.needs("linux")
 def test_lines_beyond_the_queue_are_counted_and_the_outage_is_logged_once(
     full_disk: AuditFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

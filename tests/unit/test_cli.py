@@ -413,6 +413,7 @@ def test_arguments_after_two_dashes_are_the_command(words: str, parameters: dict
         assert parameters.items() <= context.params.items()
 
 
+@pytest.mark.needs("linux")
 def test_full_disk_is_reported_in_one_line() -> None:
     with open("/dev/full", "wb") as full:
         result = subprocess.run(

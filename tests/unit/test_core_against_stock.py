@@ -273,6 +273,7 @@ def test_no_vote_for_a_log_that_is_behind() -> None:
 # --- 7: durability ---------------------------------------------------------------------------------
 
 
+@pytest.mark.needs("linux")
 def test_acknowledgements_and_votes_wait_for_the_disk(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

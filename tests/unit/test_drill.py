@@ -118,6 +118,7 @@ def test_process_respects_its_memory_limit(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.needs("linux")
 def test_process_runs_at_low_priority_and_exits_with_the_node(tmp_path: Path) -> None:
     source, expected = make_backup(tmp_path)
     later = msgspec.structs.replace(expected, index=LAST + 1)  # never reached

@@ -140,6 +140,7 @@ def test_a_write_that_fails_leaves_the_old_identity(
     assert failed or after != before
 
 
+@pytest.mark.needs("linux")
 def test_the_file_is_synced_before_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The content is synced first: a rename that reached the disk earlier would leave an empty identity."""
     steps: list[str] = []

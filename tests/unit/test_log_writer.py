@@ -48,6 +48,7 @@ def test_a_stalled_reader_drops_lines_and_does_not_block_the_caller(
     wait_until(lambda: caplog.messages == ["log_lines_dropped count=95"])
 
 
+@pytest.mark.needs("linux")
 def test_a_full_disk_does_not_stop_the_writer() -> None:
     with open("/dev/full", "w") as full:
         writer = LogWriter(full.fileno())

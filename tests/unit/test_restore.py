@@ -161,6 +161,7 @@ class Killer:
         return call
 
 
+@pytest.mark.needs("linux")
 @pytest.mark.slow
 def test_a_kill_at_any_disk_operation_leaves_all_members_or_none(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

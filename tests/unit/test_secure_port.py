@@ -122,6 +122,7 @@ def test_handshakes_per_loop_iteration_are_limited(loop: str, certificates: Cert
     run(loop, main())
 
 
+@pytest.mark.needs("linux")
 def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certificates: Certificates) -> None:
     """The evicted connections also use no loop iterations."""
 

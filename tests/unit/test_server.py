@@ -95,6 +95,7 @@ def test_ready_at_names_a_listening_port(host: str, port: int, client_url: str, 
     assert listening_urls(host, port, client_url) == expected
 
 
+@pytest.mark.needs("linux")
 def test_a_fatal_error_stops_the_node_even_if_logging_fails() -> None:
     """The log may be on the full disk, or piped to a program that has exited."""
     program = """
