@@ -58,8 +58,8 @@ def render(
     if existing is None:
         return _chart().render(values, **options)
     by_name = {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in existing}
-    for kind in ("Secret", "Node"):  # an empty name looks up a list
-        by_name[f"{kind}/"] = {"items": [each for each in by_name.values() if each.get("kind") == kind]}
+    # An empty name looks up a list.
+    by_name["Secret/"] = {"items": [each for each in by_name.values() if each["kind"] == "Secret"]}
     return _chart_with_fake_lookup().render({**values, "global": {"there": by_name}}, **options)
 
 

@@ -575,16 +575,27 @@ def test_an_earlier_charts_immutable_certificate_stays_and_its_renewal_is_explai
         render({"tls": {"enabled": True, "renewal": 1}}, existing=earlier, is_upgrade=True)
 
 
-def test_an_install_without_an_image_fails_and_says_how_to_get_one() -> None:
-    def machine(image: str) -> list[dict[str, Any]]:
-        return [{"kind": "Node", "metadata": {"name": "m1"}, "status": {"images": [{"names": [image]}]}}]
+def test_an_install_without_an_image_says_how_to_get_one() -> None:
+    def warns(**image: str) -> bool:
+        notes = render({"image": image}, is_install=True)["raftkv/templates/NOTES.txt"]
+        return "--set image.repository=REGISTRY/raftkv" in notes
 
-    without = machine("registry.example/pause:3.10")
-    with pytest.raises(helm_python.HelmError, match=r"--set image\.repository=REGISTRY/raftkv"):
-        render(existing=without, is_install=True)
-    assert render(existing=machine("docker.io/library/raftkv:0.4.0"), is_install=True)
-    for image in ({"repository": "registry.example/raftkv"}, {"pullPolicy": "Never"}):
-        assert render({"image": image}, existing=without, is_install=True)
+    assert warns()
+    assert not warns(repository="registry.example/raftkv")
+    assert not warns(pullPolicy="Never")
+
+
+def test_the_chart_looks_up_only_what_the_administrator_of_a_namespace_may_read() -> None:
+    """Helm fails the whole install if a lookup is forbidden."""
+    templates = "".join(path.read_text() for path in CHART.rglob("templates/**/*.*"))
+    kinds = re.findall(r'include "raftkv.existing" .*?"kind" (\S+)', templates)
+    assert len(kinds) == templates.count('include "raftkv.existing"') > 0
+    assert {kind.strip('"') for kind in kinds} <= {
+        "ConfigMap",
+        "PersistentVolumeClaim",
+        "Secret",
+        "StatefulSet",
+    }
 
 
 def test_a_released_chart_names_the_published_image(tmp_path: Path) -> None:

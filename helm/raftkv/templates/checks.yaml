@@ -1,12 +1,4 @@
 {{- /* Checks combinations of values that the schema can't express. Renders nothing. */}}
-{{- /* The default image can't be pulled: the name means Docker Hub's library, which doesn't have it. It works where it was
-loaded onto the machines, as with kind, so the install fails only if Kubernetes lists machines and none has it. */}}
-{{- if and .Release.IsInstall (eq .Values.image.repository "raftkv") (ne .Values.image.pullPolicy "Never") }}
-{{- $machines := (include "raftkv.existing" (dict "root" . "version" "v1" "kind" "Node" "name" "") | fromJson).items }}
-{{- if and $machines (not (regexMatch "[\"/]raftkv[:@]" (toJson $machines))) }}
-{{- fail (printf "image.repository is not set, and no machine has the image %s. Build it with scripts/image, push it to your registry, and add --set image.repository=REGISTRY/raftkv. If you have just loaded it onto the machines, add --set image.pullPolicy=Never" (include "raftkv.image" .)) }}
-{{- end }}
-{{- end }}
 {{- with .Values.restore }}
 {{- if .enabled }}
 {{- if not .newClusterId }}
