@@ -6,6 +6,7 @@ import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -21,7 +22,9 @@ from cluster.formats import EXPORT_FORMATS, format_of_name, ndjson
 from cluster.formats.records import Entry, FormatError, is_claim
 from cluster.formats.value_types import written_as_text
 from raftkv.client import SyncClient
+from raftkv.client.compat import Compat
 from raftkv.client.responses import Item, item_of, key_bytes, key_text
+from raftkv.model import DEFAULT_CONTENT_TYPE
 
 
 @click.command(
@@ -51,19 +54,22 @@ def export(
     is not 0 and --file keeps its old content. Only --format dir can hold large values.
     """
     _check_options(format, None if path == STDOUT else path, with_end=with_end)
-    if format is None and path is not None and not with_end:
-        format = _format_of(path)
+    chosen = format or ("ndjson" if with_end else _format_of(path))
     stripped_bytes = len(key_bytes(prefix)) if strip_prefix else 0
-    if format in (None, "ndjson"):
-        lines = client.export_lines(prefix)
-        save(ndjson.strip_prefix(lines, stripped_bytes) if stripped_bytes else lines, path, with_end=with_end)
-        return
-    try:
-        entries = _entries(client, prefix, stripped_bytes, accepts_large=format == "dir")
-        _write(entries, format, path)
-    except FormatError as error:
-        _fail(f"nothing was exported: {error}")
-    click.echo(f"{len(entries)} exported", err=True)
+    if chosen != "ndjson":
+        try:
+            entries = _entries(client, prefix, stripped_bytes, accepts_large=chosen == "dir")
+            _write(entries, chosen, path)
+        except FormatError as error:
+            if format is not None:
+                _fail(f"nothing was exported: {error}")
+            # A name only suggests a format, and a script that saves its keys under any name must succeed.
+            click.echo(escaped(f"raftkv: writing NDJSON, since {error}"), err=True)
+        else:
+            click.echo(f"{len(entries)} exported", err=True)
+            return
+    lines = client.export_lines(prefix)
+    save(ndjson.strip_prefix(lines, stripped_bytes) if stripped_bytes else lines, path, with_end=with_end)
 
 
 def _fail(reason: str) -> NoReturn:
@@ -89,14 +95,17 @@ def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> 
         )
 
 
-def _format_of(path: Path) -> str:
-    named = format_of_name(path.name) or "ndjson"
+def _name(path: Path | None) -> str:
+    """Returns the name that chooses the format, the delimiter and the compression. It may be empty."""
+    return "" if path is None or Compat.NDJSON_EXPORT.enabled() else path.name.lower()
+
+
+def _format_of(path: Path | None) -> str:
+    named = format_of_name(_name(path)) or "ndjson"
     if named == "json":
         # NDJSON often has this suffix, and scripts that save `backup.json` would lose its metadata.
         click.echo("raftkv: writing NDJSON; pass --format json for one nested document", err=True)
         return "ndjson"
-    if named == "toml":
-        raise click.UsageError("raftkv can't write TOML; choose another name, or pass --format")
     if named not in EXPORT_FORMATS:
         click.echo(f"raftkv: writing NDJSON, since raftkv can't write {named.upper()}", err=True)
         return "ndjson"
@@ -134,7 +143,9 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
         except OSError as error:
             raise click.ClickException(f"--file {path}: {error.strerror}") from error
         return
-    tabs = path is not None and ".tsv" in path.name.lower()
+    if format in ("json", "yaml") and Compat.UNTYPED_VALUES.enabled():
+        entries = [replace(entry, content_type=DEFAULT_CONTENT_TYPE) for entry in entries]
+    tabs = ".tsv" in _name(path)
     writers: dict[str, Callable[[Sequence[Entry]], str]] = {
         "json": json_file.write,
         "yaml": yaml_file.write,
@@ -156,7 +167,7 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
 def _output(path: Path | None) -> Iterator[Callable[[bytes], None]]:
     """Yields a function that writes to the file, through gzip if its name says so."""
     with Target(path) as target:
-        if path is not None and path.suffix.lower() == ".gz":
+        if Path(_name(path)).suffix == ".gz":
             gzip = zlib.compressobj(wbits=31)
             yield lambda data: target.write(gzip.compress(data))
             target.write(gzip.flush())

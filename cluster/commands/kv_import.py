@@ -35,7 +35,7 @@ from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
 from cluster.commands.transfers import upload_progress
 from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
-from cluster.formats.records import Damaged, FormatError, Record, is_claim
+from cluster.formats.records import Damaged, Doubt, FormatError, Record, is_claim
 from raftkv.client import (
     BadRequest,
     Client,
@@ -45,6 +45,7 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
+from raftkv.client.compat import Compat
 from raftkv.config.limits import LIMIT_BY_NAME
 
 if TYPE_CHECKING:
@@ -90,6 +91,7 @@ Examples:
     default=None,
     help="If the cluster rejects some keys, write the others. [default: only for NDJSON]",
 )
+@click.option("--strict", is_flag=True, help="Reject a file whose meaning is in doubt, instead of warning.")
 @click.option("--prefix", help="Prepend this to every key. With --from-etcd: copy only these keys.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, and write nothing.")
 @click.option("--from-etcd", metavar="URL[,URL…]", help="Copy this running etcd, and follow it until Ctrl+C.")
@@ -103,6 +105,7 @@ def import_(
     dialect: str | None,
     document: str | None,
     partial: bool | None,
+    strict: bool,
     prefix: str | None,
     dry_run: bool,
     from_etcd: str | None,
@@ -124,8 +127,10 @@ def import_(
     """
     as_json = output == "json"
     if file is None and from_etcd is not None:
-        if format or dialect or document or dry_run or partial is not None:
-            raise click.UsageError("--format, --dialect, --document, --partial and --dry-run need a FILE")
+        if format or dialect or document or strict or dry_run or partial is not None:
+            raise click.UsageError(
+                "--format, --dialect, --document, --partial, --strict and --dry-run need a FILE"
+            )
         import_etcd.copy(
             from_etcd, prefix or "", endpoints, timeout_s=timeout_s, once=once, yes=yes, as_json=as_json
         )
@@ -141,7 +146,7 @@ def import_(
 
     settings = client_settings()
     with _opened(file) as source:
-        job = _Import(prefix or "", Plan() if dry_run else None, partial=partial)
+        job = _Import(prefix or "", Plan() if dry_run else None, partial=partial, strict=strict)
         code = job.run(
             file,
             lambda: read(source, file, format, job.warn, dialect=dialect, document=document),
@@ -171,11 +176,12 @@ class _Stopped(Exception):
 class _Import:
     """Sends records as a transaction or a batch. With a plan it is a dry run, which only reads each key."""
 
-    def __init__(self, prefix: str, plan: Plan | None, *, partial: bool | None) -> None:
+    def __init__(self, prefix: str, plan: Plan | None, *, partial: bool | None, strict: bool) -> None:
         self.counts = Counter[str]()
         self._prefix = prefix
         self._plan = plan
         self._partial = partial
+        self._strict = strict
         self._in_flight: dict[int, Record] = {}
         self._progress = Progress("import")
         self._started_at = time.monotonic()
@@ -219,7 +225,7 @@ class _Import:
     async def _send(self, source: Source, connect: Callable[[], Client]) -> None:
         if self._partial is None:
             # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
-            self._partial = source.is_ndjson
+            self._partial = source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
         async with connect() as client:
             if not self._partial and self._plan is None:
                 await self._rehearse(client, source)
@@ -332,6 +338,8 @@ class _Import:
         self._progress.show(result.number)
 
     def warn(self, warning: str) -> None:
+        if self._strict and isinstance(warning, Doubt):
+            raise FormatError(warning)
         self._print_message("warnings", f"raftkv: {warning}")
 
     def _print_message(self, kind: str, message: str) -> None:

@@ -1,7 +1,7 @@
 """`.env` files. An export can be sourced by a POSIX shell, which then expands and executes nothing.
 
 The format has no standard. `dotenv` is the dialect of python-dotenv and, mostly, of Compose and the shell. It
-is the default, but then a value that probably means something else is rejected. `node` also quotes with
+is the default, but then a value that may mean something else causes a warning. `node` also quotes with
 backticks, and has fewer escapes. `docker` is `docker run --env-file`, which takes the line as it is.
 
 A key that is not a valid variable name is converted, and a comment keeps the original for a later import:
@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from dotenv.parser import parse_stream
 
-from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, put
+from cluster.formats.records import Doubt, Entry, FormatError, Record, Warn, as_text, put
 from raftkv.system.text_files import normalize_newlines
 
 HEADER = "# Environment variables exported from raftkv."
@@ -29,7 +29,8 @@ _SINGLE_QUOTED = re.compile(r"'((?:[^'\\]|\\[^'])*)'")
 _DOUBLE_QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPES = dict(zip("abfnrtv\\'\"$`", "\a\b\f\n\r\t\v\\'\"$`", strict=True))
-_WINDOWS_PATH = re.compile(r'"([A-Za-z]:|\.\.?|%\w+%)\\[^\\"$`]')
+# A drive, a relative path, a variable or a server, and then only what Windows allows in a path.
+_WINDOWS_PATH = re.compile(r'([A-Za-z]:|\.\.?|%\w+%|\\\\[\w.-]{2,})(\\[^\\/:*?"<>|\n]+)+')
 _REFERENCE = re.compile(r"(?<!\\)\$[{(A-Z_]")
 
 _BLANK_LINE = re.compile(r"[ \t]*(#.*)?(\n|\Z)")
@@ -65,7 +66,7 @@ def _read_dotenv(text: str, warn: Warn, *, checked: bool) -> Iterator[Record]:
             continue
         written = source.partition("=")[2].lstrip()
         if checked:
-            _check_unambiguous(written, f"line {line}: the value of {binding.key}")
+            _check_unambiguous(written, f"line {line}: the value of {binding.key}", warn)
         if _REFERENCE.search(written) and not written.startswith("'"):
             warn(f"line {line}: $… in the value of {binding.key} is imported as written, not expanded")
         if checked and re.match(r"""[^'"#].*\s#""", written):
@@ -77,21 +78,27 @@ def _read_dotenv(text: str, warn: Warn, *, checked: bool) -> Iterator[Record]:
         warn(f'line {commented[0]}{others}: " #" begins a comment; quote the value if it is part of it')
 
 
-def _check_unambiguous(written: str, subject: str) -> None:
+def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
     if written.startswith("`"):
-        raise FormatError(
-            f"{subject} begins with a backtick; pass --dialect node if that is a quote, or --dialect dotenv "
-            "if it is part of the value"
+        warn(
+            Doubt(
+                f"{subject} begins with a backtick; pass --dialect node if that is a quote, or --dialect "
+                "dotenv if it is part of the value, which is the default"
+            )
         )
     quoted = _DOUBLE_QUOTED.match(written)
     escapes = set(_ESCAPE.findall(quoted[1])) if quoted else set()
-    # A backslash that escapes nothing shows that the author did not mean the others as escapes either.
-    literal = escapes - _ESCAPES.keys() or escapes & set("abfv") or _WINDOWS_PATH.match(written)
-    if literal and escapes & set("abfnrtv\\"):
-        raise FormatError(
-            f"{subject} has backslashes that may be escapes or text; use single quotes for text, or pass "
-            "--dialect dotenv for escapes"
-        )
+    if not quoted or escapes.isdisjoint("abfnrtv\\"):
+        return
+    advice = (
+        f"{subject} has backslashes that may be escapes or text; use single quotes for text, or pass "
+        "--dialect dotenv for escapes"
+    )
+    if _WINDOWS_PATH.fullmatch(quoted[1]):  # Escapes would destroy it, so there is no usable default.
+        raise FormatError(advice)
+    # A backslash that escapes nothing suggests that the author did not mean the others as escapes either.
+    if escapes - _ESCAPES.keys() or escapes & set("abfv") or _WINDOWS_PATH.match(quoted[1]):
+        warn(Doubt(f"{advice}, which is the default"))
 
 
 def _value(parsed: str, written: str) -> str:

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 
 import javaproperties
 
-from cluster.formats.records import Entry, FormatError, Record, as_text, put, select_documents
+from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, put, select_documents
 from raftkv.client.responses import key_bytes
 
 _DOCUMENT_STARTS = ("#---", "!---")
 
 
-def read(text: str, document: str | None) -> Iterator[Record]:
+def read(text: str, warn: Warn, document: str | None) -> Iterator[Record]:
     """`text` has only `\\n` as its line ending."""
     documents: list[list[Record]] = [[]]
     line = 1
@@ -31,7 +31,7 @@ def read(text: str, document: str | None) -> Iterator[Record]:
         raise FormatError(
             f"line {line} has a \\u that is not followed by four hex digits; write a backslash as \\\\"
         ) from None
-    for records in select_documents([records for records in documents if records], document):
+    for records in select_documents([records for records in documents if records], document, warn):
         yield from records
 
 

@@ -29,6 +29,12 @@ class Damaged(FormatError):
     """A file is truncated, or doesn't match its checksum."""
 
 
+class Doubt(str):
+    """A warning that the file's author may have meant something else. `--strict` makes it an error."""
+
+    __slots__ = ()
+
+
 class Record(NamedTuple):
     """One write of an import.
 
@@ -103,18 +109,20 @@ def unique(records: Iterable[Record]) -> list[Record]:
     return list(by_key.values())
 
 
-def select_documents(documents: Sequence[_Document], wanted: str | None) -> Sequence[_Document]:
+def select_documents(documents: Sequence[_Document], wanted: str | None, warn: Warn) -> Sequence[_Document]:
     """Returns the documents of a file that `--document` asks for: a number from 1, or "all".
 
-    Without it, a file must have just one. Later ones often apply only to some profile or environment.
+    The default is all of them, but with a warning, because later ones often apply only to some profile.
     """
-    if wanted == "all" or (wanted is None and len(documents) <= 1):
-        return documents
-    if wanted is None:
-        raise FormatError(
-            f"it has {len(documents)} documents; pass --document N to import one of them, or --document all "
-            "to merge them"
+    if wanted is None and len(documents) > 1:
+        warn(
+            Doubt(
+                f"it has {len(documents)} documents; pass --document N to import one of them, or --document "
+                "all to merge them, which is the default"
+            )
         )
+    if wanted is None or wanted == "all":
+        return documents
     if int(wanted) > len(documents):
         raise FormatError(f"it has no document {wanted}, only {len(documents)}")
     return [documents[int(wanted) - 1]]

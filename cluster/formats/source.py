@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import msgspec
 
@@ -30,7 +30,7 @@ from cluster.formats import (
     toml_file,
     yaml_file,
 )
-from cluster.formats.records import FormatError, Record, Warn, unique
+from cluster.formats.records import Doubt, FormatError, Record, Warn, unique
 from cluster.formats.streams import check_size, complete_lines, utf8_chunks
 from raftkv.system.text_files import NotText, normalize_newlines
 
@@ -139,7 +139,7 @@ def _read_file(file: BinaryIO, name: str, choices: _Choices, warn: Warn) -> Sour
     else:
         format, records = _parse_unnamed(text, first_line.decode(), choices, warn)
         if named == "ini" and format in ("env", "toml") and _DIFFERS_IN_INI.search(text):
-            raise FormatError(f"{_NO_INI}; to read it as {format}, pass --format {format}")
+            warn(Doubt(f"{_NO_INI}; it is valid as {format}, which --format {format} confirms"))
     if choices.document is not None and format not in ("yaml", "properties"):
         raise FormatError("--document is only for YAML and .properties files")
     for record in records:
@@ -206,7 +206,7 @@ def _parse(text: str, format: str, choices: _Choices, warn: Warn) -> Iterator[Re
         case "env":
             return env_file.read(text, warn, choices.dialect)
         case "properties":
-            return properties_file.read(normalize_newlines(text), choices.document)
+            return properties_file.read(normalize_newlines(text), warn, choices.document)
         case "yaml":
             return yaml_file.read(normalize_newlines(text), warn, choices.document)
         case "toml":
@@ -214,32 +214,49 @@ def _parse(text: str, format: str, choices: _Choices, warn: Warn) -> Iterator[Re
     return json_file.read(normalize_newlines(text), warn, choices.format)
 
 
+class _Reading(NamedTuple):
+    """What a text means in one format."""
+
+    records: list[Record]
+    warnings: list[str]
+
+    @property
+    def is_doubtful(self) -> bool:
+        return any(isinstance(warning, Doubt) for warning in self.warnings)
+
+    def agrees_with(self, other: _Reading) -> bool:
+        return [record.content for record in self.records] == [record.content for record in other.records]
+
+
 def _parse_unnamed(text: str, first_line: str, choices: _Choices, warn: Warn) -> tuple[str, list[Record]]:
-    """Returns the format and the records, if all formats in which the text is valid give the same values."""
+    """Returns the format and the records, if the formats that fit the text best give the same values."""
     candidates = _candidates(text, first_line)
-    results: dict[str, tuple[list[Record], list[str]]] = {}
+    readings: dict[str, _Reading] = {}
     errors: list[FormatError] = []
     for format in candidates:
         warnings: list[str] = []
         try:
-            results[format] = unique(_parse(text, format, choices, warnings.append)), warnings
+            readings[format] = _Reading(unique(_parse(text, format, choices, warnings.append)), warnings)
         except FormatError as error:
             errors.append(error)
     if len(errors) == len(candidates) == 1:
         raise FormatError(f"{errors[0]}; {_NO_INI}") if candidates == ["toml"] else errors[0]
-    causes = "".join(f"; {error}" for error in errors)
-    if not results:
-        raise FormatError(f"its format is not recognized{causes}; name the format with --format")
-    if results.keys() == {"properties"}:  # Any text is valid in this format, so that is no evidence.
-        raise FormatError(f"its format is not recognized{causes}; if it is Java's, pass --format properties")
-    (format, (records, warnings)), *others = results.items()
-    contents = [record.content for record in records]
-    if any([record.content for record in other] != contents for _, (other, _) in others):
-        options = " or ".join(f"--format {format}" for format in results)
-        raise FormatError(f"it is valid in several formats, with different results; pass {options}")
-    for warning in warnings:
+    java = readings.pop("properties", None)  # Any text is valid in this format, so that is no evidence.
+    if not readings:
+        causes = "".join(f"; {error}" for error in errors)
+        advice = "if it is Java's, pass --format properties" if java else "name the format with --format"
+        raise FormatError(f"its format is not recognized{causes}; {advice}")
+    best = {format: reading for format, reading in readings.items() if not reading.is_doubtful} or readings
+    format, reading = next(iter(best.items()))
+    options = " or ".join(f"--format {each}" for each in ([*best, "properties"] if java else best))
+    ambiguity = f"it is valid in several formats, with different results; pass {options}"
+    if not all(map(reading.agrees_with, best.values())):
+        raise FormatError(ambiguity)
+    if java and not reading.agrees_with(java):
+        warn(Doubt(f"{ambiguity}. The default is {format}"))
+    for warning in reading.warnings:
         warn(warning)
-    return format, records
+    return format, reading.records
 
 
 def _candidates(text: str, first_line: str) -> list[str]:

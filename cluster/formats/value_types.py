@@ -25,6 +25,7 @@ from itertools import count
 from typing import TypeAlias
 
 from cluster.formats.records import Entry, FormatError, as_text
+from raftkv.client.compat import Compat
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
@@ -54,6 +55,8 @@ _YAML_LITERAL = re.compile(
 
 def encode(tree: Tree, slashes: list[int]) -> tuple[str | bytes, str | None]:
     """Returns the value and the content type of a leaf: a scalar, a list or an empty mapping."""
+    if Compat.UNTYPED_VALUES.enabled():
+        return (compact_json(tree), JSON) if isinstance(tree, dict | list) else (tree or "", None)
     value: str | bytes
     parameters = {"slashes": [str(position) for position in slashes]}
     if isinstance(tree, dict | list):

@@ -39,7 +39,7 @@ def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
         raise FormatError(f"it is not YAML: {str(error).splitlines()[0]}") from None
     if wanted is None and not any(isinstance(document, dict) for document in documents):
         wanted = "all"  # Lists of records mean the same in one document as in several.
-    for number, document in select_documents(list(enumerate(documents, 1)), wanted):
+    for number, document in select_documents(list(enumerate(documents, 1)), wanted, warn):
         if isinstance(document, dict):
             suffix = f" in document {number}" if len(documents) > 1 else ""
             for record in flatten(document):

@@ -202,6 +202,32 @@ def test_helm_values_render_the_same_chart_after_an_import_and_an_export(kv):
     assert workloads[0] == workloads[1] != []
 
 
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [
+        ("a.env", {"logo": b"\xff"}),
+        ("a.env", {"a-b": b"1", "a/b": b"2"}),
+        ("a.properties.gz", {"logo": b"\xff"}),
+        ("a.toml", {"a": b"1"}),
+    ],
+)
+def test_an_export_is_ndjson_if_the_format_of_its_name_is_impossible(kv, client, tmp_path, name, data):
+    for key, value in data.items():
+        client.put(key, value)
+    result = kv("export", "--file", tmp_path / name)
+    assert result.exit_code == 0
+    assert "writing NDJSON, since" in result.stderr
+    assert kv("import", tmp_path / name, "--prefix", "copy/").exit_code == 0
+    assert stored(client, "copy/") == data
+
+
+def test_a_strict_import_rejects_a_doubt_but_no_other_warning(kv, client):
+    result = kv("import", "-", "--strict", stdin=b"a: 1\n---\nb: 2\n")
+    assert (result.exit_code, stored(client)) == (2, {})
+    assert "it has 2 documents" in result.stderr
+    assert kv("import", "-", "--strict", stdin=b"A=${B}\n").exit_code == 0
+
+
 def test_a_word_keeps_its_quotes_in_a_list_that_also_has_it_without(kv):
     text = b'a: [no, "no", {b: "0644", c: 0644}, no]\n'
     assert kv("import", "-", stdin=text).exit_code == 0

@@ -23,7 +23,7 @@ from cluster.formats import (
     streams,
     yaml_file,
 )
-from cluster.formats.records import Damaged, Entry, FormatError
+from cluster.formats.records import Damaged, Doubt, Entry, FormatError
 from raftkv.client.responses import bytes_of, key_text
 from tests.unit.test_text_files import saved
 
@@ -167,15 +167,9 @@ BILLION_LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]
     ("name", "data", "message"),
     [
         ("a.yaml", "a: 1\nb: 2\na: 3", "line 3 has the duplicate YAML key 'a'"),
-        ("a.yaml", "a: 1\n---\nb: 2", "it has 2 documents; pass --document"),
-        ("a.properties", "a=1\n#---\nb=2", "it has 2 documents; pass --document"),
         ("a.properties", "a=1\nb=C:\\users", r"line 2 has a \\u"),
         ("a.properties", "a=5 €".encode("cp1252"), "line 1 is not valid UTF-8"),
-        ("app.conf", "shop.banner=Order #1", "pass --format env or --format properties"),
-        ("-", "city=K\\u00f6ln", "pass --format env or --format properties"),
-        ("a.ini", "a = 1 ; note", "doesn't read INI"),
         ("-", "[db]\nhost = db.example.org", "doesn't read INI"),
-        ("a.env", "A=1\nB=`it's`", "line 2: the value of B begins with a backtick; pass --dialect node"),
         ("a.env", r'A="C:\new\table"', "backslashes that may be escapes or text"),
         ("a.env", r'A="\\host\share"', "backslashes that may be escapes or text"),
         ("a.yaml", "a/b: 1\na: {b: 2}", "'a/b' has two different values"),
@@ -217,6 +211,30 @@ BILLION_LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]
 def test_a_malformed_or_ambiguous_file_is_rejected_with_its_cause(name, data, message):
     with pytest.raises(FormatError, match=message):
         read(data, name)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected", "advice"),
+    [
+        ("a.yaml", "a: 1\n---\nb: 2", {"a": b"1", "b": b"2"}, "it has 2 documents; pass --document"),
+        ("a.properties", "a=1\n#---\nb=2", {"a": b"1", "b": b"2"}, "it has 2 documents; pass --document"),
+        ("app.conf", "shop.city=Bonn # note", {"shop.city": b"Bonn"}, "--format env or --format properties"),
+        ("a.cfg", '[db]\nhost = "one"', {"db/host": b"one"}, "--format toml"),
+        ("a.ini", "path=a;b", {"path": b"a;b"}, "--format env"),
+        ("a.env", "A=`id` > 5", {"A": b"`id` > 5"}, "begins with a backtick; pass --dialect node"),
+        ("a.env", r'A="\d+\t"', {"A": b"\\d+\t"}, "may be escapes or text"),
+        ("a.env", r'A="Q:\nWhy?"', {"A": b"Q:\nWhy?"}, "may be escapes or text"),
+    ],
+)
+def test_a_doubtful_file_is_read_with_a_warning(name, text, expected, advice):
+    warnings = []
+    assert read(text, name, warn=warnings.append) == expected
+    (doubt,) = (warning for warning in warnings if isinstance(warning, Doubt))
+    assert advice in doubt
+
+
+def test_a_format_without_a_doubt_is_preferred():
+    assert read('a="\\b"\nb=[1, 2]', warn=pytest.fail) == {"a": b"\b", "b": b"[1,2]"}
 
 
 @pytest.mark.parametrize(
