@@ -20,4 +20,4 @@ annotations:
     - kind: added
       description: Ingress and Gateway API for HTTP and gRPC, dual stack, backup drills, recipes for Argo CD, Flux, Istio and OpenShift
     - kind: changed
-      description: UPGRADING.md lists what was renamed or changed
+      description: UPGRADING.md has the steps for each upgrade
