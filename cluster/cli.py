@@ -166,11 +166,22 @@ def cli() -> None:
     """
     # A node logs these warnings itself, and a probe must start fast.
     command = click.get_current_context().invoked_subcommand
+    if command != "probe" and "RAFTKV_COMPAT" in os.environ:
+        _check_compat()
     if command not in ("serve", "probe") and any(name.startswith("RAFTKV_") for name in os.environ):
         from raftkv.config.variables import unknown_variable_warnings
 
         for warning in unknown_variable_warnings(os.environ):
             click.echo(f"raftkv: warning: {warning}", err=True)
+
+
+def _check_compat() -> None:
+    from raftkv.client import compat
+
+    try:
+        compat.requested(os.environ)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
 
 
 def main(**settings: Any) -> None:

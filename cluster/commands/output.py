@@ -14,6 +14,7 @@ from typing import Any, BinaryIO, Self
 import click
 import msgspec
 
+from raftkv.client.compat import Compat
 from raftkv.client.responses import Item, fields_of_value, key_bytes
 
 STDOUT = Path("-")
@@ -67,7 +68,7 @@ def print_row(cells: Iterable[object]) -> None:
 
 def _unambiguous(cell: str) -> str:
     """Quotes a cell that contains a separator as the shell's `$'a\\tb'`. Other cells keep their bytes."""
-    if not _NEEDS_QUOTES.search(cell):
+    if not _NEEDS_QUOTES.search(cell) or Compat.UNQUOTED_ROWS.enabled():
         return cell
     return "$'" + re.sub(r"[\\'\t\n\r]", lambda match: _SHORT.get(match[0], "\\" + match[0]), cell) + "'"
 

@@ -23,7 +23,7 @@ class Compat(Enum):
     UNQUOTED_ROWS = "0.1", "`kv get --prefix` doesn't quote tabs and line breaks."
     ENDLESS_ATTEMPTS = "0.1", "By default, a queue retries a job for ever, and makes no dead letters."
     PARTIAL_IMPORT = "0.2", "If the cluster rejects a key, `kv import` still writes the others."
-    UNTYPED_VALUES = "0.2", "`kv import` gives values no content type, and `kv export` writes only strings."
+    UNTYPED_VALUES = "0.2", "`kv import` gives scalars no content type, and exports have only strings."
     NDJSON_EXPORT = "0.2", "`kv export --file` writes NDJSON by default, whatever the file's name."
     HEALTHY_NEAR_QUOTA = "0.2", "`/health` succeeds just below the quota."
     LIVE_RESULTS = "0.2", "A replicated call returns the method's result itself, not a copy."

@@ -15,6 +15,7 @@ from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.catalogue import Newest, Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
+from raftkv.client.compat import Compat
 from raftkv.config.limits import Limits, with_lasting_history, within_memory
 from raftkv.config.load import Config
 from raftkv.config.secrets import read_secrets
@@ -230,6 +231,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
             quota_bytes=limits.quota_bytes,
             disk_free_bytes_min=limits.disk_free_bytes_min,
             memory_available_bytes_min=limits.memory_available_bytes_min,
+            full_near_quota=not Compat.HEALTHY_NEAR_QUOTA.enabled(),
         ),
     )
 

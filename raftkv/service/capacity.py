@@ -78,11 +78,20 @@ def _clear_level(minimum: int) -> int:
 
 
 class Capacity:
-    """A quota or a minimum of 0 disables that check."""
+    """A quota or a minimum of 0 disables that check, except for the last `ROOM_BYTES_MIN` of the disk.
+
+    Without `full_near_quota`, the quota raises no alarm until the data has reached it.
+    """
 
     def __init__(
-        self, *, quota_bytes: int = 0, disk_free_bytes_min: int = 0, memory_available_bytes_min: int = 0
+        self,
+        *,
+        quota_bytes: int = 0,
+        disk_free_bytes_min: int = 0,
+        memory_available_bytes_min: int = 0,
+        full_near_quota: bool = True,
     ) -> None:
+        self._full_near_quota = full_near_quota
         self.quota_bytes = quota_bytes
         self.disk_free_bytes_min = disk_free_bytes_min
         self.memory_available_bytes_min = memory_available_bytes_min
@@ -237,7 +246,7 @@ class Capacity:
 
     def _quota_is_full(self, state_bytes: int) -> bool:
         room_bytes_min = min(FULL_ROOM_BYTES, self.quota_bytes // FULL_ROOM_DIVISOR)
-        return 0 < self.quota_bytes <= state_bytes + room_bytes_min
+        return 0 < self.quota_bytes <= state_bytes + (room_bytes_min if self._full_near_quota else 0)
 
     def has_rejected(self, state_bytes: int) -> bool:
         """Whether the quota has rejected a write here, and no space has been freed since."""
@@ -283,9 +292,8 @@ class Capacity:
                 "the disk of the leader, or of a follower that it needs, has no room for this write and "
                 "those in flight: free some space, or delete keys"
             )
-        if (
-            machine.bytes >= self.quota_bytes // 2
-        ):  # otherwise the write was too large, and space is not short
+        # Below half of the quota, the write was too large, and space is not short.
+        if self._full_near_quota and machine.bytes >= self.quota_bytes // 2:
             self._rejected_at_bytes = machine.bytes
         return self._quota_exceeded(machine.bytes)
 
