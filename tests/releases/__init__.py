@@ -1,6 +1,8 @@
 """Tests that today's code keeps the promises of every earlier release.
 
     history.py       the list of releases, and how to run one from git history
+    own_tests/       runs a release's own tests against today's code
+    file_script.py   imports and exports generated files, so that two releases can be compared
     surface.py       collects the public surface of a build, and compares two surfaces
     stored_data.py   makes a release store data with every feature that it has
     stored_values.py the same with values in the store; `replicated_objects.py`: with a `Replica`
@@ -8,4 +10,7 @@
 
 The recordings are committed, so the tests that read them need no git history. Never edit a recording to make
 a test pass: it describes what users already depend on.
+
+"Today" is the working tree. `TODAY_COMMIT=a7144801` puts that commit in its place, in all tests that run
+today's code as a process. That shows whether they would have found a break, and which commit brought it.
 """

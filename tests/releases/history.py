@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from cluster.local import LocalCluster, find_base_port
+from raftkv.client import compat
 from raftkv.raft.protocol import PROTOCOL
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
+CACHE = ROOT / ".cache" / "releases"
 
 
 @dataclass(frozen=True)
@@ -33,6 +36,12 @@ class Release:
     @property
     def golden(self) -> Path:
         return ROOT / "tests" / "golden" / "releases" / self.commit
+
+    @property
+    def compat(self) -> str:
+        """The value of RAFTKV_COMPAT for this release's programs, which is empty from 0.3.0 on."""
+        minor = self.version.rpartition(".")[0]
+        return minor if minor in compat.RELEASES else ""
 
 
 RELEASES = (
@@ -65,36 +74,50 @@ class Build:
         return result
 
 
-TODAY = Build(ROOT, PROTOCOL)
-
-
 def checkout(release: Release) -> Build:
-    """Extracts a release into `.cache/`, once. Skips the test if git history does not have the release."""
-    root = ROOT / ".cache" / "releases" / release.commit
-    if root.exists():
-        return Build(root, release.level)
-    paths = ("raftkv", "cluster", "helm", "docs", "README.md")
-    try:
-        archive = subprocess.run(
-            ["git", "archive", release.commit, *paths], cwd=ROOT, capture_output=True, check=True
-        ).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs commit {release.commit} in git history, which an sdist or a shallow clone lacks")
-    root.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=root.parent) as scratch:
+    """Extracts a release into `.cache/`, once. Mark a test that calls this with `needs("git history")`."""
+    root = CACHE / release.commit
+    if not root.exists():
+        with extracting(release.commit, ("raftkv", "cluster", "helm", "docs", "README.md"), root) as tree:
+            # A release reads its version and its entry point from the package metadata.
+            metadata = tree / f"raftkv-{release.version}.dist-info"
+            metadata.mkdir()
+            (metadata / "METADATA").write_text(
+                f"Metadata-Version: 2.1\nName: raftkv\nVersion: {release.version}\n"
+            )
+            (metadata / "entry_points.txt").write_text("[console_scripts]\nraftkv = cluster.cli:main\n")
+    return Build(root, release.level)
+
+
+@contextlib.contextmanager
+def extracting(commit: str, paths: tuple[str, ...], target: Path) -> Iterator[Path]:
+    """Yields a directory with these paths of the commit, which then becomes `target` in one step."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
         tree = Path(scratch, "tree")
         tree.mkdir()
-        subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
-        # A release reads its version and its entry point from the package metadata.
-        metadata = tree / f"raftkv-{release.version}.dist-info"
-        metadata.mkdir()
-        (metadata / "METADATA").write_text(
-            f"Metadata-Version: 2.1\nName: raftkv\nVersion: {release.version}\n"
-        )
-        (metadata / "entry_points.txt").write_text("[console_scripts]\nraftkv = cluster.cli:main\n")
+        subprocess.run(["tar", "-x", "-C", tree], input=_git("archive", commit, *paths), check=True)
+        yield tree
         with contextlib.suppress(OSError):  # Another test process may have finished first.
-            tree.rename(root)
-    return Build(root, release.level)
+            tree.rename(target)
+
+
+def _git(*arguments: str) -> bytes:
+    return subprocess.check_output(["git", *arguments], cwd=ROOT)
+
+
+def _today() -> Build:
+    """Returns the working tree, or else the commit that TODAY_COMMIT names."""
+    if not (name := os.environ.get("TODAY_COMMIT")):
+        return Build(ROOT, PROTOCOL)
+    commit = _git("rev-parse", "--short=8", f"{name}^{{commit}}").decode().strip()
+    text = _git("show", f"{commit}:pyproject.toml", f"{commit}:raftkv/raft/protocol.py").decode()
+    (version,) = re.findall(r'(?m)^version = "(.*)"', text)
+    (level,) = re.findall(r"(?m)^PROTOCOL = (\d+)", text)
+    return checkout(Release(version, commit, int(level)))
+
+
+TODAY = _today()
 
 
 class MixedCluster(LocalCluster):

@@ -17,6 +17,8 @@ from tests.cluster.advice import Operator
 from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, Release, checkout
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.needs("git history")
+
 # A whole disk sector of zeros needs journal frame version 2, which the first release cannot read.
 VALUE = b"<" + bytes(2000) + b">"
 

@@ -72,7 +72,7 @@ def test_a_recorded_queue_goes_on(recorded) -> None:
             assert job.value == expected
 
 
-@pytest.mark.slow
+@pytest.mark.needs("git history")
 def test_both_releases_share_a_log_and_a_queue(raftkv_node) -> None:
     earlier, items = checkout(RELEASE), []
     with running(earlier, raftkv_node.url) as old, running(TODAY, raftkv_node.url) as new:

@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 COMMENTED = f"# the cluster secret, keep private\n{'0123456789abcdef' * 4}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.needs("git history")
 @pytest.mark.parametrize(
     ("release", "encoding"),
     [

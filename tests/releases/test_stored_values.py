@@ -55,6 +55,7 @@ def wait_mirrored(cluster: MixedCluster, mirror: Path) -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.needs("git history")
 def test_leaders_of_two_releases_take_turns_at_the_mirror_and_move_to_it(tmp_path: Path) -> None:
     old, values, revisions = checkout(RELEASES[2]), {}, []
     with MixedCluster(tmp_path / "nodes", TODAY) as cluster:

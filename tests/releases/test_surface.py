@@ -13,7 +13,7 @@ from tests.releases.history import RELEASES, TODAY, Release, checkout
 from tests.releases.record import collect_surface
 from tests.releases.surface import incompatibilities
 
-# Differences that break no program, as patterns for each release. docs/upgrading.md explains them to users.
+# Differences that break no program, as patterns for each release.
 DELIBERATE = {
     "e1de67b": [
         # The document listed responses that a node never sent.
@@ -58,6 +58,7 @@ def test_nothing_that_a_release_offered_was_removed(
 
 
 @pytest.mark.soak
+@pytest.mark.needs("git history")
 @pytest.mark.parametrize("upgraded", [2, 3])
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_the_command_of_a_release_works_during_and_after_an_upgrade(

@@ -1,0 +1,79 @@
+"""Runs a release's own tests, unedited, against today's code. They are the best record of what it offered.
+
+They run in a directory under `.cache/` that has the release's `tests/` and manual, and links to today's
+packages and chart. Only the two files of fixtures are replaced, because the originals assemble a node
+from its internal parts:
+
+    plugin.py          becomes `tests/conftest.py`, and applies the exceptions
+    nodes.py           becomes `tests/contract/conftest.py`, and starts real nodes through `raftkv.embedded`
+    exceptions.toml    says which tests need not pass, and why
+
+To run one part or one file, with any options of pytest:
+
+    python -m tests.releases.own_tests 347a8e21 objects -x
+    python -m tests.releases.own_tests a7144801 contract/test_http.py -k etag
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.releases.history import CACHE, TODAY, Release, extracting
+
+HERE = Path(__file__).parent
+
+# The files that test public behaviour, as `folder/NAME` for `tests/folder/test_NAME.py`. No release has all.
+PARTS = {
+    "commands": "unit/cli unit/context unit/editing unit/help unit/certs cluster/cli_on_nodes",
+    "import": "unit/import_formats contract/import_export",
+    "client": "unit/client unit/client_bulk unit/client_cache unit/client_environment contract/client_* "
+    "contract/keys_of_any_bytes embedded/mirror embedded/queues",
+    "objects": "embedded/objects embedded/attributes embedded/calls embedded/divergence embedded/porting "
+    "embedded/timeouts",
+    "embedding": "embedded/node embedded/hosts embedded/page",
+    "http": "contract/http contract/bad_requests contract/byte_ranges contract/http_history "
+    "contract/http_leases contract/http_watch",
+    "chart": "chart/chart",
+    "manual": "cluster/documentation",
+}
+
+
+def run(release: Release, part: str, *options: str) -> int:
+    """Runs one of `PARTS`, or a path within the release's `tests/`. Returns pytest's exit code."""
+    stage = _stage(release)
+    patterns = [name.replace("/", "/test_") + ".py" for name in PARTS.get(part, "").split()]
+    files = [file for pattern in patterns for file in sorted((stage / "tests").glob(pattern))]
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "PYTEST_"))
+    } | {
+        "PYTHONPATH": f"{stage}:{TODAY.root}",
+        "RAFTKV_COMPAT": release.compat,
+        "RELEASE_COMMIT": release.commit,
+    }
+    if not (TODAY.root / "raftkv/client/compat.py").exists():
+        del environment["RAFTKV_COMPAT"]  # A commit from before that variable would warn about it.
+    command = [
+        *(sys.executable, "-m", "pytest", "-q", "-rfE", "--tb=short", "-m", "not soak"),
+        *("--disable-plugin-autoload", "-p", "asyncio", "-p", "hypothesispytest"),
+        *(files or [stage / "tests" / part]),
+        *options,
+    ]
+    return subprocess.run(command, cwd=stage, env=environment, stdin=subprocess.DEVNULL).returncode
+
+
+def _stage(release: Release) -> Path:
+    stage = CACHE / f"tests-of-{release.commit}-on-{TODAY.root.name}"
+    if not stage.exists():
+        links = {
+            **{name: TODAY.root / name for name in ("raftkv", "cluster", "helm")},
+            "tests/conftest.py": HERE / "plugin.py",
+            "tests/contract/conftest.py": HERE / "nodes.py",
+        }
+        with extracting(release.commit, ("tests", "docs", "README.md", "pyproject.toml"), stage) as tree:
+            for name, target in links.items():
+                (tree / name).unlink(missing_ok=True)
+                (tree / name).symlink_to(os.path.relpath(target.resolve(), (stage / name).parent.resolve()))
+    return stage

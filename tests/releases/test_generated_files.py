@@ -1,0 +1,40 @@
+"""Whatever a release could import or export, today's command imports or exports with the same result."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.embedded import Node
+from tests.releases.history import RELEASES, TODAY, Build, Release, checkout
+
+pytestmark = pytest.mark.needs("git history")
+
+
+@pytest.mark.parametrize("seeds", [60, pytest.param(600, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("release", RELEASES[2:], ids=str)  # Earlier ones had only NDJSON.
+def test_a_script_gets_the_results_of_its_release(release: Release, seeds: int, tmp_path: Path) -> None:
+    def run(build: Build, compat: str = "") -> list[dict[str, Any]]:
+        command = build.python("-m", "tests.releases.file_script", node.url, str(seeds))
+        return json.loads(subprocess.check_output(command, env={**os.environ, "RAFTKV_COMPAT": compat}))
+
+    with Node(data_dir=tmp_path) as node:
+        before, by_default = run(checkout(release)), run(TODAY)
+        with_compat = run(TODAY, release.compat) if release.compat else by_default
+
+    assert sum(old["import"]["exit"] == old["export"]["exit"] == 0 for old in before) > seeds / 2
+    # The variable only chooses between two results. Without it, what succeeded still does.
+    for old, new in zip(before, by_default, strict=True):
+        if old["import"]["exit"] == 0:
+            assert {**new["import"], "types": None} == {**old["import"], "types": None}
+            assert new["export"]["exit"] in (0, old["export"]["exit"]), old
+    for old, new in zip(before, with_compat, strict=True):
+        if old["import"]["values"]:
+            assert new["import"] == old["import"]
+            if old["export"]["exit"] == 0:
+                assert new["export"] == old["export"]

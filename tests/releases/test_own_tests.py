@@ -1,0 +1,26 @@
+"""Each release's own tests of public behaviour pass with today's code. See `own_tests/__init__.py`."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.releases import own_tests
+from tests.releases.history import RELEASES, Release
+
+pytestmark = pytest.mark.needs("git history")
+
+MISSING_IN_0_1 = ("import", "objects", "embedding")
+
+
+@pytest.mark.parametrize(
+    ("release", "part"),
+    [
+        pytest.param(release, part, marks=() if release is RELEASES[-1] else pytest.mark.soak)
+        for release in RELEASES
+        for part in own_tests.PARTS
+        if release.version != "0.1.0" or part not in MISSING_IN_0_1
+    ],
+    ids=str,
+)
+def test_the_tests_of_a_release_pass(release: Release, part: str) -> None:
+    assert own_tests.run(release, part) == 0, f"repeat with: python -m {own_tests.__name__} {release} {part}"
