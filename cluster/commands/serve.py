@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import textwrap
@@ -19,6 +20,7 @@ from raftkv.config.setting import Setting
 from raftkv.config.settings import SETTINGS
 from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
+from raftkv.server.systemd import is_journal, notify, with_priority
 
 # The settings that `--help` describes. It only names the others.
 COMMON = (
@@ -113,6 +115,11 @@ def _show_all_help(ctx: click.Context, option: click.Parameter, enabled: bool) -
     "and store, and everyone's addresses, so run it on the node's machine.",
 )
 @click.option(
+    "--check-storage",
+    is_flag=True,
+    help="Like --check, but try the data directory and the stores of a single member too.",
+)
+@click.option(
     "--help-all",
     is_flag=True,
     is_eager=True,
@@ -120,7 +127,7 @@ def _show_all_help(ctx: click.Context, option: click.Parameter, enabled: bool) -
     callback=_show_all_help,
     help="Describe every setting and exit.",
 )
-def serve(config_file: Path | None, check: bool, **flags: object) -> None:
+def serve(config_file: Path | None, check: bool, check_storage: bool, **flags: object) -> None:
     """Run one node in the foreground.
 
     Each setting can be a flag, an environment variable or a key in the TOML file, in that order of
@@ -128,27 +135,35 @@ def serve(config_file: Path | None, check: bool, **flags: object) -> None:
     """
     try:
         config = load(flags, os.environ, config_file=config_file)
-        if check:
-            sys.exit(_check(config))
+        if check or check_storage:
+            sys.exit(_check(config, storage=check_storage))
     except ConfigError as error:
         for warning in unknown_variable_warnings(os.environ):  # A typo may be the cause.
-            click.echo(f"raftkv serve: warning: {warning}", err=True)
-        click.echo(f"raftkv serve: {error}", err=True)
+            _report(f"warning: {warning}", logging.WARNING)
+        _report(str(error), logging.ERROR)
+        notify(f"STATUS={error}")
         sys.exit(2)
     from raftkv.server.main import run
 
     sys.exit(run(config))
 
 
-def _check(config: Config) -> int:
+def _report(message: str, level: int) -> None:
+    line = f"raftkv serve: {message}"
+    click.echo(with_priority(line, level) if is_journal(sys.stderr) else line, err=True)
+
+
+def _check(config: Config, *, storage: bool) -> int:
     """Prints what the check found, and returns the exit code. Raises ConfigError."""
     from cluster.diagnosis.store import check_store
     from raftkv.backup.bucket_url import open_bucket
     from raftkv.server.preflight import check, tries_this_machine
     from raftkv.server.wiring import store_environment
 
-    findings = check(config)
-    for url in filter(None, (config.snapshots, config.mirror) if tries_this_machine(config) else ()):
+    findings = check(config, storage=storage)
+    for url in filter(
+        None, (config.snapshots, config.mirror) if storage or tries_this_machine(config) else ()
+    ):
         open_store = partial(open_bucket, url, store_environment(config), config.backup_keys)
         findings.errors += (check.detail for check in check_store(open_store) if check.state == "fail")
     if config.values_in_store and config.mirror is None:
@@ -156,9 +171,9 @@ def _check(config: Config) -> int:
             "the store will hold the only copy of large and cold values: consider --mirror"
         )
     for warning in findings.warnings:
-        click.echo(f"raftkv serve: warning: {warning}", err=True)
+        _report(f"warning: {warning}", logging.WARNING)
     for error in findings.errors:
-        click.echo(f"raftkv serve: {error}", err=True)
+        _report(error, logging.ERROR)
     if findings.errors:
         return 2
     click.echo("the settings are valid")

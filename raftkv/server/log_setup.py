@@ -19,6 +19,7 @@ from raftkv.access.audit_file import AuditFile
 from raftkv.access.redaction import Redacting, redacted
 from raftkv.errors import ConfigError
 from raftkv.server.log_writer import non_blocking
+from raftkv.server.systemd import is_journal, with_priority
 
 
 def configure_log(
@@ -26,7 +27,8 @@ def configure_log(
 ) -> None:
     """Logs to `stream` without ever blocking. Tokens and `secrets` are redacted."""
     handler = logging.StreamHandler(non_blocking(stream))
-    handler.setFormatter(Redacting(_formatter(log_format, node), secrets))
+    formatter = _ForJournal if is_journal(stream) else Redacting
+    handler.setFormatter(formatter(_formatter(log_format, node), secrets))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     # botocore's debug lines have session tokens, and hpack has one for each header.
     for library in ("aiohttp", "boto3", "botocore", "hpack", "urllib3"):
@@ -51,6 +53,11 @@ def audit_to_file(path: Path, log_format: str, node: str) -> AuditFile:
 
 def _formatter(log_format: str, node: str) -> logging.Formatter:
     return _JsonLines(node) if log_format == "json" else _TextLines()
+
+
+class _ForJournal(Redacting):
+    def format(self, record: logging.LogRecord) -> str:
+        return with_priority(super().format(record), record.levelno)
 
 
 class _TextLines(logging.Formatter):

@@ -26,7 +26,7 @@ from raftkv.server.log_setup import configure_log
 from raftkv.server.log_writer import drain, non_blocking, print_line
 from raftkv.server.node import NodeServer
 from raftkv.server.replace_lost import replace_lost_member, should_replace
-from raftkv.server.systemd import notify
+from raftkv.server.systemd import host_is_booting, notify
 from raftkv.server.wiring import secrets_of
 from raftkv.service import resources
 from raftkv.system.etcd_directory import refuse_unrestored
@@ -36,6 +36,10 @@ log = logging.getLogger("raftkv.server")
 # How long the event loop may hold the GIL while the journal thread needs it to report a sync. Python's
 # default of 5 ms is several times the duration of the sync.
 SWITCH_S = 0.0005
+
+# How long a listening node holds up its host's boot. If the other members run, that is time enough to join
+# them, so the services that are ordered after the node find it ready.
+BOOT_WAIT_S = 10.0
 
 EXIT_OK, EXIT_FATAL, EXIT_USAGE = 0, 1, 2
 
@@ -57,6 +61,9 @@ def run(config: Config) -> int:
         return _report(config, error, EXIT_USAGE)
     except (Fatal, SnapshotDamaged) as error:
         return _report(config, error, EXIT_FATAL)
+    except Exception as error:  # Python's own traceback would have neither a level nor the log's format.
+        log.exception("node_stopped code=%s %s", Fatal.code, error)
+        return EXIT_FATAL
 
 
 def _memory_is_low(config: Config) -> bool:
@@ -73,7 +80,7 @@ async def serve(config: Config) -> int:
     server = NodeServer(
         config,
         open_files=raise_open_files_limit(),
-        on_listening=_tune_collector,
+        on_listening=_on_listening,
         on_waiting=lambda reason: notify(f"STATUS={reason}"),
         on_ready=_announce,
         on_fatal=partial(exit_at_once, config),
@@ -92,9 +99,11 @@ async def serve(config: Config) -> int:
     return EXIT_OK
 
 
-def _tune_collector(server: NodeServer) -> None:
+def _on_listening(server: NodeServer) -> None:
     collector.freeze_startup_objects()
     server.raft.measure_collector()
+    if host_is_booting():
+        asyncio.get_running_loop().call_later(BOOT_WAIT_S, notify, "READY=1")
 
 
 def _announce(server: NodeServer) -> None:

@@ -35,14 +35,18 @@ class Findings:
     warnings: list[str] = field(default_factory=list)
 
 
-def check(config: Config) -> Findings:
-    """Changes no file. Raises ConfigError for a certificate, a key or a data directory that can't be used."""
+def check(config: Config, *, storage: bool = False) -> Findings:
+    """Changes no file. With `storage`, it tries the data directory of a single member too.
+
+    Raises ConfigError for a certificate, a key or a data directory that can't be used.
+    """
     security = security_of(config)
     with suppress(OSError):  # `_data_directory_errors` reports that
         refuse_foreign_directory(config.data_dir)
     findings = Findings(list(_certificate_errors(security)), list(config.warnings))
-    if tries_this_machine(config):
+    if storage or tries_this_machine(config):
         findings.errors += _data_directory_errors(config)
+    if tries_this_machine(config):
         asyncio.run(_AddressCheck(config, security, findings).run())
         if (issuers := issuers_of(config)) is not None:
             asyncio.run(issuers.refresh())

@@ -1,10 +1,16 @@
-"""Readiness notification for systemd units with `Type=notify`, as in sd_notify(3)."""
+"""What a node tells systemd: its state, as in sd_notify(3), and its log's priorities, as in sd-daemon(3)."""
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 from contextlib import suppress
+from pathlib import Path
+from typing import TextIO
+
+# The priorities of syslog(3), by the lowest level that gets them.
+_PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6, logging.NOTSET: 7}
 
 
 def notify(*assignments: str) -> None:
@@ -16,3 +22,24 @@ def notify(*assignments: str) -> None:
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.setblocking(False)
         manager.sendto(message.encode(), "\0" + address[1:] if address[0] == "@" else address)
+
+
+def host_is_booting() -> bool:
+    """Whether the boot waits for this start. The unit of `raftkv init` says so with a file."""
+    directories = filter(None, os.environ.get("RUNTIME_DIRECTORY", "").split(":"))
+    return any(os.path.exists(Path(directory, "booting")) for directory in directories)
+
+
+def is_journal(stream: TextIO) -> bool:
+    """The variable alone proves nothing, because a child with another stderr inherits it."""
+    try:
+        status = os.fstat(stream.fileno())
+    except (OSError, ValueError):
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
+def with_priority(text: str, level: int) -> str:
+    """Prefixes every line, because each becomes an entry of the journal. journald removes the prefix."""
+    prefix = next(f"<{priority}>" for lowest, priority in _PRIORITIES.items() if level >= lowest)
+    return prefix + text.replace("\n", f"\n{prefix}")
