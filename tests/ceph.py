@@ -143,6 +143,12 @@ class Ceph:
 
 @pytest.fixture(scope="session")
 def ceph() -> Iterator[Ceph]:
+    with running_ceph() as cluster:
+        yield cluster
+
+
+@contextmanager
+def running_ceph() -> Iterator[Ceph]:
     load_binding()
     # The path must be short, because it holds admin sockets, whose paths are limited to 107 bytes.
     directory = Path(tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp")) / "c"

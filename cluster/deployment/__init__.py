@@ -12,6 +12,8 @@ hosts.py        adding, removing and replacing a host
 rotation.py     replacing the cluster's secret
 install.sh      runs on the administrator's machine, and copies a folder to its host
 on-host.sh      runs on the host: checks the folder, installs it, and restarts the node if that is safe
+service.sh      its part for systemd: derives a drop-in from the settings, and runs checks in the sandbox
+raftkv.service  the unit that a new folder gets
 
 The scripts are shell, because they must work on a host that has an older raftkv, or none yet.
 """

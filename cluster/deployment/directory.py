@@ -168,7 +168,7 @@ class ClusterDirectory:
 
 def _write_defaults(plan: Plan, name: str, folder: Path) -> None:
     write_private(folder / SETTINGS_FILE, settings.for_founder(plan, name).encode())
-    write_private(folder / "raftkv.service", templates.unit(plan.snapshots).encode())
+    write_private(folder / "raftkv.service", templates.unit().encode())
 
 
 def _write_scripts(plan: Plan, name: str, folder: Path) -> None:

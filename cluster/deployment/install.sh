@@ -82,13 +82,15 @@ arguments=
 for argument in "$@"; do
     arguments="$arguments '$(printf %s "$argument" | sed "s/'/'\\\\''/g")'"
 done
+# A host that dies meanwhile must not keep the other installs waiting for their turn.
+keepalive=-oServerAliveInterval=15
 # Two connections, so that the second one has a terminal on which sudo can ask for a password.
 # shellcheck disable=SC2016
 unpack='d=$(mktemp -d) && tar -C "$d" -xof - && echo "$d"'
-copy=$(cd "$here" && tar -cf - -- * | ssh -- "$destination" "$unpack")
+copy=$(cd "$here" && tar -cf - -- * | ssh $keepalive -- "$destination" "$unpack")
 copy=$(printf '%s\n' "$copy" | tail -n 1)
 [ $remember = no ] || (umask 077; echo "$destination" >"$here/.ssh-destination")
 terminal=-T
 [ ! -t 0 ] || terminal=-t
-ssh "$terminal" -- "$destination" \
+ssh $keepalive "$terminal" -- "$destination" \
     "trap \"rm -rf '$copy'\" EXIT; trap 'exit 1' HUP INT TERM; sh '$copy/on-host.sh' $arguments"

@@ -19,8 +19,6 @@ shift 3
 etc=/etc/raftkv
 staged=/etc/raftkv.staged
 former=/etc/raftkv.former
-unit=/etc/systemd/system/raftkv.service
-data=/var/lib/raftkv
 releases=/opt/raftkv
 start_seconds=600 # a large journal takes minutes to read, and a new member has to fetch all the data
 
@@ -33,8 +31,14 @@ refuse() { echo "install.sh: $* Nothing was changed." >&2; exit 2; }
 fail() { echo "install.sh: $*" >&2; exit 1; }
 
 main() {
-    trap 'rm -rf $staged $former ${unfinished:-}' EXIT
+    [ -d /run/systemd/system ] || refuse "$(uname -n) does not run systemd."
+    exec 9</run/systemd/system
+    flock --nonblock 9 || refuse "Another install.sh is at work on $name."
+    trap 'remove_task; rm -rf $staged $former ${unfinished:-}' EXIT
     trap 'exit 1' HUP INT TERM
+    data=$(data_directory "$here/raftkv.toml")
+    choose_unit
+    check_directories "$@"
     create_user
     choose_release
     stage
@@ -46,7 +50,7 @@ main() {
 
     if [ "${1:-}" = --restore ]; then
         shift
-        check
+        check_host
         restore "$@"
         [ $running = no ] || return 0
         restart
@@ -56,7 +60,7 @@ main() {
         check --member "$name=$name:1,$own_url"
         reload
     else
-        check
+        check_host
         restart
     fi
 }
@@ -67,7 +71,20 @@ create_user() {
     set -- --system --user-group --no-create-home --home-dir $etc --shell /bin/false
     id raftkv >/dev/null 2>&1 || useradd "$@" --uid 840 raftkv 2>/dev/null || useradd "$@" raftkv
     install -d -m 750 -o root -g raftkv $etc
-    install -d -m 700 -o raftkv -g raftkv $data /var/log/raftkv
+    install -d -m 700 -o raftkv -g raftkv /var/lib/raftkv /var/log/raftkv
+    [ -e "$data" ] || install -d -m 700 -o raftkv -g raftkv "$data"
+}
+
+# The node would accept both of these mistakes, and a single member would then run without its data.
+check_directories() {
+    if print_service | grep '^PrivateTmp=' | tail -n 1 | grep -q yes && ! print_service | grep -q '^BindPaths=' &&
+        path=$(writable_directories | grep -E -m 1 '^(/var)?/tmp(/|$)'); then
+        refuse "The service has a /tmp of its own, so each stop would erase $path. Use /mnt or /srv."
+    fi
+    [ -f $etc/raftkv.toml ] && [ "$force" = no ] && [ "${1:-}" != --restore ] || return 0
+    path=$(data_directory $etc/raftkv.toml)
+    [ ! -f "$path/identity.json" ] || [ -f "$data/identity.json" ] ||
+        refuse "$name's data is in $path. Stop the node and move it to $data first, or add --force."
 }
 
 # Sets $command to the path that systemd runs, and $raftkv to the program that should be there. A wheel gets a
@@ -128,26 +145,37 @@ stage() {
 stage_file() { install -m 640 -o root -g raftkv "$here/$1" $staged/ || refuse "$1 can't be installed."; }
 
 check() {
-    accepted=yes
-    findings=$(runuser -u raftkv -- "$raftkv" serve --config $staged/raftkv.toml --check "$@" 2>&1) ||
-        accepted=no
-    echo "$findings" | sed "s|$staged/|$etc/|g" >&2
-    [ $accepted = yes ] || refuse "Correct $name's folder, and run its install.sh again."
+    as_service "TimeoutStartSec=$start_seconds" "$raftkv" serve --config $staged/raftkv.toml --check "$@" >&2 ||
+        refuse "Correct $name's folder, and run its install.sh again. The check ran as the service, which" \
+            "by default can't see /home, /root or /tmp, and writes only to its ReadWritePaths."
+}
+
+# With several members, every release tries the host's directories and stores anyway.
+check_host() {
+    if [ "$(echo "$listed" | wc -w)" -le 1 ] && "$raftkv" serve --help | grep -q -e --check-storage; then
+        check --check-storage
+    else
+        check
+    fi
 }
 
 restore() {
-    if grep -qsF "\"$1\"" $data/identity.json && [ ! -e $data/restore-unfinished ]; then
+    if grep -qsF "\"$1\"" "$data/identity.json" && [ ! -e "$data/restore-unfinished" ]; then
         say "is restored already"
         return
     fi
     [ $running = no ] || refuse "$name is running. Stop it and empty $data first."
-    runuser -u raftkv -- "$raftkv" restore --config $staged/raftkv.toml --new-cluster-id "$@"
+    systemctl stop raftkv 2>/dev/null || true # it may be between two attempts to start
+    # The restore needs the service's credentials, but --from may name a place outside its sandbox.
+    as_service "ProtectSystem=no ProtectHome=no PrivateTmp=no" \
+        "$raftkv" restore --config $staged/raftkv.toml --new-cluster-id "$@"
 }
 
 # A node rereads its certificates and the secret, and the other members' entries matter only to an empty disk.
-# If nothing differs at all, the node restarts: raftkv may have been upgraded in another way.
+# If nothing differs at all, the node restarts: raftkv may have been upgraded in another way. The drop-in
+# doesn't count, so that a newer script can renew certificates while the cluster can't spare the node.
 needs_no_restart() {
-    [ "$raftkv" -ef "$command" ] && cmp -s "$here/raftkv.service" $unit || return 1
+    [ "$raftkv" -ef "$command" ] && cmp -s "$new_unit" $unit || return 1
     differs=no must_restart=no
     each_file compare_file
     [ $differs = yes ] && [ $must_restart = no ]
@@ -209,8 +237,9 @@ reload() {
     was_ready=no
     ! probe readyz "$own_url" || was_ready=yes
     replace_files
-    systemctl reload raftkv || true # it fails while the node is starting, which reads the files by itself
-    sleep 2                         # a leader that was cut off needs an election timeout to notice
+    # `systemctl reload` would wait for the start to finish, and so for a quorum that may need these files.
+    systemctl kill --kill-who=main --signal=HUP raftkv || true # a node also finds changed files by itself
+    sleep 2 # a leader that was cut off needs an election timeout to notice
     if [ $was_ready = yes ] && [ "$force" = no ] && ! becomes_ready 30; then
         put_back
         fail "$name was not ready with the new certificates or secret, so it has the former ones again."
@@ -229,30 +258,24 @@ restart() {
     fi
     replace_files
     systemctl --quiet enable raftkv
-    if [ $serving = no ]; then
-        systemctl --no-block restart raftkv
-        say "is starting, and will be ready once enough members run"
-        return
-    fi
-    say "is starting"
-    status=0
-    timeout --foreground $start_seconds systemctl restart raftkv || status=$?
-    if [ $status -eq 0 ] && becomes_ready 60; then
-        remove_old_releases
-        say "is ready"
-        return
-    fi
-    systemctl status --no-pager --full --lines 5 raftkv >&2 || true
-    if [ $status -eq 124 ] || probe livez "$own_url"; then
+    sync -f $unit
+    [ $serving = no ] || say "is starting"
+    start_node
+    case $outcome-$serving in
+        ready-*) remove_old_releases; say "is ready"; return ;;
+        waiting-no) say "is starting, and will be ready once enough members run"; return ;;
+    esac
+    journalctl --quiet --no-pager --unit raftkv --lines 10 >&2 || true
+    if [ $outcome = waiting ]; then
         fail "$name runs with the new files, but is not ready yet. Wait for it before you go on: raftkv status"
     elif [ $running = yes ]; then
         put_back
-        systemctl reset-failed raftkv || true # systemd refuses to start a unit that has failed too often
-        timeout --foreground $start_seconds systemctl restart raftkv ||
+        start_node
+        [ $outcome != failed ] ||
             fail "$name failed with the new files, and doesn't start with the former ones either."
         fail "$name failed with the new files, so it runs with the former ones again."
     fi
-    fail "$name has stopped. If its disk is lost, run raftkv init --replace $name, and then install.sh again."
+    fail "$name has stopped: see its log above. If its disk is lost, run raftkv init --replace $name, and then install.sh again."
 }
 
 becomes_ready() {
@@ -270,13 +293,21 @@ replace_files() {
     install -d -m 700 $former
     cp -a $etc $former/etc
     [ ! -e $unit ] || cp -a $unit $former/unit
+    [ ! -e $drop_in ] || cp -a $drop_in $former/drop-in
+    if [ $replaces_edits = yes ]; then
+        cp -a $unit $unit.replaced
+        say "gets the folder's unit. The one that was edited on the host is now $unit.replaced"
+    fi
     [ ! -e "$command" ] || cp -a "$command" $former/command
     trap '' HUP INT TERM
     each_file write_file
-    install -m 644 "$here/raftkv.service" $unit.new
+    install -m 644 "$new_unit" $unit.new
+    mkdir -p $unit.d
+    print_drop_in >$drop_in.new
     sync -f $etc
     each_file rename_file
     mv -f $unit.new $unit
+    mv -f $drop_in.new $drop_in
     [ "$raftkv" -ef "$command" ] || { ln -sfn "$raftkv" "$command.new" && mv -f "$command.new" "$command"; }
     grep -qF "$etc/bootstrap-token\"" $etc/raftkv.toml || [ -e "$here/bootstrap-token" ] ||
         rm -f $etc/bootstrap-token
@@ -293,6 +324,7 @@ put_back() {
     each_file remove_if_added
     cp -a --remove-destination $former/etc/. $etc/
     [ ! -e $former/unit ] || cp -a $former/unit $unit
+    if [ -e $former/drop-in ]; then cp -a $former/drop-in $drop_in; else rm $drop_in; fi
     [ ! -e $former/command ] || cp -a --remove-destination $former/command "$command"
     trap 'exit 1' HUP INT TERM
     systemctl daemon-reload
@@ -304,5 +336,7 @@ remove_old_releases() {
     [ -n "${release:-}" ] || return 0
     for path in "$releases"/release-*; do [ "$path" = "$release" ] || rm -rf "$path"; done
 }
+
+@SERVICE@
 
 main "$@"

@@ -1,4 +1,4 @@
-"""Runs the production guide, and what can go wrong in it, on hosts in network namespaces."""
+"""Runs the production guide, and what can go wrong in it, on hosts with a real systemd."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from pathlib import Path
 import pytest
 
 from cluster.certificate_authority import Authority
-from tests.campaigns import network
+from tests.ceph import running_ceph
 from tests.documentation import counter, hosts
 from tests.documentation.examples import Shell, examples
 from tests.releases.history import RELEASES, TODAY, Build, checkout
 from tests.waiting import HANG_S, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs("namespaces", "systemd-nspawn", "curl")
 
 PAGE = (Path(__file__).parents[2] / "docs" / "production.md").read_text()
 SECTIONS = {section.partition("\n")[0]: section for section in PAGE.split("\n## ")}
 NAMES = ("kv1", "kv2", "kv3", "kv4", "kv5")
 FOUNDERS = NAMES[:3]
+UNIT = "/etc/systemd/system/raftkv.service"
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,7 @@ class Workstation:
 
     path: Path
     shell: Shell
-    machines: hosts.Hosts
+    machines: dict[str, hosts.Host]
 
     def run(self, command: str, *, code: int = 0) -> str:
         """Returns stdout and stderr."""
@@ -59,10 +60,23 @@ class Workstation:
 
     def state_of(self, name: str) -> str:
         """Returns the node's process id, and the checksums of what is installed."""
-        return self.on(name, "cat /run/raftkv.pid; cksum /etc/raftkv*/* /etc/systemd/system/raftkv.service")
+        return self.show(name, "MainPID") + self.on(name, f"cksum /etc/raftkv*/* {UNIT} {UNIT}.d/*")
 
     def pids(self) -> list[str]:
-        return [self.on(name, "cat /run/raftkv.pid") for name in FOUNDERS]
+        return [self.show(name, "MainPID") for name in FOUNDERS]
+
+    def show(self, name: str, unit_property: str) -> str:
+        return self.machines[name].output(f"systemctl show --value --property {unit_property} raftkv")
+
+    def append(self, file: str, *lines: str) -> None:
+        with (self.path / file).open("a") as opened:
+            print(*lines, sep="\n", file=opened)
+
+    def wait_on(self, name: str, condition: str) -> None:
+        self.on(name, f"until {condition}; do sleep 0.5; done")
+
+    def wait_booted(self, name: str) -> None:
+        self.wait_on(name, "systemctl is-system-running | grep -e running -e degraded")
 
     def wait_healthy(self, voters: int) -> None:
         def is_healthy() -> bool:
@@ -82,7 +96,7 @@ class Workstation:
     def under_load(self) -> Iterator[None]:
         """Fails if a client's request fails, or if a write is lost or repeated."""
         self.run(f"raftkv put {counter.KEY} 0 --timeout 1m")
-        command = [*self.machines.enter(hosts.ADMIN), *TODAY.python("-m", counter.__name__)]
+        command = [str(self.path / "hosts/bin/python"), "-m", counter.__name__]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
             yield
             count = client.communicate()[0]
@@ -91,19 +105,19 @@ class Workstation:
 
 
 @contextmanager
-def workstation(path: Path, build: Build = TODAY) -> Iterator[Workstation]:
-    if reason := network.unavailable():
-        pytest.skip(reason)
+def workstation(path: Path, names: Sequence[str] = NAMES, build: Build = TODAY) -> Iterator[Workstation]:
     for wheel in set(re.findall(r"raftkv-\S+\.whl", PAGE)):
         hosts.write_wheel(path / wheel)
-    with hosts.running(path / "hosts", NAMES, build) as machines:
-        machines.write_commands(path / "bin")
-        with Shell(path, {"PATH": f"{path / 'bin'}:{os.environ['PATH']}"}) as shell:
-            try:
-                yield Workstation(path, shell, machines)
-            except Exception as error:
-                error.add_note("\n".join(f"{name}:\n{machines.log(name)[-2000:]}" for name in NAMES))
-                raise
+    with (
+        hosts.running(path / "hosts", names, build) as machines,
+        Shell(path, {"PATH": f"{path / 'hosts/bin'}:{os.environ['PATH']}"}) as shell,
+    ):
+        try:
+            yield Workstation(path, shell, machines)
+        except Exception as error:
+            for name, host in machines.items():
+                error.add_note(f"{name}:\n{host.output('journalctl --unit raftkv --lines 15')}")
+            raise
 
 
 @pytest.fixture(autouse=True)
@@ -116,6 +130,7 @@ def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
     """Only the `whole` run installs wheels, upgrades and renews."""
     with workstation(tmp_path) as admin:
         admin.follow("Create the cluster", wheels=whole)
+        admin.follow("The service")
         admin.run("raftkv put app/key 1 --token-file app-token")
         modes = admin.on("kv1", "stat -c %a:%U:%G /etc/raftkv/* /var/lib/raftkv")
         assert set(modes.split()) == {"640:root:raftkv", "700:raftkv:raftkv"}
@@ -130,7 +145,7 @@ def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
                 admin.on("kv3", "cat /etc/raftkv/secret") == (tmp_path / "prod/secret").read_text() != secret
             )
             admin.follow("Add a node", "Retire a machine", "Replace a lost disk")
-            admin.on("kv3", "systemctl stop raftkv")
+            admin.machines["kv3"].cut_power()
             admin.follow("Replace a lost machine")
         admin.wait_healthy(3)
         admin.follow("Restore a backup")
@@ -139,8 +154,129 @@ def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
         assert admin.run("raftkv get app/key --token-file app-token").strip() == "1"
 
 
-def test_a_refused_install_leaves_the_host_as_it_was(tmp_path: Path) -> None:
+def test_a_lone_member_finishes_its_boot_logs_warnings_and_takes_new_certificates(tmp_path: Path) -> None:
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod kv1.example.com 127.0.0.2 127.0.0.3")
+        admin.run("sed -i 's/0.0.0.0/kv1.example.com/' prod/kv1/raftkv.toml")
+        admin.wait_booted("kv1")
+        admin.install(["kv1"])
+        admin.run("raftkv init --dir prod --renew")
+        assert "needed no restart" in admin.run("prod/kv1/install.sh")
+        assert admin.show("kv1", "ActiveState") == "activating", (
+            "outside a boot, a start waits for the quorum"
+        )
+
+        admin.machines["kv1"].cut_power()
+        admin.machines["kv1"].boot()
+        admin.wait_booted("kv1")
+        assert "has not formed" in admin.show("kv1", "StatusText")
+        admin.wait_on("kv1", "journalctl -u raftkv -p warning | grep peer_unreachable")
+        assert "node_listens" not in admin.on("kv1", "journalctl -u raftkv -p warning")
+
+
+def test_the_sandbox_follows_the_settings_and_a_late_address_is_waited_for(tmp_path: Path) -> None:
+    address = "192.0.2.1/32 dev lo"
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod kv1.example.com")
+        admin.on("kv1", f"install -d -o 840 '/srv/100% mirror' /srv/audit; ip address add {address}")
+        admin.run("sed -i s,/var/lib/raftkv,/srv/data, prod/kv1/raftkv.toml")
+        admin.append(
+            "prod/kv1/raftkv.toml",
+            'snapshots = "file:///mnt/backup"  # a "comment"',
+            "mirror='file:///srv/100%25%20mirror'",
+            'audit_file = "/srv/audit/log"',
+            'ops_listen = "192.0.2.1:8402"',
+        )
+        admin.install(["kv1"])
+        admin.run("raftkv put hello world --timeout 1m && raftkv backup create")
+        admin.wait_on("kv1", "ls /srv/100*/objects/* /srv/audit/log /srv/data/identity.json")
+
+        admin.on("kv1", f"ip address delete {address}")
+        admin.machines["kv1"].cut_power()
+        admin.machines["kv1"].boot()
+        admin.wait_on("kv1", "journalctl -u raftkv -p err | grep 'listen there'")
+        admin.on("kv1", f"ip address add {address}")
+        assert admin.run("raftkv get hello --timeout 100").strip() == "world"
+
+
+@pytest.mark.soak
+def test_what_would_fail_only_in_the_service_is_not_reported_as_a_success(tmp_path: Path) -> None:
+    settings = "prod/kv1/raftkv.toml"
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod kv1.example.com")
+        with admin.edited(settings, '@BEFORE@audit_file = "/srv/missing/log"'):
+            assert "cannot be written" in admin.run("prod/kv1/install.sh", code=1)
+        admin.install(["kv1"])
+        admin.run("raftkv put hello world --timeout 1m")
+        admin.on("kv1", "install -d -o 840 /home/backup; install -o 840 -m 600 /etc/raftkv/secret /home/key")
+        before = admin.state_of("kv1")
+        for text, reason in (
+            ('@BEFORE@audit_key_file = "/home/key"', "/home/key"),
+            ('@BEFORE@snapshots = "file:///home/backup"', "/home/backup"),
+            ('@BEFORE@snapshots = "file:///tmp"', "would erase /tmp"),
+            ((tmp_path / settings).read_text().replace("/var/lib/", "/srv/"), "data is in /var/lib/raftkv"),
+        ):
+            with admin.edited(settings, text):
+                assert reason in admin.run("prod/kv1/install.sh", code=2)
+        assert admin.state_of("kv1") == before
+
+        # The same setting is right once the administrator has opened the sandbox.
+        admin.append(f"hosts/kv1{UNIT}.d/override.conf", "[Service]", "ProtectHome=no")
+        admin.append(settings, 'snapshots = "file:///home/backup"')
+        admin.install(["kv1"])
+        admin.run("raftkv backup create")
+
+
+@pytest.mark.soak
+@pytest.mark.needs("ceph", "radosgw")
+def test_ceph_and_s3_work_under_the_unit(tmp_path: Path) -> None:
+    """The restore reads S3, whose credentials only the service's environment has."""
+    with workstation(tmp_path, [hosts.HUB]) as admin, running_ceph() as ceph, ceph.s3_gateway() as aws:
+        create_bucket = "import boto3; boto3.client('s3').create_bucket(Bucket='backup')"
+        subprocess.run(TODAY.python("-c", create_bucket), env=aws, check=True)
+        admin.run("raftkv init --dir prod --snapshots s3://backup/prod hub.example.com")
+        admin.run(f"cp {ceph.conf} {ceph.keyring} {aws['AWS_CA_BUNDLE']} prod/hub")
+        variables = aws | {"AWS_CA_BUNDLE": "/etc/raftkv/gateway-ca.pem"}
+        admin.append("prod/hub/aws.conf", *(f"{name}={value}" for name, value in variables.items()))
+        admin.append("prod/hub/raftkv.service", "[Service]", "EnvironmentFile=/etc/raftkv/aws.conf")
+        mirror = "rados://raftkv/prod?conf=/etc/raftkv/client.conf&keyring=/etc/raftkv/client.keyring"
+        admin.append("prod/hub/raftkv.toml", f'mirror = "{mirror}"')
+        admin.install(["hub"])
+        admin.run("raftkv put hello world --timeout 1m && raftkv backup create")
+        admin.wait_on("hub", f"raftkv backup verify --from '{mirror}'")
+        admin.on("hub", "systemctl stop raftkv && find /var/lib/raftkv -mindepth 1 -delete")
+        admin.run("prod/hub/install.sh --restore $(openssl rand -hex 16)")
+        assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
+
+
+@pytest.mark.soak
+def test_after_a_power_cut_two_of_three_hosts_serve_and_are_maintained(tmp_path: Path) -> None:
     with workstation(tmp_path) as admin:
+        admin.follow("Create the cluster", wheels=False)
+        for name in FOUNDERS:
+            admin.machines[name].cut_power()
+        survivors = FOUNDERS[:2]
+        for name in survivors:
+            admin.machines[name].boot()
+            admin.wait_booted(name)
+        assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
+        admin.run("raftkv init --dir prod --renew")
+        admin.install(survivors)
+        assert "kv3 does not respond" in admin.run("raftkv init --dir prod --rotate-secret", code=1)
+
+        admin.run("raftkv backup create && id=$(openssl rand -hex 16)")
+        for name in survivors:
+            admin.on(name, "systemctl stop raftkv && find /var/lib/raftkv -mindepth 1 -delete")
+        for name in survivors:
+            admin.run(f"prod/{name}/install.sh --restore $id")
+        assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
+        admin.follow("Replace a lost machine")
+        admin.wait_healthy(3)
+
+
+@pytest.mark.soak
+def test_a_refused_install_leaves_the_host_as_it_was(tmp_path: Path) -> None:
+    with workstation(tmp_path, FOUNDERS) as admin:
         admin.follow("Create the cluster", wheels=False)
         before = admin.state_of("kv1")
         for file, text, reason in (
@@ -212,33 +348,45 @@ def test_mistakes_and_interruptions_are_survived(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 def test_expired_certificates_can_be_renewed(tmp_path: Path) -> None:
-    with workstation(tmp_path) as admin:
+    with workstation(tmp_path, FOUNDERS) as admin:
         admin.follow("Create the cluster", wheels=False)
         authority = Authority.read(tmp_path / "prod/ca.pem", tmp_path / "prod/ca.key")
         for name in FOUNDERS:
             authority.node(name, [f"{name}.example.com"], days=-1).write(tmp_path, name)
-            admin.on(
-                name, f"cd /etc/raftkv; cp {tmp_path}/{name}.pem node.pem; cp {tmp_path}/{name}.key node.key"
-            )
+            for kind in ("pem", "key"):
+                admin.run(f"cp {name}.{kind} hosts/{name}/etc/raftkv/node.{kind}")
             admin.on(name, "systemctl --no-block restart raftkv")  # a running node would not load them
-        wait_until(lambda: all(admin.machines.log(name).count("node_listens") == 2 for name in FOUNDERS))
+        for name in FOUNDERS:
+            admin.wait_on(name, "[ $(journalctl -u raftkv | grep -c node_listens) = 2 ]")
         assert "expired" in admin.run("raftkv get hello --timeout 5", code=5)
         admin.follow("Renew the certificates")
         admin.wait_healthy(3)
 
 
 @pytest.mark.soak
-def test_a_cluster_and_directory_of_0_2_0_are_maintained_and_upgraded(tmp_path: Path) -> None:
-    old = checkout(next(release for release in RELEASES if release.version == "0.2.0"))
-    with workstation(tmp_path, old) as admin:
+@pytest.mark.needs("git history")
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+def test_an_upgrade_corrects_the_service_and_keeps_the_administrators_changes(
+    tmp_path: Path, version: str
+) -> None:
+    old = checkout(next(release for release in RELEASES if release.version == version))
+    with workstation(tmp_path, FOUNDERS, old) as admin:
         addresses = [f"{name}.example.com" for name in FOUNDERS]
         admin.run(shlex.join(old.python("-m", "raftkv", "init", "--dir", "prod", *addresses)))
         admin.install()
+        admin.on("kv3", f"mkdir {UNIT}.d")
+        for file in ("prod/kv1/raftkv.service", f"hosts/kv2{UNIT}", f"hosts/kv3{UNIT}.d/override.conf"):
+            admin.append(file, "[Service]", "RestartSec=3")
         with admin.under_load():
             admin.follow("Renew the certificates", "Rotate the secret", "Upgrade")
         admin.wait_healthy(3)
-        assert "0.2.0" not in admin.run("raftkv status -o json")
+        assert version not in admin.run("raftkv status -o json")
         token = (tmp_path / "prod/admin-token").read_text().strip()
         for name in FOUNDERS:
             assert token not in admin.on(name, "cat /etc/raftkv*/*")
+            assert admin.show(name, "RestartUSec") == "3s"
+            assert admin.show(name, "RestartPreventExitStatus") == "1"
+            admin.machines[name].cut_power()
+        admin.machines["kv2"].boot()
+        admin.wait_booted("kv2")
         assert list(tmp_path.glob("prod/*/bootstrap-token")) == []

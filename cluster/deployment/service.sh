@@ -1,0 +1,155 @@
+# The part of on-host.sh that deals with systemd. `raftkv init` inserts it there.
+#
+# The service has three layers. The unit comes from the folder, and the administrator may edit it. Our drop-in
+# is derived from the settings at every install, and so it also reaches the units of earlier releases. The
+# administrator's own drop-ins come last, and are never touched.
+
+unit=/etc/systemd/system/raftkv.service
+drop_in=$unit.d/00-install.conf
+task=raftkv-install-$$.service
+
+# Prints a string from the TOML file $2. The host may have no Python but raftkv's own, so this reads only the
+# usual form. If it misses a directory, the node can't write there, and the install fails.
+setting() {
+    key="^[[:space:]]*[\"']?$1[\"']?[[:space:]]*=[[:space:]]*"
+    sed -nE -e "s/$key'([^']*)'.*/\\1/p" -e "/$key\"/ { s///;" -e 's/^(([^"\]|\\.)*)".*/\1/; s/\\(.)/\1/g; p; }' "$2"
+}
+
+data_directory() { setting data_dir "$1" | grep '^/' || echo /var/lib/raftkv; }
+
+store_directories() {
+    for store in snapshots mirror; do
+        path=$(setting $store "$here/raftkv.toml" | sed -nE 's/\\/&&/g; s/%([0-9a-fA-F]{2})/\\x\1/g; s|^file://||p')
+        [ -z "$path" ] || env printf '%b\n' "$path"
+    done
+}
+
+# The whole directory of the audit file is needed, because the node creates the file again after a rotation.
+writable_directories() {
+    printf '%s\n' "$data"
+    store_directories
+    setting audit_file "$here/raftkv.toml" | sed -nE '\,^/(dev|proc)/,d; s|^(/.+)/.*|\1|p'
+}
+
+# Turns each line of its input into the directive $1, with the prefix $2 before the path.
+directives() { sed 's/["\]/\\&/g; s/%/%%/g; s/.*/'"$1=\"${2:-}&\"/"; }
+
+print_drop_in() {
+    cat <<EOF
+# install.sh derives this file from raftkv.toml. Make your own changes with: systemctl edit raftkv
+# The folder's unit: $(digest "$here/raftkv.service")
+
+[Unit]
+$(printf '%s\n' "$data" | directives RequiresMountsFor)
+$([ -z "$(store_directories)" ] || echo After=remote-fs.target)
+
+[Service]
+# The leading "-" lets a node start while its store is missing.
+$(writable_directories | directives ReadWritePaths -)
+# A node that finds this file doesn't make the boot wait for a quorum.
+RuntimeDirectory=raftkv
+ExecStartPre=+sh -c 'case \$\$(systemctl is-system-running) in initializing | starting) touch /run/raftkv/booting; esac'
+EOF
+    if grep -qx 'RestartPreventExitStatus=1 2' "$new_unit"; then
+        echo "# Exit code 2 can also mean that an address or a file is not there yet."
+        printf 'RestartPreventExitStatus=%s\n' '' 1
+    fi
+}
+
+# Leaves out what releases 0.2.0 and 0.3.0 wrote for a store, so that all their units have one digest.
+digest() { sed '/^ReadWritePaths="-[^"]*"$/d; s/ remote-fs.target$//' "$1" | sha256sum | cut -c 1-16; }
+released_digest=7e7d5ca317c11d40
+
+# Sets $new_unit. As with a package's configuration file, edits on the host stay until the folder's copy changes.
+choose_unit() {
+    new_unit=$here/raftkv.service replaces_edits=no
+    [ -f $unit ] && ! cmp -s "$new_unit" $unit || return 0
+    installed=$(sed -n "s/^# The folder's unit: //p" $drop_in 2>/dev/null) || installed=$released_digest
+    [ "$(digest $unit)" != "$installed" ] || return 0
+    if [ "$(digest "$new_unit")" = "$installed" ]; then
+        say "keeps $unit, which was edited on the host. To get the folder's unit, delete it"
+        new_unit=$unit
+    else
+        replaces_edits=yes
+    fi
+}
+
+# Prints the [Service] sections of all layers, as they will be.
+print_service() {
+    set -- "$new_unit" -
+    for path in /run/systemd/system/raftkv.service.d/*.conf "$unit".d/*.conf; do
+        [ ! -f "$path" ] || [ "$path" = $drop_in ] || set -- "$@" "$path"
+    done
+    print_drop_in | awk '/^\[/ { section = $1 } section ~ /^\[Service\]/' "$@"
+}
+
+# Runs a command with the service's user, environment and sandbox, on the staged files, and returns its exit
+# code. $1 has further directives. systemd-run can't read a unit file, and needs D-Bus, which a host may lack.
+as_service() {
+    install -m 600 /dev/null /run/systemd/system/$task # the environment may have credentials
+    {
+        print_service | sed "s|$etc/|$staged/|g"
+        printf '%s=\n' ExecCondition ExecStartPre ExecStart ExecStartPost ExecStop ExecStopPost \
+            PIDFile RestartForceExitStatus RuntimeDirectory SuccessExitStatus
+        # shellcheck disable=SC2086
+        printf '%s\n' Type=oneshot Restart=no TimeoutStartSec=infinity "ExecStart=/bin/sh $staged/.task" \
+            StandardOutput=append:$staged/.output StandardError=inherit $1
+    } >/run/systemd/system/$task
+    shift
+    {
+        printf exec
+        for word in "$@"; do printf " '%s'" "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done
+    } >$staged/.task
+    : >$staged/.output
+    systemctl start $task 2>$staged/.refusal &
+    tail -n +1 -f -s 0.1 --pid $! $staged/.output | sed -u "s|$staged/|$etc/|g"
+    code=0
+    if ! wait $!; then
+        [ -s $staged/.output ] || { cat $staged/.refusal; journalctl --quiet --output cat --unit $task; }
+        code=$(property ExecMainStatus $task | grep -vx 0) || code=1
+    fi
+    remove_task
+    task=next-$task # systemd would not read a file of the same name again
+    return "$code"
+}
+
+remove_task() {
+    [ -e /run/systemd/system/$task ] || return 0
+    systemctl stop $task 2>/dev/null || true
+    systemctl reset-failed $task 2>/dev/null || true
+    rm /run/systemd/system/$task
+}
+
+property() { systemctl show --value --property "$1" "${2:-raftkv}"; }
+
+# Restarts the node, and sets $outcome to ready, failed or waiting. It returns as soon as the node listens if
+# the cluster is not $serving, because the other hosts may have to be installed first.
+start_node() {
+    previous=$(property InvocationID) reported=
+    systemctl reset-failed raftkv 2>/dev/null || true # systemd refuses to start a unit that has failed too often
+    timeout $start_seconds systemctl restart raftkv </dev/null >/dev/null 2>&1 9>&- &
+    job=$! polls=0
+    while kill -0 $job 2>/dev/null; do
+        sleep 0.5
+        [ "$(property InvocationID)" != "$previous" ] && reason=$(property StatusText | grep .) || continue
+        polls=$((polls + 1))
+        # A failing node has a status too. One that the probe can't reach must outlast it by some seconds.
+        if [ $serving = no ] && { probe livez "$own_url" || [ $polls -ge 20 ]; }; then
+            kill $job 2>/dev/null || true # systemd goes on with the start
+            outcome=waiting
+            return
+        elif [ $((polls % 20)) -eq 0 ] && [ "$reason" != "$reported" ]; then
+            say "waits: $reason"
+            reported=$reason
+        fi
+    done
+    code=0
+    wait $job || code=$?
+    if [ $code -eq 0 ] && [ $serving = yes ] && becomes_ready 60; then
+        outcome=ready
+    elif [ $code -eq 124 ] || systemctl --quiet is-active raftkv; then
+        outcome=waiting
+    else
+        outcome=failed
+    fi
+}
