@@ -3,7 +3,7 @@
 import http from 'k6/http';
 import { check } from 'k6';
 import { Counter } from 'k6/metrics';
-import { clear, expected, get, prepare, put, seconds, urls } from './cluster.js';
+import { clear, expected, get, named, prepare, put, seconds, urls } from './cluster.js';
 
 const PREFIX = 'loadtest/cas/';
 const KEY = `${PREFIX}counter`;
@@ -39,7 +39,7 @@ export default function () {
 }
 
 export function teardown() {
-  const end = http.get(`${urls[0]}/v1/kv/${KEY}?format=json`);
+  const end = http.get(`${urls[0]}/v1/kv/${KEY}?format=json`, named('teardown'));
   check(end, { 'no update was lost': (r) => Number(r.json('value')) === r.json('version') - 1 && r.json('version') > 1 });
   clear(PREFIX);
 }

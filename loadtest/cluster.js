@@ -1,13 +1,11 @@
-// Shared setup and requests for the k6 scripts.
-//
-//   URLS      comma-separated base URLs of all nodes; each request goes to a random one
-//   DURATION  length of the measured part, in k6's format: 30s, 10m
+// Shared setup and requests for the k6 scripts. docs/load-testing.md describes their variables.
 import http from 'k6/http';
 import { check, fail, sleep } from 'k6';
 
 export const urls = (__ENV.URLS || 'http://127.0.0.1:8400,http://127.0.0.1:8410,http://127.0.0.1:8420').split(',');
 export const seconds = inSeconds(__ENV.DURATION || '30s');
 const ANY = { responseCallback: http.expectedStatuses({ min: 200, max: 599 }) };
+const CREDENTIALS = __ENV.RAFTKV_TOKEN ? { Authorization: `Bearer ${__ENV.RAFTKV_TOKEN}` } : {};
 export const VALUE = 'x'.repeat(128);
 
 export function inSeconds(text) {
@@ -20,9 +18,9 @@ export function anyNode() {
   return urls[Math.floor(Math.random() * urls.length)];
 }
 
-// Tags the request with its kind. Otherwise every key would get its own row in the results.
+// Adds the token, and tags the request with its kind. Otherwise every key would get its own row in the results.
 export function named(name, params = {}) {
-  return { redirects: 0, tags: { name }, ...params };
+  return { redirects: 0, tags: { name }, ...params, headers: { ...CREDENTIALS, ...params.headers } };
 }
 
 // Marks these statuses as successes.

@@ -3,7 +3,7 @@
 import encoding from 'k6/encoding';
 import http from 'k6/http';
 import { check } from 'k6';
-import { VALUE, seconds, urls } from './cluster.js';
+import { VALUE, named, seconds, urls } from './cluster.js';
 
 const KEYS = 1000;
 const etcd = __ENV.KIND === 'etcd';
@@ -27,7 +27,7 @@ const names = Array.from({ length: KEYS }, (_, number) => `bench/${String(number
 const bodies = etcd
   ? names.map((key) => JSON.stringify({ key: encoding.b64encode(key), value: encoding.b64encode(VALUE) }))
   : [];
-const params = { redirects: 0, tags: { name: 'PUT' } };
+const params = named('PUT');
 
 export default function () {
   const number = Math.floor(Math.random() * KEYS);

@@ -102,6 +102,7 @@ def run_k6(
         "K6_WEB_DASHBOARD_PORT": "-1",
         "K6_WEB_DASHBOARD_PERIOD": "1s",
         "K6_WEB_DASHBOARD_EXPORT": f"{output}.html",
+        "RAFTKV_TOKEN": "",  # the user's token is for another cluster
         "NO_PROXY": "127.0.0.1",
         **environment,
     }

@@ -169,7 +169,8 @@ def test_every_target_names_a_case_that_its_systems_run() -> None:
 
 def test_the_documentation_names_every_system_case_and_script() -> None:
     root = Path(__file__).parents[2]
-    page = (root / "docs/benchmarks.md").read_text() + (root / "loadtest/README.md").read_text()
+    files = ("docs/benchmarks.md", "docs/load-testing.md", "loadtest/README.md")
+    page = "".join((root / file).read_text() for file in files)
     rows = {*(f"`{name}`" for name in (*SYSTEMS, *DURATIONS, *PROBES)), *OPERATION_NAMES.values()}
     assert {row for row in rows if f"| {row} |" not in page} == set()
 
