@@ -24,10 +24,11 @@ store_directories() {
     done
 }
 
-# The whole directory of the audit file is needed, because the node creates the file again after a rotation.
+# The sandbox opens only what exists when the node starts. So it also opens the parent of a store, which may be
+# created again, and that of the audit file, which is rotated. File permissions still apply there.
 writable_directories() {
     printf '%s\n' "$data"
-    store_directories
+    store_directories | sed -nE 'p; s|^(/.+)/.+|\1|p'
     setting audit_file "$here/raftkv.toml" | sed -nE '\,^/(dev|proc)/,d; s|^(/.+)/.*|\1|p'
 }
 

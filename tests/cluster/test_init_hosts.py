@@ -17,14 +17,14 @@ import pytest
 from cluster.certificate_authority import Authority
 from tests.ceph import running_ceph
 from tests.documentation import counter, hosts
-from tests.documentation.examples import Shell, examples
+from tests.documentation.examples import Example, Shell, examples, sections
 from tests.releases.history import RELEASES, TODAY, Build, checkout
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.needs("namespaces", "systemd-nspawn", "curl")
 
 PAGE = (Path(__file__).parents[2] / "docs" / "production.md").read_text()
-SECTIONS = {section.partition("\n")[0]: section for section in PAGE.split("\n## ")}
+SECTIONS = sections(PAGE)
 NAMES = ("kv1", "kv2", "kv3", "kv4", "kv5")
 FOUNDERS = NAMES[:3]
 UNIT = "/etc/systemd/system/raftkv.service"
@@ -46,6 +46,10 @@ class Workstation:
 
     def on(self, name: str, command: str) -> str:
         return self.run(f"ssh {name}.example.com {shlex.quote(command)}")
+
+    def get(self, key: str) -> str:
+        """Waits for the cluster if necessary."""
+        return self.shell.check(Example(0, f"raftkv get {key} --timeout 100", None), HANG_S)
 
     def follow(self, *titles: str, wheels: bool = True) -> None:
         """Without `wheels`, the hosts keep the raftkv that they have, which saves creating environments."""
@@ -196,7 +200,7 @@ def test_the_sandbox_follows_the_settings_and_a_late_address_is_waited_for(tmp_p
         admin.machines["kv1"].boot()
         admin.wait_on("kv1", "journalctl -u raftkv -p err | grep 'listen there'")
         admin.on("kv1", f"ip address add {address}")
-        assert admin.run("raftkv get hello --timeout 100").strip() == "world"
+        assert admin.get("hello") == "world"
 
 
 @pytest.mark.soak
@@ -228,6 +232,19 @@ def test_what_would_fail_only_in_the_service_is_not_reported_as_a_success(tmp_pa
 
 
 @pytest.mark.soak
+def test_a_store_that_appears_after_the_start_is_writable(tmp_path: Path) -> None:
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod --snapshots file:///srv/share/kv kv1.example.com")
+        admin.on("kv1", "install -d -o 840 /srv/share/kv")
+        admin.install(["kv1"])
+        admin.run("raftkv put hello world --timeout 1m && raftkv backup create")
+        for appear in ("mv /mnt/backup/kv /srv/share", "mount --bind /mnt/backup /srv/share"):
+            admin.on("kv1", "systemctl stop raftkv && mv /srv/share/kv /mnt/backup && systemctl start raftkv")
+            admin.on("kv1", appear)
+            admin.run("raftkv put hello again && raftkv backup create")
+
+
+@pytest.mark.soak
 @pytest.mark.needs("ceph", "radosgw")
 def test_ceph_and_s3_work_under_the_unit(tmp_path: Path) -> None:
     """The restore reads S3, whose credentials only the service's environment has."""
@@ -246,7 +263,7 @@ def test_ceph_and_s3_work_under_the_unit(tmp_path: Path) -> None:
         admin.wait_on("hub", f"raftkv backup verify --from '{mirror}'")
         admin.on("hub", "systemctl stop raftkv && find /var/lib/raftkv -mindepth 1 -delete")
         admin.run("prod/hub/install.sh --restore $(openssl rand -hex 16)")
-        assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
+        assert admin.get("hello") == "world"
 
 
 @pytest.mark.soak
@@ -259,7 +276,7 @@ def test_after_a_power_cut_two_of_three_hosts_serve_and_are_maintained(tmp_path:
         for name in survivors:
             admin.machines[name].boot()
             admin.wait_booted(name)
-        assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
+        assert admin.get("hello") == "world"
         admin.run("raftkv init --dir prod --renew")
         admin.install(survivors)
         assert "kv3 does not respond" in admin.run("raftkv init --dir prod --rotate-secret", code=1)
@@ -269,7 +286,7 @@ def test_after_a_power_cut_two_of_three_hosts_serve_and_are_maintained(tmp_path:
             admin.on(name, "systemctl stop raftkv && find /var/lib/raftkv -mindepth 1 -delete")
         for name in survivors:
             admin.run(f"prod/{name}/install.sh --restore $id")
-        assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
+        assert admin.get("hello") == "world"
         admin.follow("Replace a lost machine")
         admin.wait_healthy(3)
 

@@ -55,6 +55,12 @@ def examples(markdown: str) -> Iterator[Example]:
             yield Example(line, block["text"], "\n".join(lines) if lines else None, program=True)
 
 
+def sections(markdown: str) -> dict[str, str]:
+    """Returns the text below each `##` heading, by title. Empty lines in front keep the line numbers."""
+    found = re.finditer(r"^## ([^\n]*)\n.*?(?=^## |\Z)", markdown, re.MULTILINE | re.DOTALL)
+    return {match[1]: "\n" * markdown.count("\n", 0, match.start()) + match[0] for match in found}
+
+
 def _commands(block: str, first_line: int) -> Iterator[Example]:
     """A command continues while a quote is open or a line ends in a backslash. Its output follows it."""
     lines = block.splitlines()
