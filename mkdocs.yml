@@ -82,9 +82,11 @@ nav:
       - ceph.md
       - values-in-store.md
   - Evaluate it:
+      - faq.md
       - guarantees.md
       - compare.md
       - benchmarks.md
+      - load-testing.md
   - Understand it:
       - glossary.md
       - architecture.md

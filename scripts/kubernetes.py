@@ -18,6 +18,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import sys
@@ -35,6 +36,8 @@ from raftkv.client import Client
 from tests.campaigns.network import Network
 from tests.chart.rendering import CHART, objects, one
 from tests.docker import running_docker
+from tests.documentation.examples import examples
+from tests.documentation.walk import README, WITH_HELM
 from tests.kubernetes import control_plane, machines, missing, program
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.machines import PAUSE_IMAGE, Failed, Machines, run, wait_until
@@ -161,6 +164,18 @@ def reinstall(kv: Release) -> None:
     assert kv.raftkv("kv", "get", "counter", ordinal=2) == counter
 
 
+def readme(kubernetes: Machines) -> None:
+    programs: dict[str, Callable[..., str]] = {"helm": kubernetes.helm, "kubectl": kubernetes.kubectl}
+    for example in examples(README[WITH_HELM]):
+        log(example.text)
+        name, *arguments = shlex.split(example.text)
+        with contextlib.chdir(ROOT):
+            print(programs[name](*arguments), flush=True)
+    release = Release(kubernetes, "kv")
+    release.expect(3)
+    release.uninstall()
+
+
 def secured(kubernetes: Machines) -> None:
     log("TLS on both ports, and tokens: install, helm test, to 5 and back, a rolling restart")
     release = Release(kubernetes, "secured")
@@ -265,6 +280,7 @@ SHARED_RELEASE_SCENARIOS: dict[str, Callable[[Release], None]] = {
     "returns": reinstall,
 }
 STANDALONE_SCENARIOS: dict[str, Callable[[Machines], None]] = {
+    "readme": readme,
     "secured": secured,
     "maintained": maintained,
     "restored": restored,

@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[1]
 
 CHECKS: dict[str, Callable[[], object]] = {
     "ceph": lambda: has("ceph-mon", "ceph-osd") and importlib.util.find_spec("rados"),
+    "compose v2": (ROOT / ".cache/compose/bin/docker-compose").exists,
     "git history": lambda: _succeeds("git", "cat-file", "-e", "e1de67b"),  # the first release
     "glibc": lambda: platform.libc_ver()[0] == "glibc",
     "ipv6": lambda: Path("/proc/net/if_inet6").exists(),

@@ -32,6 +32,7 @@ from raftkv.client import SyncClient
 from scripts.image_build import python
 from tests.campaigns.traffic import PatientTraffic
 from tests.docker import ROOT, Docker, running_docker
+from tests.documentation.walk import README, WITH_COMPOSE, Walk
 
 SIZE_BYTES_MAX = 190_000_000
 NAMES = ("n1", "n2", "n3")
@@ -268,6 +269,21 @@ def test_signal_is_handled_during_startup(docker: Docker, single_node: tuple[str
 
 
 # --- three nodes -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.needs("compose v2", "curl")
+def test_the_readme_works_with_compose_v2(docker: Docker, image: str, tmp_path: Path) -> None:
+    (tmp_path / "cli-plugins").symlink_to(ROOT / ".cache/compose/bin")
+    for name in ("cluster", "docker-compose.cluster.yml"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    compose = Compose(docker, [docker.command, "compose"])
+    compose.environment |= {"DOCKER_CONFIG": str(tmp_path), "RAFTKV_SNAPSHOTS": ""}
+    environment = docker.environment | compose.environment
+    try:
+        with Walk(tmp_path, environment=environment, base_port=compose.ports["n1"]) as walk:
+            assert walk.run_page(README[WITH_COMPOSE]) > 0
+    finally:
+        compose.run("down", "--volumes")
 
 
 class Compose:

@@ -1,33 +1,99 @@
-"""Runs every command in the README verbatim and in order, in a fresh clone."""
+"""Runs README's commands verbatim and in order, and those of the other pages that need a checkout."""
 
 from __future__ import annotations
 
+import os
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from cluster.local import find_base_port
 from tests.documentation.examples import Failed, examples
-from tests.documentation.walk import SKIPPED_COMMANDS, Walk, run_readme, split_after_start
+from tests.documentation.walk import (
+    NODES,
+    PATH,
+    PLAIN,
+    README,
+    ROOT,
+    WITH_CEPH,
+    WITH_COMPOSE,
+    WITH_HELM,
+    WITH_K6,
+    Walk,
+    run_readme,
+)
 
-ROOT = Path(__file__).parents[2]
+
+def walk_in_checkout(directory: Path) -> Walk:
+    """Makes `directory` look like a checkout that is installed already, so that nothing touches .venv."""
+    (directory / ".venv").symlink_to(sys.prefix)
+    (directory / "loadtest").symlink_to(ROOT / "loadtest")
+    (directory / "scripts").mkdir()
+    (directory / "scripts/venv").touch(0o755)
+    for script in ("scripts/up", "scripts/ceph-dev.sh"):
+        (directory / script).symlink_to(ROOT / script)
+    return Walk(directory, environment={"PATH": PATH, "CEPH_DIR": ""}, base_port=find_base_port(NODES))
 
 
-@pytest.mark.slow
 @pytest.mark.needs("curl")
-def test_every_readme_command_prints_its_documented_output(tmp_path: Path) -> None:
-    output: list[str] = []
-    try:
-        walk = run_readme(tmp_path, output.append)
-    except Failed as failure:
-        pytest.fail("\n".join([*output, str(failure)]))
-    assert {reason for _, reason in walk.skipped} <= set(SKIPPED_COMMANDS.values())
-    assert sum(line.startswith("$ ") for line in output) >= 10
+def test_the_examples_that_need_only_python_and_curl(tmp_path: Path) -> None:
+    with walk_in_checkout(tmp_path) as walk:
+        for title in PLAIN:
+            assert walk.run_page(README[title]) > 0
+
+
+@pytest.mark.needs("curl", "git history", "chromium", "ceph")
+def test_a_fresh_clone_also_shows_the_console_a_k6_report_and_a_restore_from_ceph(tmp_path: Path) -> None:
+    run_readme(tmp_path, print)
+    assert (tmp_path / "raftkv/build/loadtest/smoke.html").exists()
+
+
+def test_every_section_with_examples_has_a_test() -> None:
+    titles = [title for title, text in README.items() if any(examples(text))]
+    assert titles == [*PLAIN, WITH_K6, WITH_CEPH, WITH_COMPOSE, WITH_HELM]
+
+
+@pytest.mark.soak  # README has most of these steps.
+@pytest.mark.needs("ceph")
+def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) -> None:
+    directory = tmp_path / ("longer-than-the-path-of-a-socket" * 3)
+    directory.mkdir()
+    with walk_in_checkout(directory) as walk:
+        walk.run_page((ROOT / "docs/ceph.md").read_text())
+        daemons = [int(file.read_text()) for file in directory.glob("raftkv-ceph/run/*.pid")]
+    assert len(daemons) == 2
+    assert [pid for pid in daemons if os.path.exists(f"/proc/{pid}/exe")] == []
+
+
+def test_without_ceph_the_packages_are_named(tmp_path: Path) -> None:
+    (tmp_path / "dirname").symlink_to(str(shutil.which("dirname")))
+    command = [str(ROOT / "scripts/up"), "--ceph"]
+    result = subprocess.run(command, cwd=tmp_path, env={"PATH": tmp_path}, capture_output=True, text=True)
+    assert result.returncode == 1
+    assert "ceph-mon ceph-osd python3-rados" in result.stderr
+
+
+@pytest.mark.needs("k6", "linux")
+def test_k6_loads_a_cluster_of_ones_own_with_tls_and_a_token(tmp_path: Path) -> None:
+    secured = page(
+        "scripts/up --tls --auth",
+        "export URLS=https://127.0.0.1:8400 SSL_CERT_FILE=raftkv-data/tls/ca.pem",
+        "raftkv token create k6 --read loadtest/ --write loadtest/ --out token"
+        " --endpoints $URLS --ca-file $SSL_CERT_FILE --token-file raftkv-data/admin-token",
+        "export RAFTKV_TOKEN=$(cat token)",
+    )
+    text = (ROOT / "docs/load-testing.md").read_text().replace("http://", "https://")
+    with walk_in_checkout(tmp_path) as walk:
+        walk.run_page(secured)
+        assert walk.run_page(text) > 0
 
 
 def test_quick_start_has_at_most_eight_steps() -> None:
     """The count includes `git clone` and the console. `scripts/walk` measures how long the steps take."""
-    start, _ = split_after_start((ROOT / "README.md").read_text())
-    assert len([*examples(start)]) + 2 <= 8
+    assert len([*examples(README["Start"])]) + 2 <= 8
 
 
 def page(*lines: str) -> str:

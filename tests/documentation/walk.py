@@ -3,10 +3,11 @@
 `up` commands stay in the foreground, so they run in the background until the next `up`, as if in a second
 terminal. Their output is not compared. If the page's ports are in use on this machine, free ones are
 substituted in both commands and expected output. A command that cannot run here is skipped, and the reason is
-reported. After a command kills a node, the walk continues once `up` has restarted it.
+reported. After a command kills a node, the walk continues once `up` has restarted it. Before a command
+deletes the nodes' data, the walk stops `up`, as the reader is told to.
 
-`python -m tests.documentation.walk` runs README and the Ceph tutorial in a fresh clone. `scripts/walk` runs
-only README's first steps.
+`python -m tests.documentation.walk` runs README in a fresh clone, except for Docker and Helm. `scripts/walk`
+runs only README's first steps.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ import argparse
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -25,25 +25,30 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from cluster.local import find_base_port, port_is_free, ports_of
-from tests.console.browser import CHROMIUM, chromium
-from tests.documentation.examples import Example, Failed, Shell, examples
+from tests import needs
+from tests.documentation.examples import Example, Failed, Shell, examples, sections
 
 ROOT = Path(__file__).parents[2]
 BASE_PORT = 8400  # as used in the pages
 NODES = 5  # the most that a page may use: three from `up`, plus added members
 UP = re.compile(r"^((?:\S*/)?(?:scripts/up|raftkv up)\b)(.*)$", re.DOTALL)
 KILLS_A_NODE = re.compile(r"kill -9 .*\bleader\.pid\b")
+DELETES_THE_DATA = "rm -r raftkv-data"
 EXAMPLE_SECONDS = 300  # the first `scripts/up` installs from a package index
-STOP_SECONDS = 30
+STOP_SECONDS = 120
 FIRST_STEPS_SECONDS_MAX = 180
 READY = "ready: 3 of 3"
 START_CLUSTER = "```sh\nraftkv up\n```\n"  # assumed by pages that start no nodes themselves
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # includes `raftkv`
 
-# README commands to skip, as patterns with their reasons.
-SKIPPED_COMMANDS = {
-    r"^scripts/test\b": "it takes many minutes, and this walk is one of its tests",
-}
+README = sections((ROOT / "README.md").read_text())
+
+# README's sections by what their examples need. The plain ones need only Python and curl.
+PLAIN = ("Start", "Use it", "Administer it")
+WITH_K6 = "Load test with k6"
+WITH_CEPH = "Restore from Ceph"
+WITH_COMPOSE = "Run with Docker Compose"  # tests/cluster/test_container.py
+WITH_HELM = "Install with Helm"  # scripts/kubernetes.py
 
 
 class Walk:
@@ -100,6 +105,8 @@ class Walk:
             self._echo(f"skipped: {example.text}\n    {reason}")
             return
         self._echo(f"$ {example.text}")
+        if example.text == DELETES_THE_DATA:
+            self._stop()
         if example.program:
             self._run_program(example)
         elif (up := UP.match(example.text)) is not None:
@@ -139,7 +146,7 @@ class Walk:
         """Waits until the cluster has reported readiness `times` times."""
         deadline = time.monotonic() + EXAMPLE_SECONDS
         while (log := self._log.read_text()).count(READY) < times:
-            exited = not Path(f"/proc/{self._up_pid}").exists()
+            exited = self._shell.run(f"kill -0 {self._up_pid}")[0] != 0
             if exited or time.monotonic() > deadline:
                 self._up_pid = None if exited else self._up_pid
                 raise Failed(f"line {example.line}: {example.text} did not become ready\n{log}")
@@ -172,24 +179,20 @@ def clone_and_walk(directory: Path, echo: Callable[[str], None]) -> Walk:
     path = os.pathsep.join(
         entry for entry in os.environ["PATH"].split(os.pathsep) if Path(entry) != Path(sys.executable).parent
     )
-    environment = {"PATH": path, "CEPH_DIR": str(directory / "ceph")}
-    walk = Walk(clone, environment=environment, skip=SKIPPED_COMMANDS, echo=echo)
+    walk = Walk(clone, environment={"PATH": path, "CEPH_DIR": ""}, echo=echo)
     if walk.base_port != BASE_PORT:
         echo(f"port {BASE_PORT} or one near it is in use; using {walk.base_port} instead")
     return walk
 
 
-def split_after_start(readme: str) -> tuple[str, str]:
-    """Splits README after its "Start" section, preserving line numbers."""
-    end = readme.index("\n## ", readme.index("\n## Start\n") + 1)
-    return readme[:end], "\n" * readme[:end].count("\n") + readme[end:]
-
-
-def run_first_steps(walk: Walk, start: str, echo: Callable[[str], None]) -> int:
+def run_first_steps(walk: Walk, echo: Callable[[str], None]) -> int:
     """Runs README through its "Start" section and opens the console.
 
     Returns the number of commands, not counting `git clone`. Raises Failed.
     """
+    from tests.console.browser import CHROMIUM, chromium  # Only `scripts/test --all` installs Playwright.
+
+    start = README["Start"]
     count = walk.run_page(start)
     page = re.search(r"<(http://\S+)>", walk.with_ports(start))
     assert page is not None
@@ -205,30 +208,21 @@ def run_first_steps(walk: Walk, start: str, echo: Callable[[str], None]) -> int:
     return count
 
 
-def run_readme(directory: Path, echo: Callable[[str], None]) -> Walk:
-    """Runs all of README in a fresh clone, then docs/ceph.md if ceph-mon and ceph-osd are installed.
-
-    Raises Failed if an example fails.
-    """
-    clone = directory / "raftkv"
+def run_readme(directory: Path, echo: Callable[[str], None]) -> None:
+    """Runs README in a fresh clone, including its section on Ceph if that is installed. Raises Failed."""
     with clone_and_walk(directory, echo) as walk:
-        start, rest = split_after_start((clone / "README.md").read_text())
-        try:
-            count = run_first_steps(walk, start, echo) + walk.run_page(rest)
-            if shutil.which("ceph-mon"):
-                count += walk.run_page((clone / "docs" / "ceph.md").read_text())
-        finally:
-            environment = {**os.environ, "CEPH_DIR": str(directory / "ceph")}
-            stop = ["scripts/ceph-dev.sh", "reset"]
-            subprocess.run(stop, cwd=clone, env=environment, capture_output=True, check=False)
-        echo(f"{count - len(walk.skipped)} examples passed, {len(walk.skipped)} were skipped")
-    return walk
+        count = run_first_steps(walk, echo)
+        for title in (*PLAIN[1:], WITH_K6):
+            count += walk.run_page(README[title])
+        if needs.has("ceph"):
+            count += walk.run_page(README[WITH_CEPH])
+        echo(f"{count} examples passed")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.documentation.walk",
-        description="Clones this repository, and runs every command of README in the clone, top to bottom.",
+        description="Clones this repository, and runs the commands of README in the clone, top to bottom.",
     )
     parser.add_argument("--first-steps", action="store_true", help="Run only README's first steps.")
     arguments = parser.parse_args()
@@ -241,8 +235,7 @@ def main() -> int:
             if arguments.first_steps:
                 started = time.monotonic()
                 with clone_and_walk(Path(directory), echo) as walk:
-                    start, _ = split_after_start((Path(directory) / "raftkv" / "README.md").read_text())
-                    count = run_first_steps(walk, start, echo)
+                    count = run_first_steps(walk, echo)
                     seconds = time.monotonic() - started
                 echo(f"`git clone`, {count} commands and a page in {seconds:.0f} s")
                 return int(seconds > FIRST_STEPS_SECONDS_MAX)
