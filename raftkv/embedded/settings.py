@@ -11,33 +11,24 @@ import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Final
 from urllib.parse import urlsplit
 
+from raftkv.config.deprecated import DEPRECATED
 from raftkv.config.load import Config, load
 from raftkv.config.setting import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SECRETS, SETTING_BY_NAME
 from raftkv.errors import ConfigError, Fatal
 from raftkv.peers import identity
 
+_SETTINGS: Final = {**SETTING_BY_NAME, **{setting.name: setting for setting in DEPRECATED}}
+
 
 def load_settings(
     settings: Mapping[str, object], environment: Mapping[str, str], file: Path | None, reservations: ExitStack
 ) -> Config:
     """Raises ConfigError. Ports that were chosen here stay reserved until `reservations` is closed."""
-    flags: dict[str, object] = {}
-    variables = dict(environment)
-    for name, value in settings.items():
-        if name not in SETTING_BY_NAME and name not in SECRETS:
-            near = difflib.get_close_matches(name, [*SETTING_BY_NAME, *SECRETS], n=1)
-            raise ConfigError(f"there is no setting {name}" + (f"; did you mean {near[0]}?" if near else ""))
-        if value is None:
-            continue
-        if name not in SECRETS:
-            flags[name] = _as_flag(name, value)
-        elif isinstance(value, str):
-            variables[ENVIRONMENT_PREFIX + name.upper()] = value
-        else:
-            raise ConfigError(f"{name} must be a str, not {type(value).__name__}")
+    flags, variables = _flags_and_variables(settings, environment)
 
     def given(name: str) -> object:
         return flags.get(name, variables.get(ENVIRONMENT_PREFIX + name.upper()) or None)
@@ -66,12 +57,33 @@ def dialable(address: str) -> str:
     return {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host) + colon + port
 
 
+def _flags_and_variables(
+    settings: Mapping[str, object], environment: Mapping[str, str]
+) -> tuple[dict[str, object], dict[str, str]]:
+    """Secrets have no flags, so they are added to the variables."""
+    flags: dict[str, object] = {}
+    variables = dict(environment)
+    for name, value in settings.items():
+        if name not in _SETTINGS and name not in SECRETS:
+            near = difflib.get_close_matches(name, [*SETTING_BY_NAME, *SECRETS], n=1)
+            raise ConfigError(f"there is no setting {name}" + (f"; did you mean {near[0]}?" if near else ""))
+        if value is None:
+            continue
+        if name not in SECRETS:
+            flags[name] = _as_flag(name, value)
+        elif isinstance(value, str):
+            variables[ENVIRONMENT_PREFIX + name.upper()] = value
+        else:
+            raise ConfigError(f"{name} must be a str, not {type(value).__name__}")
+    return flags, variables
+
+
 def _as_flag(name: str, value: object) -> object:
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
-    if SETTING_BY_NAME[name].repeated and isinstance(value, str):
+    if _SETTINGS[name].repeated and isinstance(value, str):
         return [value]
-    if SETTING_BY_NAME[name].kind.parse is Path and isinstance(value, str) and value:
+    if _SETTINGS[name].kind.parse is Path and isinstance(value, str) and value:
         return os.path.abspath(value)  # the application may change its directory later
     return value
 
