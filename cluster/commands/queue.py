@@ -12,6 +12,7 @@ from shutil import which
 from typing import Any, get_args
 
 import click
+from click.core import ParameterSource
 
 from cluster.commands.connection import confirm, output_option, with_client, yes_option
 from cluster.commands.duration import Duration
@@ -19,7 +20,7 @@ from cluster.commands.group import Group
 from cluster.commands.lock import Running, exit_on_signal, handled, ttl_option
 from cluster.commands.output import escaped, preview, print_json, print_table
 from raftkv.client import Job, LockLost, SyncClient
-from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState
+from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState, default_attempts_max
 from raftkv.client.responses import fields_of_value
 
 _ID = click.IntRange(1)
@@ -88,10 +89,11 @@ def work(
         raise click.UsageError("give a COMMAND after --")
     if which(command[0]) is None:  # otherwise every job would use up its attempts
         raise click.UsageError(f"{command[0]}: no such command")
+    is_default = click.get_current_context().get_parameter_source("attempts") is ParameterSource.DEFAULT
     jobs = client.queue(
         name,
         ttl_s=ttl_s,
-        attempts_max=attempts or None,
+        attempts_max=default_attempts_max() if is_default else attempts or None,
         backoff_s=backoff_s,
         backoff_s_max=max(backoff_s, BACKOFF_S_MAX),
     )

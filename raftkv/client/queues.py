@@ -29,8 +29,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
+from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination
 from raftkv.client.keys import Keys
 from raftkv.client.requests import ANSWER_SECONDS
@@ -65,11 +66,16 @@ ERROR_CHARACTERS_MAX: Final = 1000
 
 _TTL_S_MIN: Final = 0.1  # the shortest that a node accepts
 _TTL_S_MAX: Final = 365 * 86_400
+_DEFAULT: Final[Any] = ...
 _NO_LEASE: Final = "0"  # also true of a key that doesn't exist
 _BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
 _ABANDONED: Final = "the worker stopped before it had finished the job"
 
 JobState = Literal["ready", "running", "delayed", "dead"]
+
+
+def default_attempts_max() -> int | None:
+    return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
 
 
 class Queues(Keys, Transactions, Watching, Coordination):
@@ -80,7 +86,7 @@ class Queues(Keys, Transactions, Watching, Coordination):
         name: str,
         *,
         ttl_s: float = 10.0,
-        attempts_max: int | None = ATTEMPTS_MAX,
+        attempts_max: int | None = _DEFAULT,
         backoff_s: float = BACKOFF_S,
         backoff_s_max: float = BACKOFF_S_MAX,
     ) -> Queue:
@@ -95,7 +101,8 @@ class Queues(Keys, Transactions, Watching, Coordination):
 
         If the block raises an exception, the job is retried after about `backoff_s` seconds. The delay
         doubles with each attempt, up to `backoff_s_max`. If a worker dies, another one gets its job after
-        `ttl_s` seconds. After `attempts_max` attempts the job becomes a dead letter; None retries forever.
+        `ttl_s` seconds. After `attempts_max` attempts, 10 by default, the job becomes a dead letter; None
+        retries forever.
         """
         return Queue(
             self,
@@ -160,10 +167,12 @@ class Queue:
         name: str,
         *,
         ttl_s: float,
-        attempts_max: int | None = ATTEMPTS_MAX,
+        attempts_max: int | None = _DEFAULT,
         backoff_s: float = BACKOFF_S,
         backoff_s_max: float = BACKOFF_S_MAX,
     ) -> None:
+        if attempts_max is _DEFAULT:
+            attempts_max = default_attempts_max()
         if attempts_max is not None and attempts_max < 1:
             raise ValueError(f"attempts_max must be at least 1, or None, not {attempts_max}")
         for parameter, seconds in (("backoff_s", backoff_s), ("backoff_s_max", backoff_s_max)):
