@@ -17,13 +17,15 @@ from typing import Any, Final, Self
 
 from raftkv.client.requests import Requests
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
-from raftkv.client.watching import Update, follow
+from raftkv.client.watching import OpenWatch, Update, follow
 from raftkv.system.clock import now_s
-from raftkv.system.threads import FORKED
+from raftkv.system.threads import FORKED, STALE_AFTER_FORK
 
 log = logging.getLogger("raftkv.client")
 
 RETRY_S: Final = 1.0  # after a rejection, such as of a token that may be replaced soon
+PATIENCE_S: Final = 2.5  # of `wait` with a silent node; doubled each time it runs out
+PATIENCE_S_MIN: Final = 0.5  # or a loop of short waits would keep reconnecting
 
 _REQUIRED: Final[Any] = object()
 
@@ -98,15 +100,18 @@ class Mirror:
     While the cluster is unreachable or rejects the watch, the mirror keeps its last snapshot and keeps
     retrying. `error` is then the reason, and otherwise None.
 
-    A mirror does not survive a fork. In the child, reading it raises RuntimeError.
+    In a forked child, `current` stays as it was at the fork, `error` says so, and waiting raises
+    RuntimeError.
     """
 
     def __init__(self, requests: Requests, prefix: str, *, wait: bool) -> None:
         self.prefix = prefix
         self._error: Exception | None = None
         self._pid: int | None = None  # of the process that keeps the mirror up to date
+        self._warned_of_fork = False
         self._requests = requests
         self._wait = wait
+        self._watch = OpenWatch()
         self._current: Snapshot | None = None
         self._last_contact_at = -math.inf
         self._task: asyncio.Task[None] | None = None
@@ -124,9 +129,12 @@ class Mirror:
     @property
     def current(self) -> Snapshot:
         """The newest snapshot. Read related keys from the same one. Raises Unavailable until `ready`."""
-        self._check_not_forked()
         if self._current is None:
+            self._check_not_forked()
             raise self._unavailable("has not been loaded yet")
+        if not self._warned_of_fork and self._fork_error():
+            self._warned_of_fork = True
+            log.warning("read_after_fork prefix=%r reason=%s", self.prefix, STALE_AFTER_FORK)
         return self._current
 
     @property
@@ -159,10 +167,19 @@ class Mirror:
         revision of a write under the prefix to see that write. Raises Unavailable after `timeout_s`, by
         default the client's."""
         self._check_not_forked()
+        deadline = self._requests.deadline(timeout_s)
+        half_s = (deadline - asyncio.get_running_loop().time()) / 2  # leaves time for another node
+        patience_s = min(PATIENCE_S, max(half_s, PATIENCE_S_MIN))
         try:
-            async with asyncio.timeout_at(self._requests.deadline(timeout_s)):
+            async with asyncio.timeout_at(deadline):
                 while self._current is None or self._current.revision < revision:
-                    await self._wait_for_update()
+                    progress = self._watch.progress
+                    try:
+                        async with asyncio.timeout(patience_s):
+                            await self._wait_for_update()
+                    except TimeoutError:
+                        self._watch.leave_if_still_at(progress)
+                        patience_s *= 2
         except TimeoutError:
             late = f"has not reached revision {revision}" if self.ready else "has not been loaded"
             raise self._unavailable(f"{late} in time") from self.error
@@ -185,7 +202,7 @@ class Mirror:
         while True:
             after = None if self._current is None else self._current.revision
             try:
-                async with aclosing(follow(self._requests, self.prefix, after)) as updates:
+                async with aclosing(follow(self._requests, self.prefix, after, self._watch)) as updates:
                     async for update in updates:
                         self._apply(update)
             except ClientError as error:

@@ -60,10 +60,36 @@ class Update:
     is_listing: bool = False
 
 
+class OpenWatch:
+    """The stream that `follow` is reading. A frozen node looks like an idle one for SILENCE_S, so a caller
+    that expects an update can make the watch move on sooner."""
+
+    def __init__(self) -> None:
+        self.response: aiohttp.ClientResponse | None = None
+
+    @property
+    def progress(self) -> object:
+        """Changes with every byte that arrives, so a long update on a slow link is not silence."""
+        return None if self.response is None else (self.response, self.response.content.total_bytes)
+
+    def leave_if_still_at(self, progress: object) -> None:
+        if self.response is not None and self.progress == progress:
+            self.response.close()
+
+
+@dataclass(frozen=True, slots=True)
+class _Silence:
+    """A period in which no call of `changed` got a response, on the event loop's clock."""
+
+    since: float
+    until: float
+
+
 class Watching:
     """The methods of `Client` that watch for changes."""
 
     _requests: Requests
+    _silence: _Silence | None = None
 
     def watch(
         self,
@@ -98,8 +124,9 @@ class Watching:
         return _Changes(lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s))
 
     async def changed(self, prefix: str, *, after: int, timeout_s: float) -> bool:
-        """Waits until a key with the prefix changes after that revision. Returns False if none does within
-        `timeout_s`. Raises Compacted, and Unavailable if no node has responded a second after that.
+        """Waits until a key with the prefix changes after that revision. Returns False if no change is
+        seen within `timeout_s`, and at most a second later if no node responds. Raises Compacted, and
+        Unavailable once successive calls have had no response for the client's timeout.
 
         >>> before = await client.revision()
         >>> written = await client.put("app/colour", "blue")
@@ -111,14 +138,26 @@ class Watching:
         query: dict[str, str | int] = {**fields_of_key(prefix, "prefix"), "after": after, "limit": 1}
         while True:
             query["timeout"] = f"{max(0.001, min(WAIT_S, until - clock())):.3f}s"
+            asked_at = clock()
             try:
-                async with asyncio.timeout_at(max(until, clock()) + ANSWER_SECONDS):
-                    if (await self._requests.read("/v1/kv", query)).status != 304:
-                        return True
+                async with asyncio.timeout_at(max(until, asked_at) + ANSWER_SECONDS):
+                    response = await self._requests.read("/v1/kv", query)
             except TimeoutError:
-                raise Unavailable(transient("deadline", "no response before the deadline")) from None
+                self._note_silence(asked_at, clock())
+                return False
+            self._silence = None
+            if response.status != 304:
+                return True
             if clock() >= until:
                 return False
+
+    def _note_silence(self, since: float, until: float) -> None:
+        """A polling loop survives the same outages as any other call, and learns of longer ones."""
+        if self._silence is not None and since - self._silence.until < self._requests.timeout_s:
+            since = min(since, self._silence.since)
+        self._silence = _Silence(since, until)
+        if until - since >= self._requests.timeout_s:
+            raise Unavailable(transient("deadline", "no response before the deadline")) from None
 
     async def revision(self) -> int:
         """Returns the revision of the store. It includes every write that was acknowledged before the call.
@@ -195,7 +234,9 @@ async def _watch(
         requests.nodes.skip_node(origin)
 
 
-async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGenerator[Update, None]:
+async def follow(
+    requests: Requests, prefix: str, after: int | None, watch: OpenWatch | None = None
+) -> AsyncGenerator[Update, None]:
     """Yields complete revisions after `after`, and fails over between nodes. Starts with a listing if `after`
     is None, and yields another one whenever the history no longer reaches back far enough.
 
@@ -208,6 +249,8 @@ async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGen
         response, origin = await requests.open(
             "/v1/watch", query, accept=_NDJSON, deadline=requests.deadline()
         )
+        if watch is not None:
+            watch.response = response
         changes: list[Change] = []
         async with response:
             if after is not None:

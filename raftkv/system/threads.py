@@ -25,6 +25,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 FORKED: Final = "was used before the process was forked; create a new one in each process, after the fork"
+STALE_AFTER_FORK: Final = "it no longer changes in this process; for current data, create one after the fork"
 
 _HUB_WAIT_S: Final = 3600.0  # without a timer, a hub that waits only for another thread reports a deadlock
 _caller_hub: ContextVar[Any] = ContextVar("raftkv_caller_hub", default=None)

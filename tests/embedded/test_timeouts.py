@@ -11,7 +11,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 from pysyncobj.batteries import ReplCounter
@@ -166,3 +166,19 @@ def test_a_watch_fails_over_within_the_timeout(raftkv_node, frozen_url: str, mon
     monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 0.05)
     with SyncClient([frozen_url, raftkv_node.url], timeout_s=9) as client, client.mirror("app/") as mirror:
         assert mirror.ready
+
+
+async def test_a_mirror_that_is_waited_for_leaves_a_frozen_node(client: Client, monkeypatch) -> None:
+    async def list_and_freeze(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b'HTTP/1.1 200 OK\r\n\r\n{"revision": 1, "ready": true}\n')
+            await reader.read()
+
+    monkeypatch.setattr(watching, "SILENCE_S", 3600)
+    monkeypatch.setattr("raftkv.client.mirror.PATIENCE_S", 0.01)
+    async with await asyncio.start_server(list_and_freeze, "127.0.0.1", 0) as frozen:
+        urls = [f"http://127.0.0.1:{frozen.sockets[0].getsockname()[1]}", *client.endpoints]
+        async with Client(urls, timeout_s=100) as reading, reading.mirror("app/") as mirror:
+            written = await client.put("app/colour", "blue")
+            assert await mirror.wait(written.revision) == {"colour": b"blue"}
