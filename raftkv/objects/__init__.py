@@ -15,7 +15,8 @@ methods are the application's code, so copies can diverge; that must never go un
     replica.py         `Replica`: sends this process's calls, applies the log, and writes checkpoints
     log.py             the keys of the log and of checkpoints, and why a repeated append does no harm
     consumers.py       intercepts and applies `@replicated` methods; the only module that knows PySyncObj
-    hooks.py           tells a nested call from the call of a change hook
+    hooks.py           makes the call of a change hook take effect once, however many processes make it
+    outbox.py          this process's calls, until they have their results
     results.py         the futures that calls return
     attributes.py      which attributes of an object are its state
     checkpoints.py     saves, verifies, loads and compares the state of all objects

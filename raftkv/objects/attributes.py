@@ -7,6 +7,10 @@ a dataclass are set earlier too, and slots and class attributes are not in `__di
 So each of those attributes is *undecided*. It stays local until a replicated method has changed the data in
 it, and is state from then on. Comparing it after every call would cost too much. A descriptor notes whether a
 method has used it, and a checkpoint looks at the ones that were used.
+
+That a method changes an attribute does not prove that it is state: it may be a cache. Saving a cache does
+little harm, and dropping state does, so it is saved. But it never stops a replica by differing between
+processes.
 """
 
 from __future__ import annotations
@@ -22,6 +26,8 @@ from raftkv.objects.codec import Codec
 from raftkv.objects.fingerprints import fingerprint, is_cached_property
 
 _CONTAINERS: Final = (list, dict, set, deque)
+# Objects of these packages belong to one process, although some can be copied, such as an idle asyncio.Event.
+_RESOURCES: Final = frozenset(("asyncio", "concurrent", "logging", "multiprocessing", "queue", "threading"))
 _MIXED_DEPTH_MAX: Final = 4  # how deep to look for data among hooks and resources
 _MISSING: Final[Any] = object()
 _WHOLE: Final = "_serialize()"  # stands for all attributes of an object that serializes itself
@@ -57,9 +63,21 @@ class Attributes:
                 self._initial_undecided[attribute] = codec.encode(self._get(attribute))
         state = self.state()
         self.encode(state)
+        self._names_before_start = set(self._dict)
         self._initial_names = set(self.by_name(state))
         self.defaults = {attribute: data for attribute, data in self._undecided.items() if data is not None}
         self.defaults |= self.fingerprints(state)
+
+    @property
+    def possibly_local(self) -> Collection[str]:
+        """The attributes that PySyncObj would not save, whether or not they have become state."""
+        return self._undecided.keys()
+
+    def note_start(self) -> None:
+        """Whatever the program has set since it created the Replica was not the work of a method."""
+        added = () if self._serializes_itself else self._dict.keys() - self._names_before_start
+        for name in (*self._undecided, *filter(self._is_always_state, added)):
+            self._note_local_change(name)
 
     def state(self) -> Any:
         if self._serializes_itself:
@@ -106,6 +124,23 @@ class Attributes:
                     ) from None
             raise
 
+    def unsavable(self, state: Any) -> Iterator[str]:
+        """Yields the attributes that can't be encoded."""
+        for name, value in () if self._serializes_itself else state.items():
+            try:
+                self._codec.encode(value)
+            except (TypeError, ValueError):
+                yield name
+
+    def leave_unsavable_local(self) -> list[str]:
+        """Makes the undecided attributes that can't be encoded local for good, and returns them."""
+        state = self.by_name(self.state())
+        names = list(self.unsavable({name: state[name] for name in state.keys() & self._undecided.keys()}))
+        self._local.update(names)
+        self._adopted -= self._local
+        self._used -= self._local
+        return names
+
     def by_name(self, state: Any) -> Mapping[str, Any]:
         if self._serializes_itself:
             return {_WHOLE: state}
@@ -150,21 +185,25 @@ class Attributes:
                 _write(self._kind, self._consumer, name, value)
         for name in {*(current.keys() - state.keys()), *deleted, *cached}:
             _delete(self._kind, self._consumer, name)
-        self._adopted = self._undecided.keys() & {*saved, *deleted}
+        self._adopted = (self._undecided.keys() - self._local) & {*saved, *deleted}
         self._assigned.clear()
 
     def descriptors(self, is_applying: Callable[[], bool]) -> dict[str, object]:
         """Returns what a subclass needs to note which undecided attributes replicated methods use."""
 
         def note(name: str, assigns: bool) -> None:
+            if name in self._local:
+                return
             if is_applying():
                 self._used.add(name)
                 if assigns:
                     self._assigned.add(name)
+            elif assigns and name not in self._adopted and _is_scalar(self._get(name)):
+                self._note_local_change(name)
 
         def all_attributes(instance: object) -> dict[str, Any]:
             if is_applying():
-                self._used.update(self._undecided)
+                self._used.update(self._undecided.keys() - self._local)
             return _dict_of(self._kind, instance)
 
         watched: dict[str, object] = {name: _Watched(self._kind, name, note) for name in self._undecided}
@@ -188,6 +227,16 @@ class Attributes:
     def _is_always_state(self, name: str) -> bool:
         return name not in self._undecided and not self._is_always_local(name)
 
+    def _note_local_change(self, name: str) -> None:
+        self._undecided[name] = self._data_in(_read(self._kind, self._consumer, name))
+
+    def _is_foreign(self, value: object) -> bool:
+        """Returns whether the value is a hook, a resource, or another replicated object."""
+        if callable(value) or isinstance(value, self._base):
+            return True
+        kind: type = type(value)
+        return _is_resource(kind) and kind not in self._codec.types
+
     def _has_changed(self, name: str) -> bool:
         value = self._get(name)
         if value is _MISSING:
@@ -202,7 +251,7 @@ class Attributes:
         if isinstance(value, defaultdict):  # looking up a key is no change
             value = {key: item for key, item in value.items() if _is_filled(item)}
         with suppress(TypeError):
-            return fingerprint(value, foreign=(self._base,))
+            return fingerprint(value, self._is_foreign)
         if (
             type(value) in self._codec.types
             and hasattr(value, "__dict__")
@@ -242,8 +291,8 @@ class _Watched:
         return value
 
     def __set__(self, instance: object, value: object) -> None:
-        self._note(self._name, True)
         _write(self._kind, instance, self._name, value)
+        self._note(self._name, True)
 
     def __delete__(self, instance: object) -> None:
         self._note(self._name, True)
@@ -305,6 +354,16 @@ def _delete(kind: type, instance: object, name: str) -> bool:
         slot.__delete__(instance)
         return True
     return _dict_of(kind, instance).pop(name, _MISSING) is not _MISSING
+
+
+def _is_scalar(value: object) -> bool:
+    """Unlike a container, such a value can't hold what a method has put into the attribute's previous one."""
+    return isinstance(value, str | bytes | int | float | None)
+
+
+@lru_cache(maxsize=1024)
+def _is_resource(kind: type) -> bool:
+    return any(base.__module__.partition(".")[0] in _RESOURCES for base in kind.__mro__)
 
 
 def _is_filled(item: object) -> bool:

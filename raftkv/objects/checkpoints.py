@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,6 +34,8 @@ from raftkv.objects.attributes import Attributes
 from raftkv.objects.codec import Codec, positional_fields
 from raftkv.objects.log import ReplicaError
 
+log = logging.getLogger("raftkv.objects")
+
 
 @dataclass(frozen=True, slots=True)
 class Saved:
@@ -45,6 +48,7 @@ class Saved:
     shared: Sequence[tuple[int, str, int]] = ()
     undecided: Sequence[str] = ()
     positions: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    unsavable: Sequence[str] = ()  # the attributes that a capture has left out; a checkpoint leaves none out
 
 
 Capture = Mapping[str, Saved]
@@ -58,10 +62,20 @@ class Checkpoints:
             kind.__qualname__: names for kind in codec.types if (names := positional_fields(kind))
         }
         self._initial = self.capture()
+        self._warned: set[tuple[str, str]] = set()  # about these attributes of these objects
 
     def capture(self) -> Capture:
-        """Returns the state of all objects. Raises if it can't be encoded."""
-        return self._save(self._encode())
+        """Returns the state of all objects, for a comparison. An attribute that can't be encoded, such as one
+        with a hook of this process, is left out. Raises whatever an object's own code raises."""
+        return self._save(self._encode(partial=True))
+
+    def leave_unsavable_local(self) -> None:
+        """Gives up on the attributes that can't be encoded, if PySyncObj would not save them either. That is
+        right for a program of release 0.2.0, which never saved them. A later one may rely on the log for
+        them."""
+        for name, attributes in self._objects.items():
+            for attribute in attributes.leave_unsavable_local():
+                log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
 
     def create(self) -> bytes:
         """Returns a checkpoint that has been decoded again and found equal. Raises if there is none."""
@@ -124,11 +138,19 @@ class Checkpoints:
             other = theirs.get(name, self._initial[name])
             if (mine.digest, mine.deleted) != (other.digest, other.deleted):
                 try:
-                    if attributes := sorted(self._different_attributes(name, mine, other)):
-                        return f"they have different values in {name}.{attributes[0]}"
+                    for attribute in sorted(self._different_attributes(name, mine, other)):
+                        if attribute not in (*self._objects[name].possibly_local, *mine.unsavable):
+                            return f"they have different values in {name}.{attribute}"
+                        self._warn_of_difference(name, attribute)
                 except (TypeError, ValueError) as error:
                     return f"their copies of {name} can't be compared: {error}"
         return None
+
+    def _warn_of_difference(self, name: str, attribute: str) -> None:
+        if (name, attribute) not in self._warned:
+            self._warned.add((name, attribute))
+            advice = "if it belongs to one process, list it in `local_attributes`, so that it is not saved"
+            log.warning("attribute_differs attribute=%s.%s advice=%s", name, attribute, advice)
 
     def _moved_field(self, saved: Capture) -> str | None:
         """Says which field would get another one's value, if any. A field that is renamed in its place, or
@@ -156,12 +178,9 @@ class Checkpoints:
             if mine.get(attribute, defaults.get(attribute)) != other.get(attribute, defaults.get(attribute)):
                 yield attribute
 
-    def _encode(self) -> dict[str, _Encoded]:
+    def _encode(self, *, partial: bool = False) -> dict[str, _Encoded]:
         while True:
-            encoded = {}
-            for name, attributes in self._objects.items():
-                state = attributes.state()
-                encoded[name] = _Encoded(state, *attributes.encode(state))
+            encoded = {name: _encode(each, partial=partial) for name, each in self._objects.items()}
             if not any(attributes.may_share for attributes in self._objects.values()):
                 return encoded
             ids = {id(value) for each in encoded.values() for value in each.numbered}
@@ -192,6 +211,7 @@ class Checkpoints:
                 shared,
                 attributes.undecided(),
                 positions,
+                each.unsavable,
             )
         return saved
 
@@ -259,6 +279,18 @@ class _Encoded:
     state: Any
     line: bytes
     numbered: list[Any]
+    unsavable: Sequence[str] = ()
+
+
+def _encode(attributes: Attributes, *, partial: bool) -> _Encoded:
+    state = attributes.state()
+    try:
+        return _Encoded(state, *attributes.encode(state))
+    except (TypeError, ValueError):
+        if not partial or not (unsavable := list(attributes.unsavable(state))):
+            raise
+    state = {name: value for name, value in state.items() if name not in unsavable}
+    return _Encoded(state, *attributes.encode(state), unsavable)
 
 
 _pauses: list[None] = []

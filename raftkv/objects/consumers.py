@@ -21,7 +21,7 @@ import os
 import threading
 import types
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, wraps
 from typing import Any, Final, NoReturn, Protocol
@@ -33,11 +33,11 @@ from raftkv.errors import Outcome, reduce_error
 from raftkv.objects.attributes import Attributes
 from raftkv.objects.checkpoints import Checkpoints
 from raftkv.objects.codec import Codec
-from raftkv.objects.hooks import Hooks
+from raftkv.objects.hooks import Hooks, Method, Origins
 from raftkv.objects.log import Entry, ReplicaError
 from raftkv.objects.results import Home, Result, is_program_exit
 from raftkv.system.clock import now_s
-from raftkv.system.threads import FORKED
+from raftkv.system.threads import STALE_AFTER_FORK
 
 log = logging.getLogger("raftkv.objects")
 
@@ -120,7 +120,16 @@ class Sender(Protocol):
     @property
     def connected(self) -> bool: ...
 
-    def submit(self, encoded: bytes, call: Call) -> None: ...
+    def submit(self, encoded: bytes, call: Call, origin: str | None) -> None: ...
+
+
+@dataclasses.dataclass(slots=True)
+class Applied:
+    """What a call has returned or raised, and the origins of the calls that its hooks have made here."""
+
+    result: Any
+    error: Exception | None
+    origins: Sequence[str]
 
 
 class Consumers:
@@ -147,20 +156,25 @@ class Consumers:
         self.checkpoints = Checkpoints(self._attributes, codec)
         self._hooks = Hooks((*kinds, *codec.types))
         self._sender: Sender
-        self.history: Iterable[Entry] = ()  # the entries from before the replica started, while it loads them
-        self._called: set[tuple[str, str]] = set()  # methods for which the log has had fitting arguments
-        self._warned: set[tuple[str, str, type]] = set()  # about exceptions in the history
+        self.is_loading = False  # whether the entries are from before the replica started
+        self._warned: set[tuple[str, str, type]] = set()  # about exceptions while loading
 
         # These describe the call that is being applied.
         self._applying_thread: int | None = None
         self._applying_version = 0
-        self._applies_hooks = False
+        self._origins: Origins | None = None  # None if its entry has no hooks
         self._missing_version: ReplicaError | None = None
         for consumer in self._consumers.values():
             consumer._syncObj = _NOT_STARTED
 
+    @property
+    def has_undecided_attributes(self) -> bool:
+        return any(attributes.possibly_local for attributes in self._attributes.values())
+
     def attach(self, sender: Sender) -> None:
         """Routes the replicated calls of all objects to `sender`, from now on."""
+        for attributes in self._attributes.values():
+            attributes.note_start()
         classes = {
             name: self._intercepting(name, type(_consumer_of(value))) for name, value in self._objects.items()
         }
@@ -173,19 +187,18 @@ class Consumers:
         _running.add(self)
 
     def detach(self) -> None:
-        """Notes that the objects no longer follow the log, so that a forked process may read them."""
+        """Notes that the objects no longer follow the log, so that a forked process needs no warning."""
         _running.discard(self)
 
-    def apply(self, encoded: bytes, version: int | None) -> tuple[Any, Exception | None]:
-        """Runs a call from an entry with that version, and returns its result or its exception. An exception
-        is an outcome like any other, since every replica gets the same one. Raises ReplicaError if the call
-        can't be run."""
-        call = self._decode(encoded)
+    def apply(self, entry: Entry, number: int) -> Applied:
+        """Runs a call of an entry, under the rules of the entry's writer. An exception is an outcome like any
+        other, since every replica gets the same one. Raises ReplicaError if the call can't be run."""
+        call, version = self._decode(entry.calls[number]), entry.version
         name, method, args, kwargs = call
         consumer, function = self._consumer(name), self._method(name, method)
         self._applying_thread = threading.get_ident()
         self._applying_version = max(function.ver, self.version if version is None else version)
-        self._applies_hooks = version is None and bool(self.history)  # as the release that wrote it did
+        self._origins = Origins(entry.id, number) if entry.has_hooks else None
         result, error = None, None
         try:
             result = _body_of(function)(consumer, *args, **kwargs)
@@ -201,22 +214,19 @@ class Consumers:
         if self._missing_version is not None:
             raise self._missing_version
         if isinstance(error, TypeError) and not _fits(_body_of(function), len(args), *kwargs):
-            if isinstance(call, list) or (version is None and not self._was_mistake(name, method)):
+            if isinstance(call, list):  # only then is it certain that the parameters have changed
                 raise ReplicaError(
                     f"the log calls {name}.{method} with arguments that don't fit its parameters here "
                     f"({error}). Keep the old parameters, and give new ones defaults or add the new method "
                     "with @replicated(ver=N)"
                 ) from error
             log.warning("call_skipped method=%s.%s reason=%r", name, method, error)
-        else:
-            if version is None:
-                self._called.add((name, method))
-            if error is not None and self.history:
-                self._check_replayed_error(name, method, error)
+        elif error is not None and self.is_loading:
+            self._check_replayed_error(name, method, error)
         if inspect.iscoroutine(result):
             result.close()
-            return None, TypeError(f"{name}.{method} returned a coroutine, which no replica runs")
-        return result, error
+            result, error = None, TypeError(f"{name}.{method} returned a coroutine, which no replica runs")
+        return Applied(result, error, () if self._origins is None else self._origins.given)
 
     def copy_of(self, result: Any) -> Any:
         """A result may be part of the state, which its caller must neither change nor see change."""
@@ -242,29 +252,24 @@ class Consumers:
             self._warned.add((name, method, type(error)))
             log.warning("replayed_call_raised method=%s.%s error=%s", name, method, type(error).__name__)
 
-    def _was_mistake(self, name: str, method: str) -> bool:
-        """Release 0.2.0 logged calls with wrong arguments too, and their callers got the TypeError. If other
-        calls of the method fit, this is such a call, and not a sign that the parameters have changed."""
-        if (name, method) not in self._called:
-            body = _body_of(self._method(name, method))
-            calls = (self._decode(encoded) for entry in self.history for encoded in entry.calls)
-            if any([*call[:2]] == [name, method] and _fits(body, len(call[2]), *call[3]) for call in calls):
-                self._called.add((name, method))
-        return (name, method) in self._called
-
     def _is_applying(self) -> bool:
         return self._applying_thread == threading.get_ident()
 
-    def _refuse_reads(self) -> None:
-        """In a forked process the objects would stay as they are for ever, without a sign."""
+    def _is_inside(self, frame: types.FrameType) -> bool:
+        return self._is_applying() or self._hooks.is_in_class(frame)
 
-        def getattribute(consumer: object, attribute: str) -> Any:
-            if attribute.startswith("__"):
-                return object.__getattribute__(consumer, attribute)
-            raise RuntimeError(f"this object's Replica {FORKED}")
+    def _warn_at_first_read(self) -> None:
+        """In a forked process the objects stay as they are. That suits a pool's worker, not a server's."""
 
-        for consumer in self._consumers.values():
-            kind: Any = type(consumer)  # it is this object's alone
+        def getattribute(consumer: Any, attribute: str) -> Any:
+            kind: Any = type(consumer)
+            if not attribute.startswith("__") and (name := unread.pop(kind, None)) is not None:
+                del kind.__getattribute__
+                log.warning("read_after_fork object=%r reason=%s", name, STALE_AFTER_FORK)
+            return super(kind, consumer).__getattribute__(attribute)
+
+        unread: dict[Any, str] = {type(consumer): name for name, consumer in self._consumers.items()}
+        for kind in unread:  # each object has a class of its own
             kind.__getattribute__ = getattribute
 
     # PySyncObj calls these two on a consumer's `_syncObj`.
@@ -286,7 +291,9 @@ class Consumers:
             overrides: dict[str, object] = {}
             for attribute, member in vars(base).items():
                 if _is_replicated(member) and attribute != _versioned_name(member):
-                    overrides[attribute] = self._override(name, base, member)
+                    inside = self._override(name, base, member)
+                    outside = self._override(name, base, member, is_hook=True)
+                    overrides[attribute] = Method(inside, outside, self._is_inside)
                 elif isinstance(member, property) and _is_replicated(member.fset):
                     overrides[attribute] = member.setter(self._override(name, base, member.fset))
             if overrides or base is kind:
@@ -294,7 +301,7 @@ class Consumers:
         descriptors = self._attributes[name].descriptors(self._is_applying)
         return type(kind)(kind.__name__, tuple(bases), {"__module__": kind.__module__, **descriptors})
 
-    def _override(self, name: str, owner: type, method: Any) -> Callable[..., Any]:
+    def _override(self, name: str, owner: type, method: Any, *, is_hook: bool = False) -> Callable[..., Any]:
         versions = {
             version.ver: version
             for attribute, version in vars(owner).items()
@@ -310,8 +317,10 @@ class Consumers:
             callback, timeout = kwargs.pop("callback", None), kwargs.pop("timeout", None)
             sync = kwargs.pop("sync", sync_by_default) and callback is None
             is_local = kwargs.pop("_doApply", False)
+            origins = None
             if self._is_applying():
-                if is_local or self._applies_hooks or not self._hooks.is_in_hook(Consumers.apply.__code__):
+                origins = None if is_local else self._origins
+                if origins is None or not (is_hook or self._hooks.is_in_hook(Consumers.apply.__code__)):
                     return _body_of(self._nested(name, versions))(consumer, *args, **kwargs)
                 sync = False  # a hook can't wait, and an error would cut the method short here only
             elif is_local:
@@ -322,11 +331,13 @@ class Consumers:
             call = Call(f"{name}.{method.origName}", self._sender.home, timeout)
             if callback is not None:
                 call.add_done_callback(lambda _: _call_back(callback, call))
-            if self.history and self._is_applying():  # or every restart would repeat the hook's calls
+            if origins is None:
+                self._sender.submit(encoded, call, None)
+            elif self.is_loading:  # or every restart would repeat the hook's calls
                 call.fail(CallFailed(DISCARDED, "a hook made this call for a change from before the start"))
                 call.exception()
             else:
-                self._sender.submit(encoded, call)
+                self._sender.submit(encoded, call, origins.next_for((name, method.origName, args, kwargs)))
             return call.result() if sync else call
 
         return override
@@ -421,7 +432,7 @@ _running: Final[weakref.WeakSet[Consumers]] = weakref.WeakSet()
 
 def _after_fork() -> None:
     while _running:
-        _running.pop()._refuse_reads()
+        _running.pop()._warn_at_first_read()
 
 
 os.register_at_fork(after_in_child=_after_fork)

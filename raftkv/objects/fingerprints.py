@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
@@ -38,10 +38,10 @@ class _Container:
         return _hash([self.label, *(rows if self.is_ordered else sorted(rows))])
 
 
-def fingerprint(value: object, foreign: tuple[type, ...] = ()) -> str:
+def fingerprint(value: object, is_foreign: Callable[[object], bool] = lambda _: False) -> str:
     """Works for types that aren't registered too. Raises TypeError if the value is not data: if it contains a
-    function, an instance of a `foreign` class, or a resource such as a lock."""
-    containers = _containers_in((value,), foreign)
+    part that `is_foreign`, or one that can't be copied, such as a function or a lock."""
+    containers = _containers_in((value,), is_foreign)
     hashes, distinct = [""] * len(containers), 0
     for _ in range(ROUNDS_MAX):
         hashes = [container.hash(hashes) for container in containers]
@@ -56,7 +56,7 @@ def is_cached_property(kind: type, name: object) -> bool:
     return isinstance(name, str) and isinstance(getattr(kind, name, None), cached_property)
 
 
-def _containers_in(root: object, foreign: tuple[type, ...]) -> list[_Container]:
+def _containers_in(root: object, is_foreign: Callable[[object], bool]) -> list[_Container]:
     found, numbers = [root], {id(root): 0}
 
     def part_for(value: Any) -> str | int:
@@ -66,7 +66,7 @@ def _containers_in(root: object, foreign: tuple[type, ...]) -> list[_Container]:
             return hex(value)
         if isinstance(value, type):
             return f"<{value.__qualname__}>"
-        if callable(value) or isinstance(value, foreign):
+        if is_foreign(value):
             raise TypeError(f"{type(value).__qualname__} is not data")
         if id(value) not in numbers:
             numbers[id(value)] = len(found)

@@ -1,24 +1,62 @@
-"""Tells a nested call from the call of a change hook. No I/O.
+"""The calls that a change hook makes while a replicated method runs. No I/O.
 
-Both happen while a replicated method runs. A nested call happens in every process, so it is applied on the
-spot. A hook is a function that one process has registered, so its calls must go through the log.
+A method's own code runs in every process, so its nested calls are applied on the spot. A function that the
+method finds in a variable may be a hook of one process, or an entry of a table that all of them have. No
+process can know which, and none needs to. Such a call goes through the log under its *origin*, a name that is
+the same in every process that makes it, and the log takes each origin once.
 
-PySyncObj leaves this to `_doApply=True`, but raftkv has always applied nested calls without it. So the stack
-decides. Code is part of a method if it belongs to a replicated or registered class, or if such code names it
-in its source. Any other function was found in an attribute or a collection, and is a hook.
+A method's own code is that of the replicated and registered classes, and whatever such code names in its
+source. This rule is part of the log's format, and must not be refined: a stored entry would replay a call on
+the spot that is also in the log. It doesn't apply to entries without hooks, whose calls are all nested.
 """
 
 from __future__ import annotations
 
 import dis
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from types import CodeType, FrameType, FunctionType, ModuleType
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
+
+from raftkv.objects.fingerprints import fingerprint
 
 # Their frames only pass a call on, as `contextlib`'s do.
 _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
+
+
+class Origins:
+    """Names the calls that hooks make during call `number` of an entry. `given` has the names so far."""
+
+    def __init__(self, entry_id: str, number: int) -> None:
+        self.given: list[str] = []
+        self._cause = entry_id, number
+        self._counts: dict[str, int] = {}
+
+    def next_for(self, call: object) -> str:
+        """Equal calls are numbered, because a process that makes two of them means both. Other calls don't
+        count, because they may come from hooks that only some processes have."""
+        digest = fingerprint((*self._cause, call)).removeprefix("#")
+        self._counts[digest] = self._counts.get(digest, 0) + 1
+        self.given.append(f"{digest}-{self._counts[digest]}")
+        return self.given[-1]
+
+
+class Method:
+    """The descriptor of a replicated method. The method can itself be a hook, as in `on_change = jobs.put`,
+    which leaves no frame on the stack. So code from outside gets a variant whose calls are never nested."""
+
+    def __init__(
+        self, inside: Callable[..., Any], outside: Callable[..., Any], is_inside: Callable[[FrameType], bool]
+    ) -> None:
+        self._inside = inside
+        self._outside = outside
+        self._is_inside = is_inside
+
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
+        if instance is None:
+            return self._inside
+        return MethodType(self._inside if self._is_inside(sys._getframe(1)) else self._outside, instance)
 
 
 class Hooks:
@@ -30,6 +68,10 @@ class Hooks:
             code for base in bases for member in vars(base).values() for code in _codes_of(member)
         }
 
+    def is_in_class(self, frame: FrameType) -> bool:
+        """Returns whether the frame runs code of a replicated or registered class."""
+        return frame.f_code in self._wrappers or not self._classes.isdisjoint(_scopes_of(frame))
+
     def is_in_hook(self, outermost: CodeType) -> bool:
         """Returns whether there is a hook between the current frame and the frame that runs `outermost`."""
         frames = []
@@ -40,8 +82,11 @@ class Hooks:
             frame = frame.f_back
         callers: list[FrameType] = []
         for frame in reversed(frames):
-            is_own = frame.f_code in self._wrappers or not self._classes.isdisjoint(_scopes_of(frame))
-            if callers and not is_own and not any(_names(caller, frame) for caller in callers):
+            if (
+                callers
+                and not self.is_in_class(frame)
+                and not any(_names(caller, frame) for caller in callers)
+            ):
                 return True
             callers.append(frame)
         return False

@@ -15,10 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import secrets
 import threading
-from _thread import RLock
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass, field
@@ -26,20 +23,14 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from raftkv.client import BadRequest, Client, ClientError, SyncClient
+from raftkv.client.compat import Compat
 from raftkv.client.responses import Unavailable, transient
 from raftkv.client.watching import Update, follow
 from raftkv.objects.checkpoints import Capture
 from raftkv.objects.codec import Codec
-from raftkv.objects.consumers import (
-    DISCARDED,
-    QUEUE_FULL,
-    REQUEST_DENIED,
-    UNKNOWN_OUTCOME,
-    Call,
-    CallFailed,
-    Consumers,
-)
-from raftkv.objects.log import Chunk, Entry, Log, ReplicaError
+from raftkv.objects.consumers import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, Call, CallFailed, Consumers
+from raftkv.objects.log import APPEND_OPERATIONS, NO_HOOKS, QUIET_CHECKPOINT, Chunk, Entry, Log, ReplicaError
+from raftkv.objects.outbox import Batch, Outbox, Outgoing
 from raftkv.objects.results import Home, Refresh, Result
 from raftkv.system.futures import Completion, raising_in_block
 
@@ -61,24 +52,7 @@ _ADVICE: Final = (
     "Replicated methods must be deterministic, nothing else may change the objects, and every process must "
     "start with the same ones. List the attributes that belong to one process in `local_attributes`"
 )
-
-
-@dataclass(slots=True)
-class _Batch:
-    """The calls that the sender is appending. `segment` is where it last tried to append them."""
-
-    id: str
-    encoded: list[bytes] = field(default_factory=list)
-    calls: list[Call] = field(default_factory=list)
-    segment: int = 0
-
-    @property
-    def done(self) -> bool:
-        return self.calls[-1].done()
-
-    def fail(self, code: int, detail: str) -> None:
-        for call in self.calls:
-            call.fail(CallFailed(code, detail))
+_HOOKS_ADVICE: Final = ". If only some processes have a hook that makes replicated calls, pass hooks=True"
 
 
 @dataclass(slots=True)
@@ -101,7 +75,7 @@ class Replica:
     If the log can't be applied, or two processes find that their objects differ, `async with` cancels its
     block and raises ReplicaError. `with` raises it at the end of the block, and calls fail until then.
 
-    A replica does not survive a fork. In the child, it and its objects raise RuntimeError.
+    A forked child can read the objects as they were at the fork. Its calls raise RuntimeError.
     """
 
     def __init__(
@@ -112,10 +86,16 @@ class Replica:
         *,
         types: Iterable[type] = (),
         version: int = 0,
+        hooks: bool | None = None,
     ) -> None:
         """Every process must pass the same `objects` by name, in the same initial state. `types` are the
         classes that arguments and state may contain besides plain data. `version` selects among methods with
-        `@replicated(ver=N)` for this process's calls, like PySyncObj's `setCodeVersion`."""
+        `@replicated(ver=N)` for this process's calls, like PySyncObj's `setCodeVersion`.
+
+        With `hooks=False`, every call that a replicated method makes is part of it, however it is reached.
+        With True, the calls of change hooks go through the log. The default is that of the log's last entry,
+        and True for a new log.
+        """
         if not prefix.strip("/"):
             raise ValueError("prefix must not be empty")
         self.home = Home()
@@ -125,10 +105,14 @@ class Replica:
         self._client = client._asynchronous if isinstance(client, SyncClient) else client
         self._log = Log(self._client, prefix)
         self._consumers = Consumers(objects, Codec(types), version)
+        self._hooks = hooks
+        self._copies_results = not Compat.LIVE_RESULTS.enabled()
         self._value_bytes = VALUE_BYTES
+        self._origins_max = 1  # in one entry
 
         self._revision: int | None = None  # up to which the log has been applied
         self._last_entry = ""
+        self._log_has_hooks = True  # as its last entry says
         self._segment = self._segment_entries = self._segment_bytes = 0
         self._log_bytes = 0  # since the last checkpoint
         self._checkpoint_bytes = 0
@@ -137,11 +121,7 @@ class Replica:
         self._comparisons: dict[int, _Comparison] = {}
         self._dispute: tuple[int, str] | None = None  # the segment and the reason
 
-        self._queue: deque[tuple[bytes, Call]] = deque()
-        # No call may be queued after the queue has been failed. gevent does not replace this kind of lock.
-        self._queue_lock = RLock()
-        self._accepting = True
-        self._batch: _Batch | None = None
+        self._outbox = Outbox(QUEUED_CALLS_MAX, lambda: self._loop.call_soon_threadsafe(self._notify))
         self._changed = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
         self._task: asyncio.Task[None] | None = None
 
@@ -225,19 +205,9 @@ class Replica:
 
     # --- for the objects, on any thread ---------------------------------------------------------------------
 
-    def submit(self, encoded: bytes, call: Call) -> None:
+    def submit(self, encoded: bytes, call: Call, origin: str | None) -> None:
         self.home.check_not_forked()
-        with self._queue_lock:
-            queued = len(self._queue)
-            if self._accepting and queued < QUEUED_CALLS_MAX:
-                self._queue.append((encoded, call))
-                if len(self._queue) <= 1:  # otherwise the sender has been woken already
-                    self._loop.call_soon_threadsafe(self._notify)
-                return
-        if self._accepting:
-            call.fail(CallFailed(QUEUE_FULL, f"{queued} calls are already waiting for the cluster"))
-        else:
-            call.fail(CallFailed(DISCARDED, self._why_stopped()))
+        self._outbox.add(Outgoing(encoded, call, origin))
 
     # --- starting and stopping ------------------------------------------------------------------------------
 
@@ -245,6 +215,7 @@ class Replica:
         limits = {limit["name"]: limit["value"] for limit in (await self._client.limits())["limits"]}
         # Escapes in a transaction's JSON can double the size of an entry.
         self._value_bytes = min(VALUE_BYTES, limits["value_bytes_max"] // 2, limits["body_bytes_max"] // 4)
+        self._origins_max = max(1, (limits.get("transaction_operations_max", 0) - APPEND_OPERATIONS) // 2)
 
     async def _start(self) -> None:
         if self._task is not None:
@@ -266,7 +237,7 @@ class Replica:
             with suppress(Exception):  # the calls that are left fail, and say why
                 async with asyncio.timeout_at(self._client._requests.deadline()):
                     await self._until(
-                        lambda: not (self._queue or self._batch or self._checkpoints or self._dispute)
+                        lambda: self._outbox.is_empty and not (self._checkpoints or self._dispute)
                     )
         finally:
             self._task.cancel()
@@ -291,12 +262,7 @@ class Replica:
             self._connected, self.home.thread = False, None
             self._consumers.detach()
             self.stopped.complete(None)
-            with self._queue_lock:
-                self._accepting = False
-            if self._batch is not None:
-                self._batch.fail(UNKNOWN_OUTCOME, self._why_stopped())
-            while self._queue:
-                self._queue.popleft()[1].fail(CallFailed(DISCARDED, self._why_stopped()))
+            self._outbox.close(self._why_stopped())
             self._notify()
 
     def _why_stopped(self) -> str:
@@ -345,6 +311,9 @@ class Replica:
                 await asyncio.sleep(RETRY_S)
 
     def _update(self, update: Update) -> None:
+        # This comes first, because the chunks and disputes that a revert brings back mean nothing.
+        changes = () if update.is_listing else update.changes
+        entry = self._log.appended_by(changes, self._segment, self._segment_entries)
         for segment, reason in self._log.disputes_in(update.changes):
             self._comparisons.pop(segment, None)
             if segment == self._own_checkpoint:
@@ -353,11 +322,10 @@ class Replica:
             self._on_chunk(chunk)
         if update.is_listing:
             self._load(update)
-        else:
-            for entry in self._log.entries_in(update.changes):
-                if entry.starts_checkpoint:
-                    self._log_bytes = 0
-                self._apply(entry)
+        elif entry is not None:
+            if entry.starts_checkpoint:
+                self._log_bytes = 0
+            self._apply(entry)
         self._revision, self._connected = update.revision, True
         self._notify()
 
@@ -374,19 +342,17 @@ class Replica:
             is_disputed = contents.first_segment in dict(self._log.disputes_in(listing.changes))
             self._own_checkpoint = 0 if is_disputed else contents.first_segment
             self._segment, self._last_entry, self._log_bytes = 0, "", 0
-            if self._batch is not None and 0 < self._batch.segment < contents.first_segment:
-                detail = "this process fell behind a checkpoint, which may include the call"
-                self._batch.fail(UNKNOWN_OUTCOME, detail)
+            self._outbox.skip_to(contents.first_segment)
         self._checkpoint_bytes = len(contents.checkpoint or b"")
-        self._consumers.history = entries if self._revision is None else ()
+        self._consumers.is_loading = self._revision is None
         # Only the checkpoint of the open segment may still arrive.
         for entry in entries:
             self._apply(entry, compares=entry.segment == entries[-1].segment > contents.first_segment)
-        self._consumers.history = ()
+        self._consumers.is_loading = False
 
     def _apply(self, entry: Entry, *, compares: bool = True) -> None:
-        batch = self._batch if self._batch is not None and self._batch.id == entry.id else None
-        if batch is not None and entry.starts_checkpoint:
+        self._log_has_hooks = entry.has_hooks
+        if entry.starts_checkpoint and entry.token == self._outbox.batch.token:
             self._begin_checkpoint(entry.segment)
         elif compares and entry.starts_checkpoint:
             self._begin_comparison(entry.segment)
@@ -397,13 +363,13 @@ class Replica:
         self._segment_bytes += size
         self._log_bytes += size
         self._last_entry = entry.id
-        version = entry.version
-        for number, encoded in enumerate(entry.calls):
-            result, error = self._consumers.apply(encoded, version)
-            if batch is not None and error is not None:
-                batch.calls[number].fail(error)
-            elif batch is not None:
-                batch.calls[number].complete(self._consumers.copy_of(result))
+        for number in range(len(entry.calls)):
+            applied = self._consumers.apply(entry, number)
+            if (call := self._outbox.call_at(entry, number)) is not None:
+                if self._copies_results:
+                    applied.result = self._consumers.copy_of(applied.result)
+                self._outbox.call_applied(call, entry.origins.get(number), applied)
+        self._outbox.entry_applied(entry)
 
     # --- checkpoints ----------------------------------------------------------------------------------------
 
@@ -429,13 +395,16 @@ class Replica:
                 raise self._diverged(reason)
 
     def _diverged(self, reason: str) -> ReplicaError:
+        advice = _ADVICE if self._log_has_hooks else _ADVICE + _HOOKS_ADVICE
         return ReplicaError(
-            f"this process and another one have diverged under {self._log.prefix!r}: {reason}. {_ADVICE}"
+            f"this process and another one have diverged under {self._log.prefix!r}: {reason}. {advice}"
         )
 
     def _begin_checkpoint(self, segment: int) -> None:
         """A checkpoint that fails loses nothing. The log grows until a later one succeeds."""
         try:
+            if self._hooks is None and not self._log_has_hooks:  # the program comes from release 0.2.0
+                self._consumers.checkpoints.leave_unsavable_local()
             state = self._consumers.checkpoints.create()
         except Exception as error:  # noqa: BLE001 (saving and loading run the application's code)
             log.error("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
@@ -459,31 +428,25 @@ class Replica:
 
     async def _send(self) -> None:
         while True:
-            await self._until(lambda: self._queue and self._revision is not None)
-            self._batch = batch = _Batch(f"{secrets.token_urlsafe(9)}.{self._consumers.version}")
-            size = 0
-            while self._queue and (not size or size + len(self._queue[0][0]) < self._value_bytes):
-                encoded, call = self._queue.popleft()
-                batch.encoded.append(encoded)
-                batch.calls.append(call)
-                size += len(encoded) + 1
-            while not batch.done:
+            await self._until(lambda: not self._outbox.is_empty and self._revision is not None)
+            batch = self._outbox.next_batch(self._value_bytes, self._origins_max)
+            while batch.calls:
                 await self._append(batch)
-            self._batch = None
             self._notify()
 
-    async def _append(self, batch: _Batch) -> None:
-        """Returns when the batch is done, or when the open segment has closed without it."""
+    async def _append(self, batch: Batch) -> None:
+        """Returns when the batch is finished, or when its entry can no longer appear: the open segment has
+        closed without it, or another process has appended one of its calls."""
         open_segment = self._segment
         is_full = self._segment_entries >= SEGMENT_ENTRIES_MAX or self._segment_bytes >= SEGMENT_BYTES_MAX
         batch.segment = open_segment + 1 if is_full or not open_segment else open_segment
         # Waiting until the log is as large as the state keeps the cost per call constant.
         ratio = LOG_PER_LARGE_STATE if self._checkpoint_bytes > VALUE_BYTES else 1
         starts_checkpoint = is_full and self._log_bytes >= ratio * self._checkpoint_bytes
-        entry = Entry(batch.segment, batch.id, batch.encoded, starts_checkpoint)
+        entry = self._entry_for(batch, starts_checkpoint)
 
         def is_settled() -> bool:
-            return batch.done or self._segment != open_segment
+            return len(batch.calls) < len(entry.calls) or self._segment != open_segment
 
         in_doubt, timeout_s = False, WATCH_TIMEOUT_S
         while not is_settled():
@@ -492,8 +455,23 @@ class Replica:
                 in_doubt = True
                 timeout_s = await self._await_watch(is_settled, timeout_s)
             except BadRequest as error:
-                batch.fail(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
+                self._outbox.fail_batch(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
             except ClientError as error:
                 in_doubt |= error.outcome == "unknown"
                 log.warning("append_retried prefix=%r reason=%s", self._log.prefix, error)
                 await asyncio.sleep(RETRY_S)
+
+    def _entry_for(self, batch: Batch, starts_checkpoint: bool) -> Entry:
+        # Following the log keeps an upgraded program's results, and agrees with its older processes.
+        has_hooks = self._log_has_hooks if self._hooks is None else self._hooks
+        marks = "" if has_hooks else NO_HOOKS
+        # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them.
+        if starts_checkpoint and self._consumers.has_undecided_attributes:
+            marks += QUIET_CHECKPOINT
+        return Entry(
+            batch.segment,
+            f"{batch.token}{marks}.{self._consumers.version}",
+            [each.encoded for each in batch.calls],
+            starts_checkpoint,
+            {number: each.origin for number, each in enumerate(batch.calls) if each.origin is not None},
+        )

@@ -20,7 +20,8 @@ class MemoryStore(Client):
 
     async def limits(self) -> dict:
         """They are so low that a checkpoint has several chunks."""
-        return {"limits": [{"name": name, "value": 2048} for name in ("value_bytes_max", "body_bytes_max")]}
+        limits = {"value_bytes_max": 2048, "body_bytes_max": 4096, "transaction_operations_max": 128}
+        return {"limits": [{"name": name, "value": value} for name, value in limits.items()]}
 
     async def get(self, key: str, default: object = None) -> object:
         await asyncio.sleep(0)

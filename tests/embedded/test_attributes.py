@@ -11,6 +11,7 @@ from pysyncobj import SyncObjConsumer, replicated
 from raftkv.objects import ReplicaError
 from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import Consumers
+from raftkv.objects.log import Entry
 from raftkv.objects.results import Home
 
 
@@ -50,10 +51,8 @@ class Process:
         self.checkpoints = self._consumers.checkpoints
 
     def apply(self, method: str, *arguments: object, name: str = "it") -> None:
-        assert self._consumers.apply(self._codec.encode([name, f"{method}_v0", arguments, {}]), 0) == (
-            None,
-            None,
-        )
+        entry = Entry(1, "id.0", [self._codec.encode([name, f"{method}_v0", arguments, {}])])
+        assert self._consumers.apply(entry, 0).error is None
 
 
 def test_an_attribute_that_has_become_state_is_in_every_later_checkpoint() -> None:
@@ -72,7 +71,7 @@ def test_a_property_keeps_working_in_a_replicated_object() -> None:
     assert (process.account.limit, process.account._limit) == (5, 5)
 
 
-def test_a_comparison_says_what_differs() -> None:
+def test_a_comparison_says_what_differs(caplog) -> None:
     reader, writer = Process(), Process("other")
     own = reader.checkpoints.capture()
     assert reader.checkpoints.difference(own, writer.checkpoints.create()) is None
@@ -81,7 +80,10 @@ def test_a_comparison_says_what_differs() -> None:
     )
 
     writer.apply("add", "second", 1)
-    assert reader.checkpoints.difference(own, writer.checkpoints.create()).endswith("values in it.second")
+    assert reader.checkpoints.difference(own, writer.checkpoints.create()) is None
+    assert "attribute_differs attribute=it.second" in caplog.text  # It may be a cache.
+    writer.apply("set_limit", 1)
+    assert reader.checkpoints.difference(own, writer.checkpoints.create()).endswith("values in it._limit")
     writer.apply("set_limit", 1, name="other")
     assert reader.checkpoints.difference(own, writer.checkpoints.create()).endswith("has the object 'other'")
     with pytest.raises(ReplicaError, match="has an object named 'other'"):

@@ -67,21 +67,13 @@ class Adder(SyncObjConsumer):
         return one + other
 
 
-@pytest.mark.parametrize("fitting_call", ["earlier", "later", "none"])
-def test_a_wrong_call_from_release_0_2_0_is_skipped_if_other_calls_fit(caplog, fitting_call: str) -> None:
-    consumers = Consumers({"it": Adder()}, Codec(), 0)
-    wrong, right = (Codec().encode(("it", "add_v0", arguments, {})) for arguments in ((1,), (1, 2)))
-    if fitting_call == "earlier":
-        assert consumers.apply(right, None) == (3, None)
-    else:
-        consumers.history = [Entry(1, "id", [wrong, right] if fitting_call == "later" else [wrong])]
+def test_a_wrong_call_is_skipped_unless_it_fitted_in_its_writer(caplog) -> None:
+    consumers, call = Consumers({"it": Adder()}, Codec(), 0), ("it", "add_v0", (1,), {})
 
-    if fitting_call == "none":
-        with pytest.raises(ReplicaError, match="don't fit its parameters"):
-            consumers.apply(wrong, None)
-    else:
-        result, error = consumers.apply(wrong, None)
-        assert (result, caplog.messages) == (None, [f"call_skipped method=it.add_v0 reason={error!r}"])
+    applied = consumers.apply(Entry(1, "id", [Codec().encode(call)]), 0)
+    assert caplog.messages == [f"call_skipped method=it.add_v0 reason={applied.error!r}"]
+    with pytest.raises(ReplicaError, match="don't fit its parameters"):
+        consumers.apply(Entry(1, "id.0", [Codec().encode(list(call))]), 0)
 
 
 def test_objects_and_types_that_cannot_work_are_refused_at_once() -> None:

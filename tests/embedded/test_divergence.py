@@ -16,9 +16,9 @@ import pytest
 from pysyncobj import SyncObjConsumer, replicated
 from pysyncobj.batteries import ReplCounter, ReplDict, ReplList, ReplQueue
 
-from raftkv.client import Client
+from raftkv.client import Client, Delete, Put
 from raftkv.objects import Replica, ReplicaError, replica
-from raftkv.objects.log import Log
+from raftkv.objects.log import Entry, Log
 from tests.waiting import until
 
 FIRST_SEGMENT = "app/log/000000000001"
@@ -721,3 +721,63 @@ async def test_leaving_a_block_during_an_outage_takes_at_most_the_timeout(
 
     assert str(call.exception()) == str(bag.add("late").exception()) == "the replica has stopped"
     assert call.exception().outcome == "unknown"
+
+
+async def test_what_a_program_sets_itself_is_neither_lost_nor_replicated(client: Client, caplog) -> None:
+    class Named(Bag):
+        def __init__(self) -> None:
+            self.name = ""
+            super().__init__()
+            self.on_change = None
+
+        @replicated
+        def greet(self) -> str:
+            return self.name
+
+    writer, reader = Process(client, it=(one := Named())), Process(client, it=(two := Named()))
+    one.replica = writer.replica
+    async with writer, reader:
+        one.name, two.on_change = "one", print
+        assert await one.greet() == "one"
+        await writer.checkpoint()
+        await until(lambda: not writer.replica._checkpoints)
+        await reader.ticks.inc()
+    assert one.replica is writer.replica
+    assert (await restarted(client, Named())).name == ""
+    assert "checkpoint_failed" not in caplog.text
+
+
+async def test_a_program_of_0_2_0_gets_checkpoints_without_its_local_helper(client: Client, caplog) -> None:
+    await Log(client, "app").append(Entry(1, "no-version", []), 0)
+    async with Process(client, it=(consumer := Awkward())) as process:
+        for _ in range(2):
+            await consumer.spoil("helper")
+            await process.checkpoint()
+    assert await client.get(FIRST_SEGMENT, None) is None
+    assert [each for each in caplog.messages if "helper" in each] == [
+        "attribute_not_saved attribute=it.helper"
+    ]
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+@pytest.mark.parametrize(("kept", "reverted"), [(1, 1), (3, 1), (2, 6)])
+async def test_a_revert_stops_running_replicas(
+    client: Client, kept: int, reverted: int, at_once: bool
+) -> None:
+    async def stored_after(count: int) -> dict:
+        for _ in range(count):
+            await process.ticks.inc()
+        await until(lambda: not process.replica._checkpoints)
+        return {item.key: item.value async for item in client.list("app/")}
+
+    process = await Process(client).__aenter__()
+    before, after = await stored_after(kept), await stored_after(reverted)
+    keys = sorted({key for key, _ in before.items() ^ after.items()})
+    operations = [Put(key, before[key]) if key in before else Delete(key) for key in keys]
+    for part in [operations] if at_once else zip(operations):
+        await client.txn([], part)
+    for step in (process.replica.refresh, process.__aexit__):
+        with pytest.raises(ReplicaError, match="changed from outside"):
+            await step()
+    async with Process(client) as again:
+        assert await again.ticks.inc() == kept + 1

@@ -90,7 +90,7 @@ def test_a_process_pool_returns_errors_and_lets_the_node_restart(tmp_path: Path,
 
 
 FORK = """
-import asyncio, os, sys
+import asyncio, logging, os, sys
 from pysyncobj.batteries import ReplCounter
 from raftkv.client import Client
 from raftkv.embedded import Node
@@ -107,14 +107,16 @@ with (
     loop.run_until_complete(asynchronous.status())
     if not os.fork():
         for use in (
-            inc, lambda: inc(sync=True), lambda: visits.get(), replica.refresh, replica.stopped.result,
-            lambda: mirror.current, mirror.wait, node.client.status, node.stopped.result,
+            inc, lambda: inc(sync=True), replica.refresh, replica.stopped.result,
+            mirror.wait, node.client.status, node.stopped.result,
             lambda: asyncio.run(asynchronous.status()),
         ):
             try:
                 print("no error:", use())
             except RuntimeError as error:
                 assert "forked" in str(error), error
+        logging.basicConfig(stream=sys.stdout, format="%(message).15s")
+        print([(visits.get(), len(mirror.current)) for _ in range(2)])
         print(replica.connected, mirror.ready, type(mirror.error).__name__)
         sys.exit()  # leaves all blocks
     assert os.wait()[1] == 0
@@ -124,8 +126,14 @@ with (
 """
 
 
-def test_in_a_forked_child_everything_raises_and_the_parent_goes_on(tmp_path: Path) -> None:
-    assert run("-W", "ignore::DeprecationWarning", "-c", FORK, tmp_path) == "False False RuntimeError\n1\n"
+def test_in_a_forked_child_only_reads_work_and_the_parent_goes_on(tmp_path: Path) -> None:
+    assert run("-W", "ignore::DeprecationWarning", "-c", FORK, tmp_path).splitlines() == [
+        "read_after_fork",
+        "read_after_fork",
+        "[(0, 0), (0, 0)]",
+        "False False RuntimeError",
+        "1",
+    ]
 
 
 EXIT = """

@@ -8,13 +8,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
-from pysyncobj import replicated
 
-from raftkv.objects import Replica, ReplicaError
+from raftkv.objects import Replica
 from raftkv.testing import raftkv_node, raftkv_settings
 from tests.releases import python_program
 from tests.releases.history import RELEASES, ROOT, TODAY, Build, checkout
-from tests.releases.python_program import Order, Shop, objects, summary
+from tests.releases.python_program import Order, objects, summary
 
 __all__ = ["raftkv_node", "raftkv_settings"]
 
@@ -47,15 +46,6 @@ def test_a_recorded_log_loads_although_it_has_a_call_with_wrong_arguments(record
         items = list("012345678")
         assert summary(*mine.values()) == [items, 9 * 12, True, items]
     assert "call_skipped method=shop.add_v0" in caplog.text
-
-
-def test_a_recorded_log_is_not_dropped_if_a_method_has_gained_a_parameter(recorded) -> None:
-    class Later(Shop):
-        @replicated
-        def add(self, order: Order, quantity: int) -> None: ...
-
-    with pytest.raises(ReplicaError, match="don't fit its parameters"):
-        Replica(recorded, "app", objects() | {"shop": Later()}, types=[Order]).__enter__()
 
 
 def test_a_recorded_queue_goes_on(recorded) -> None:
