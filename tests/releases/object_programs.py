@@ -1,0 +1,148 @@
+"""Generates programs with a replicated object, from the idioms that worked with a release."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+
+METHODS = 4
+CALLS_PER_PHASE = 4
+
+
+@dataclass(frozen=True)
+class Idiom:
+    statement: str  # in a replicated method with the parameter `n`
+    early: str = "pass"  # in `__init__`, before `super().__init__()`
+    read: str = "None"  # an expression that shows its effect
+
+
+def _nested(*calls: str) -> list[Idiom]:
+    """Their results, their exceptions and their order all matter."""
+    return [Idiom(f"self.items.append({call})") for call in calls]
+
+
+_INDIRECT = (
+    "RULES['bonus'](self, n)",
+    "renamed(self, n)",
+    "Gold().apply(self, n)",
+    "POLICY.apply(self, n)",
+    "dispatched(n, self)",
+    "functools.partial(renamed, self)(n)",
+    "self.importing(n)",
+    "self.policy.apply(self, n)",
+)
+
+COMMON = [
+    Idiom("self.items.append(n)"),
+    Idiom("self.table[str(n % 3)] = sorted({n, len(self.items)})"),
+    Idiom("if n % 5 == 0: raise KeyError(n)"),
+    *_nested("self.credit(n)", "bonus(self, n)", "getattr(self, 'credit')(n)", "Policy().apply(self, n)"),
+]
+
+THEMES = {
+    "wrong arguments": [],
+    "indirect calls": [Idiom(call) for call in _INDIRECT],
+    "results of indirect calls": _nested(*_INDIRECT),
+    "local data": [
+        Idiom("self.cache.pop(n, None)", "self.cache = {}", "self.cache.setdefault(self.name, 1)"),
+        Idiom("self.seen.append(self.name)", "self.seen = []"),
+        Idiom("self.last = self.name", "self.last = None"),
+    ],
+    "local resources": [
+        Idiom("self.event.set()", "self.event = asyncio.Event()"),
+        Idiom("self.inbox.put_nowait(n)", "self.inbox = asyncio.Queue()"),
+        Idiom("self.flags[0].set()", "self.flags = [threading.Event(), asyncio.Event()]"),
+        Idiom("self.slots.release()", "self.slots = asyncio.Semaphore()"),
+    ],
+    "hooks": [
+        Idiom("self.hook and self.hook(n)", "self.hook = name == 'a' and functools.partial(bonus, self)"),
+        Idiom("[hook(self, n) for hook in HOOKS]", "HOOKS.extend([bonus, bonus] if name == 'b' else [])"),
+        Idiom("self.confirm()", "self.confirm = functools.partial(bonus, self, 1000 * ord(name))"),
+    ],
+    "early state": [
+        Idiom("self.count += n", "self.count = 0", "self.count"),
+        Idiom("self.log.append(n)", "self.log = []", "self.log"),
+    ],
+}
+
+_TEMPLATE = """
+import asyncio, functools, threading
+from pysyncobj import SyncObjConsumer, replicated
+
+def bonus(bank, n):
+    return bank.credit(n)
+
+@functools.singledispatch
+def dispatched(n, bank): ...
+
+dispatched.register(int, lambda n, bank: bank.credit(n))
+
+class Policy:
+    def apply(self, bank, n):
+        return bank.credit(n)
+
+class Gold(Policy): ...
+
+RULES, POLICY, HOOKS = dict(bonus=bonus), Policy(), []
+from THIS_MODULE import bonus as renamed
+
+class Bank(SyncObjConsumer):
+    def __init__(self, name):
+        self.name, self.policy = name, Policy()
+        {early}
+        super().__init__()
+        self.balance, self.items, self.table = 0, [], dict()
+
+    def show(self):
+        return [self.balance, self.items, self.table, {reads}]
+
+    def importing(self, n):
+        from THIS_MODULE import bonus
+        return bonus(self, n)
+
+    @replicated
+    def nothing(self): ...
+
+    @replicated
+    def rare(self, n): ...
+
+    @replicated
+    def credit(self, n):
+        self.balance += n
+        return 2 * n
+"""
+
+
+@dataclass(frozen=True)
+class Program:
+    source: str
+    phases: list[list[tuple]]  # of calls: the name of a replica, a method, and its arguments
+
+
+def generate(theme: str, seed: int, replicas: str, phases: int) -> Program:
+    """The program has each idiom of the theme, among common ones."""
+    random, idioms = Random(f"{theme} {seed}"), THEMES[theme]
+    source = _TEMPLATE.format(
+        early="; ".join(idiom.early for idiom in idioms), reads=", ".join(idiom.read for idiom in idioms)
+    )
+    statements = [idiom.statement for idiom in (*idioms, *random.choices(COMMON, k=2 * METHODS))]
+    random.shuffle(statements)
+    for number in range(METHODS):
+        # Each statement has a method of its own, so that what one of them names doesn't affect the others.
+        steps = range(number, len(statements), METHODS)
+        source += "".join(f"\n    def step{step}(self, n):\n        {statements[step]}\n" for step in steps)
+        body = "".join(f"self.step{step}(n); " for step in steps)
+        source += (
+            f"\n    @replicated\n    def method{number}(self, n):\n        {body}return len(self.items)\n"
+        )
+
+    def phase() -> list[tuple]:
+        calls: list[tuple] = [
+            (random.choice(replicas), f"method{random.randrange(METHODS)}", random.randrange(1, 100))
+            for _ in range(CALLS_PER_PHASE)
+        ]
+        if theme == "wrong arguments":
+            calls.append((random.choice(replicas), "rare", *random.choice([(), (1, 2)])))
+        return calls
+
+    return Program(source, [phase() for _ in range(phases)])

@@ -1,0 +1,110 @@
+"""A generated program gives the same results with today's code as with the release that it was written for.
+
+Three replicas run it, and are restarted between its phases. The oracle is the run in which all of them stay
+with the release. `TEST_FIRST_SEED=N` starts at a seed that has failed.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache
+
+import pytest
+
+from raftkv.embedded import Node
+from tests.releases.history import RELEASES, TODAY, Build, checkout
+from tests.releases.object_programs import Program, generate
+from tests.seeds import seeds
+
+pytestmark = pytest.mark.needs("git history")
+
+Host = Callable[..., object]
+
+REPLICAS = "abc"
+# The replicas that run today's code in each phase.
+NO_UPGRADE = ("", "", "", "", "")
+UPGRADES = {
+    "rolling": ("", "a", "ab", "abc", "abc"),
+    "all at once": ("", "", "abc", "abc", "abc"),
+    "without stored objects": ("abc",) * 5,
+}
+THEMES = {
+    "0.2.0": (
+        "wrong arguments",
+        "indirect calls",
+        "results of indirect calls",
+        "local data",
+        "local resources",
+    ),
+    "0.3.0": ("wrong arguments", "hooks", "early state", "local resources"),
+}
+# Only stored objects show that a program is one of 0.2.0. See "Nested calls and hooks" in docs/embedded.md.
+NEEDS_AN_OPTION = ("results of indirect calls", "without stored objects")
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with Node(data_dir=tmp_path_factory.mktemp("node")) as node:
+        yield node
+
+
+@pytest.fixture(scope="module")
+def host_of(node: Node) -> Iterator[Callable[[Build], Host]]:
+    @cache
+    def start(build: Build) -> Host:
+        command = build.python("-m", "tests.releases.object_host", node.url)
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        stack.enter_context(process)
+
+        def ask(*words: object) -> object:
+            print(json.dumps(words), file=process.stdin, flush=True)
+            return json.loads(process.stdout.readline())
+
+        return ask
+
+    with ExitStack() as stack:
+        yield start
+
+
+def run(program: Program, prefix: str, old: Host, new: Host, upgraded: tuple[str, ...]) -> list:
+    """Returns everything that the program's user can observe."""
+    observed, hosts = [], {}
+
+    def observe(command: str, name: str, *arguments: object) -> None:
+        observed.append((command, name, hosts[name](command, name, *arguments)))
+
+    for calls, names in zip(program.phases, upgraded, strict=True):
+        for name in REPLICAS:
+            if name in hosts:
+                observe("stop", name)
+            hosts[name] = new if name in names else old
+            observe("start", name, prefix, program.source)
+            observe("show", name)
+        for call in calls:
+            observe("call", *call)
+        for command in ("settle", "show"):
+            for name in REPLICAS:
+                observe(command, name)
+    for name in REPLICAS:
+        observe("stop", name)
+    return observed
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("version", "theme"), [(each, theme) for each in THEMES for theme in THEMES[each]])
+def test_an_upgrade_changes_no_result(node: Node, host_of, version: str, theme: str, count: int) -> None:
+    release = next(release for release in RELEASES if release.version == version)
+    old, new = host_of(checkout(release)), host_of(TODAY)
+    for seed in seeds(count):
+        program = generate(theme, seed, REPLICAS, len(NO_UPGRADE))
+        expected = run(program, secrets.token_hex(), old, new, NO_UPGRADE)
+        assert all(command == "call" for command, _, result in expected if isinstance(result, dict))
+        for upgrade, upgraded in UPGRADES.items():
+            if (theme, upgrade) != NEEDS_AN_OPTION:
+                prefix, case = secrets.token_hex(), f"seed {seed}, {upgrade}"
+                assert run(program, prefix, old, new, upgraded) == expected, case
+                assert list(node.client.list(f"{prefix}/checkpoints/")), f"{case}: there is no checkpoint"
