@@ -32,7 +32,7 @@ DEFAULT_TIMEOUT_SECONDS: Final = 15.0
 
 
 class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
-    """A client for asyncio. Use it on one event loop. `SyncClient` has the same methods for blocking code.
+    """A client for asyncio, on one event loop at a time. `SyncClient` has its methods for blocking code.
 
         async with Client("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:
             await client.put("hello", "world")

@@ -1,8 +1,4 @@
-"""Connections to nodes. When one fails, the error says whether a node may have received the request.
-
-aiohttp's own retry is disabled. It silently resends a PUT or a DELETE when a keep-alive connection drops
-(aiohttp/client.py, `retry_persistent_connection`), which without an idempotency key could write twice.
-"""
+"""Connections to nodes. When one fails, the error says whether a node may have received the request."""
 
 from __future__ import annotations
 
@@ -10,17 +6,15 @@ import asyncio
 import io
 import os
 import ssl
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace
-from typing import Final, cast
-from weakref import WeakKeyDictionary
+from typing import Any, Final, cast
+from weakref import WeakKeyDictionary, WeakSet
 
 import aiohttp
 from aiohttp.abc import AbstractResolver
-from aiohttp.client_proto import ResponseHandler
-from aiohttp.payload import TOO_LARGE_BYTES_BODY  # aiohttp warns of larger bodies that are bytes
-from aiohttp.tracing import Trace
 from yarl import URL
 
 from raftkv.client.responses import Response
@@ -33,6 +27,7 @@ CONNECT_SECONDS: Final = 1.0
 STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
 CONNECTIONS_MAX: Final = 512
 LINE_BYTES_MAX: Final = 64 << 20  # for a batch's response line or an exported item
+PLAIN_BODY_BYTES_MAX: Final = 1 << 20  # aiohttp warns of larger bodies that are bytes
 CLOSED: Final = "this client is closed; create a new one"
 TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
 
@@ -60,6 +55,8 @@ class Connections:
         self._tls = tls
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._pid = 0  # of the process that has opened the sessions
+        self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
+        self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
         self._closed = False
 
     async def request(
@@ -74,7 +71,7 @@ class Connections:
     ) -> Response:
         """Returns the complete response, whatever its status, or the open stream of a large value. Raises
         NoResponse."""
-        is_long = isinstance(body, bytes) and len(body) > TOO_LARGE_BYTES_BODY
+        is_long = isinstance(body, bytes) and len(body) > PLAIN_BODY_BYTES_MAX
         data = io.BytesIO(cast(bytes, body)) if is_long else body or None
         with _attempt(method, url) as link:
             async with asyncio.timeout(timeout_s):
@@ -125,11 +122,7 @@ class Connections:
         """With `fresh`, each request gets a new connection. The node may have just closed a keep-alive
         connection, which would needlessly leave a write without an idempotency key with an unknown outcome.
         """
-        if self._closed:
-            raise RuntimeError(CLOSED)
-        if self._sessions and self._pid != os.getpid():
-            raise RuntimeError(f"this client {FORKED}")
-        self._pid = os.getpid()
+        self.adopt_loop()
         if fresh not in self._sessions:
             connector = _Connector(
                 limit=CONNECTIONS_MAX, force_close=fresh, ssl=True if self._tls is None else self._tls
@@ -140,24 +133,55 @@ class Connections:
                 skip_auto_headers=("Content-Type",),
                 auto_decompress=True,
                 cookie_jar=aiohttp.DummyCookieJar(),
-                trace_configs=[_link_tracing()],
+                trace_configs=[_link_tracing(), _pacing()],
+                middlewares=(send_once,),
             )
-            session._retry_connection = False
             self._sessions[fresh] = session
         return self._sessions[fresh]
+
+    def adopt_loop(self) -> asyncio.AbstractEventLoop:
+        """Returns the running loop, and moves to it if the previous one is closed, as after `asyncio.run`.
+        Raises RuntimeError if the client can't be used here."""
+        if self._closed:
+            raise RuntimeError(CLOSED)
+        if self._sessions and self._pid != os.getpid():
+            raise RuntimeError(f"this client {FORKED}")
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            with self._loop_lock:
+                if self._loop is not None and not self._loop.is_closed():
+                    raise RuntimeError(
+                        "this Client belongs to another event loop, and has sent nothing; create a Client "
+                        "for each loop, or share a SyncClient"
+                    )
+                # Without their loop, only the garbage collector can close the previous sockets.
+                self._loop, self._pid, self._sessions = loop, os.getpid(), {}
+        return loop
 
     async def close(self) -> None:
         """Returns once every connection is closed, so that the event loop can be closed too."""
         self._closed = True  # a request in flight must not open another session
         if self._pid != os.getpid():  # the connections, if there are any, are the parent's
             return
-        sessions = list(self._sessions.values())
+        sessions = [] if self._loop is None or self._loop.is_closed() else list(self._sessions.values())
         self._sessions.clear()
         for session in sessions:
             connector = session.connector
             await session.close()
             if isinstance(connector, _Connector):
                 await connector.abort()
+
+
+async def send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """A middleware that keeps aiohttp from silently resending a PUT or a DELETE when its connection drops,
+    which without an idempotency key could write twice. It replaces the errors on which aiohttp does that."""
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorError:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise aiohttp.ClientConnectionError(str(error)) from error
 
 
 async def read_lines(
@@ -242,6 +266,19 @@ def _link_tracing() -> aiohttp.TraceConfig:
     return tracing
 
 
+def _pacing() -> aiohttp.TraceConfig:
+    """Starts one connection per loop iteration. If hundreds started at once, each would wait for all the
+    others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together."""
+
+    async def take_turn(*_: object) -> None:
+        async with turn:
+            await asyncio.sleep(0)
+
+    turn, tracing = asyncio.Lock(), aiohttp.TraceConfig()
+    tracing.on_connection_create_start.append(take_turn)
+    return tracing
+
+
 # --- closing -----------------------------------------------------------------------------------------------
 
 
@@ -253,46 +290,54 @@ class _Connector(aiohttp.TCPConnector):
     is closed meanwhile, their sockets leak.
     """
 
-    _ended = True  # until aiohttp says otherwise
-
     def __init__(self, *, limit: int, force_close: bool, ssl: ssl.SSLContext | bool) -> None:
         self._pid = os.getpid()
         resolver = cast(AbstractResolver, Resolver())
         super().__init__(
             limit=limit, force_close=force_close, ssl=ssl, resolver=resolver, use_dns_cache=False
         )
-        self._transports: WeakKeyDictionary[ResponseHandler, asyncio.Transport] = WeakKeyDictionary()
-        self._connect_lock = asyncio.Lock()
+        self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()  # by protocol
+        self._own_loop = asyncio.get_running_loop()
+        _connectors.add(self)
 
     @property
-    def _closed(self) -> bool:
-        """Is also true in a forked child, which shares the loop's selector with its parent. If aiohttp closed
-        the connections there during garbage collection, the parent would receive no more responses."""
-        return self._ended or os.getpid() != self._pid
+    def closed(self) -> bool:
+        """Is also true where nobody can close it: in a forked child, and once its loop is closed."""
+        return super().closed or os.getpid() != self._pid or self._own_loop.is_closed()
 
-    @_closed.setter
-    def _closed(self, ended: bool) -> None:
-        self._ended = ended
+    def __del__(self, *arguments: Any) -> None:
+        with suppress(AttributeError):  # the constructor has failed, or the interpreter is exiting
+            if not self.closed:
+                super().__del__(*arguments)
 
-    async def _create_connection(
-        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
-    ) -> ResponseHandler:
-        # Start one connection per loop iteration. If hundreds started at once, each would wait for all the
-        # others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together.
-        async with self._connect_lock:
-            await asyncio.sleep(0)
-        protocol = await super()._create_connection(req, traces, timeout)
-        if protocol.transport is not None:
-            self._transports[protocol] = protocol.transport
-        return protocol
+    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*arguments, **options)
+        if connection.transport is not None:
+            self._transports[connection.protocol] = connection.transport
+        return connection
 
     async def abort(self) -> None:
         """Closes all open connections at once. Returns when they are closed."""
-        closing = []
-        for protocol, transport in list(self._transports.items()):
+        for transport in list(self._transports.values()):
             # A TLS transport that was closed after its connection was lost has nothing left to abort.
             with suppress(AttributeError):
                 transport.abort()
-            if protocol.closed is not None:
-                closing.append(protocol.closed)
-        await asyncio.gather(*closing, return_exceptions=True)
+        for _ in range(2):  # the socket closes in the loop's next iteration, and TLS in the one after
+            await asyncio.sleep(0)
+
+    def leave_to_parent(self) -> None:
+        """Runs in a forked child, which shares the loop's selector with its parent. If aiohttp closed a
+        transport there during garbage collection, the parent would receive no more responses."""
+        for protocol in list(self._transports):
+            protocol.transport = None
+
+
+_connectors: Final[WeakSet[_Connector]] = WeakSet()
+
+
+def _after_fork() -> None:
+    while _connectors:
+        _connectors.pop().leave_to_parent()
+
+
+os.register_at_fork(after_in_child=_after_fork)

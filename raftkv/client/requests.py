@@ -83,6 +83,8 @@ class Requests:
         self._patient = patient
         self._numbers = KeyNumbers()
         self._number_freed = asyncio.Condition()
+        self._loop: asyncio.AbstractEventLoop | None = None  # to which that condition belongs
+        self.has_reached_a_node = False
 
     @property
     def client_id(self) -> str:
@@ -155,6 +157,8 @@ class Requests:
     @asynccontextmanager
     async def numbered(self, deadline: float) -> AsyncIterator[int]:
         """Reserves a sequence number for an idempotency key until the block ends."""
+        if (loop := self.connections.adopt_loop()) is not self._loop:
+            self._loop, self._number_freed = loop, asyncio.Condition()
         try:
             async with asyncio.timeout_at(deadline), self._number_freed:
                 await self._number_freed.wait_for(self._numbers.free)
@@ -236,6 +240,7 @@ class Requests:
             self.nodes.note_silence(origin, asyncio.get_running_loop().time())
             return None, _failed(attempts, failure)
         self._note_leader_hint(response)
+        self.has_reached_a_node = True
         return response, attempts.responded(response)
 
     def _note_leader_hint(self, response: Response) -> None:
@@ -290,6 +295,7 @@ class Requests:
         except NoResponse as failure:
             self.nodes.note_silence(origin, asyncio.get_running_loop().time())
             return None, _failed(attempts, failure)
+        self.has_reached_a_node = True
         if isinstance(response, aiohttp.ClientResponse):
             return response, Accept()
         self._note_leader_hint(response)

@@ -126,7 +126,8 @@ class Watching:
     async def changed(self, prefix: str, *, after: int, timeout_s: float) -> bool:
         """Waits until a key with the prefix changes after that revision. Returns False if no change is
         seen within `timeout_s`, and at most a second later if no node responds. Raises Compacted, and
-        Unavailable once successive calls have had no response for the client's timeout.
+        Unavailable once successive calls have had no response for the client's timeout, or if this client
+        has never had one.
 
         >>> before = await client.revision()
         >>> written = await client.put("app/colour", "blue")
@@ -156,7 +157,7 @@ class Watching:
         if self._silence is not None and since - self._silence.until < self._requests.timeout_s:
             since = min(since, self._silence.since)
         self._silence = _Silence(since, until)
-        if until - since >= self._requests.timeout_s:
+        if until - since >= self._requests.timeout_s or not self._requests.has_reached_a_node:
             raise Unavailable(transient("deadline", "no response before the deadline")) from None
 
     async def revision(self) -> int:

@@ -193,3 +193,37 @@ def test_under_gevent_clients_work_and_a_node_refuses(raftkv_node, tmp_path: Pat
     clients, node = run("-c", GEVENT, raftkv_node.url, tmp_path).splitlines()
     assert clients == "b'a letter' b'20' no loop is running"
     assert "can't run under gevent" in node
+
+
+LOOPS = """
+import asyncio, gc, os, sys
+from raftkv.client import Client
+
+async def charge(times):
+    await asyncio.gather(*(client.incr("charges") for _ in range(times)))
+    return await client.get_json("charges")
+
+client = Client(sys.argv[1], timeout_s=100)
+print([asyncio.run(charge(300)) for _ in range(2)])  # so many that they wait for idempotency keys
+with asyncio.Runner() as first:
+    first.run(charge(1))
+    try:
+        asyncio.run(charge(1))
+    except RuntimeError as error:
+        print("another event loop" in str(error), first.run(charge(0)))
+
+    stream, _ = first.run(client._requests.open("/v1/watch", {"key": "charges"}))
+    if not os.fork():
+        del stream, client
+        gc.collect()
+        os._exit(0)
+    os.wait()
+    first.run(client.put("charges", "seen"))
+    first.run(stream.content.readuntil(b"seen"))
+    stream.close()
+asyncio.run(client.close())
+"""
+
+
+def test_a_client_moves_between_event_loops_and_keeps_its_streams_from_a_child(raftkv_node) -> None:
+    assert run("-c", LOOPS, raftkv_node.url) == "[300, 600]\nTrue 601\n"

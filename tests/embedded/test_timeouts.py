@@ -182,3 +182,17 @@ async def test_a_mirror_that_is_waited_for_leaves_a_frozen_node(client: Client, 
         async with Client(urls, timeout_s=100) as reading, reading.mirror("app/") as mirror:
             written = await client.put("app/colour", "blue")
             assert await mirror.wait(written.revision) == {"colour": b"blue"}
+
+
+async def test_polling_outlasts_an_outage_until_the_clients_timeout(client: Client, monkeypatch) -> None:
+    revision = await client.revision()
+    await client.put("app/colour", "blue")
+    with monkeypatch.context() as outage:
+        outage.setattr(watching, "ANSWER_SECONDS", 0.001)
+        outage.setattr(client._requests, "read", lambda *_: asyncio.Future())
+        for _ in range(3):
+            assert not await client.changed("app/", after=revision, timeout_s=0)
+        outage.setattr(client._requests, "timeout_s", 0.05)
+        with pytest.raises(Unavailable):
+            [await client.changed("app/", after=revision, timeout_s=0) for _ in range(10_000)]
+    assert await client.changed("app/", after=revision, timeout_s=HANG_S)

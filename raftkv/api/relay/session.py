@@ -13,6 +13,7 @@ from aiohttp.abc import AbstractResolver
 from yarl import URL
 
 from raftkv.api.relay.exchange import CONNECT_S, Exchange, Way
+from raftkv.client.connections import send_once
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
 from raftkv.wire.responses import Response
@@ -67,16 +68,14 @@ def _session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
     tracing = aiohttp.TraceConfig()
     tracing.on_request_headers_sent.append(_before_sending)
     tracing.on_request_chunk_sent.append(_before_sending)
-    session = aiohttp.ClientSession(
+    return aiohttp.ClientSession(
         connector=connector,
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
         skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
         cookie_jar=aiohttp.DummyCookieJar(),
         trace_configs=[tracing],
+        middlewares=(send_once,),
     )
-    # aiohttp would silently send a PUT or a DELETE again if its connection drops (`client.py`).
-    session._retry_connection = False
-    return session
 
 
 async def _before_sending(session: aiohttp.ClientSession, context: SimpleNamespace, details: object) -> None:
