@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -209,7 +209,7 @@ def delete_of(message: pb.DeleteRangeRequest) -> Delete | DeleteRange | RangeTra
 
 
 def delete_response(header: pb.ResponseHeader, result: Result) -> pb.DeleteRangeResponse:
-    items: tuple[Item, ...]
+    items: Sequence[Item]
     match result:
         case Deleted(deleted=deleted, previous=previous):
             items = () if previous is None else (previous,)

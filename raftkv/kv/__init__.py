@@ -10,6 +10,8 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     machine.py       applies the log
     command.py       the format of log entries
     table.py         an ordered table, stored in small blocks
+    columns.py       reads a field of a whole block of records at once
+    changes.py       the changes of the entry or the transaction that is being applied
     history.py       recent changes, for watches and reads at past revisions
     idempotency.py   stored outcomes, so that a retried write is applied once
     leases.py        keys that expire together

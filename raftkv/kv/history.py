@@ -48,25 +48,28 @@ none. So a snapshot holds each record of the window once, as memory does.
 from __future__ import annotations
 
 import struct
+import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.changes import DELETED as DELETED
+from raftkv.kv.changes import Changed, Changes, DeletedRun
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
 
-DELETED: Final = b""
 EXPIRED: Final = b"x"  # its lease ended
 
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
 OVERHEAD_BYTES: Final = 100  # per change, in addition to its key and records
 _SLACK: Final = 64
+SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
 
 _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
@@ -104,21 +107,17 @@ def is_gone(new: Record) -> bool:
 
 
 class Segment:
-    """Parallel columns. Only the last segment of a history ever changes; others are replaced.
+    """Parallel columns. Only the last segment of a history ever changes; others are replaced."""
 
-    The columns are lists, although the garbage collector walks them: a full collection takes 0.5 ms for
-    100,000 changes.
-    """
-
-    __slots__ = ("_sorted_keys", "keys", "news", "olds", "revisions", "sealed", "times")
+    __slots__ = ("_sorted_keys", "bytes", "keys", "news", "olds", "revisions", "sealed", "times")
 
     def __init__(
         self,
         revisions: array[int],
         times: array[int],
-        keys: list[Key],
-        olds: list[Record | None],
-        news: list[Record],
+        keys: Sequence[Key],
+        olds: Sequence[Record | None],
+        news: Sequence[Record],
     ) -> None:
         self.revisions = revisions
         self.times = times
@@ -126,7 +125,27 @@ class Segment:
         self.olds = olds
         self.news = news
         self.sealed = False  # it is full, and will not change
-        self._sorted_keys: list[Key] | None = None
+        self.bytes = 0  # the `size` of all its changes, once it is sealed
+        self._sorted_keys: Sequence[Key] | None = None
+
+    @classmethod
+    def of_run(cls, run: DeletedRun, log_time_ms: int) -> Segment:
+        count = len(run.keys)
+        revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
+        segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
+        segment.seal(run.bytes + OVERHEAD_BYTES * count)
+        segment._sorted_keys = segment.keys
+        return segment
+
+    @property
+    def is_run(self) -> bool:
+        """Whether it is part of a deleted range, so that its keys ascend."""
+        return self._sorted_keys is self.keys
+
+    def seal(self, size_bytes: int) -> None:
+        """The garbage collector walks through lists in every full collection, but not tuples of bytes."""
+        self.keys, self.olds, self.news = tuple(self.keys), tuple(self.olds), tuple(self.news)
+        self.sealed, self.bytes = True, size_bytes
 
     def may_have(self, start: Key, end: Key | None) -> bool:
         """Returns False only if no key in `start <= key < end` changed here. This lets readers of a few keys
@@ -134,7 +153,7 @@ class Segment:
         if not self.sealed:
             return True
         if self._sorted_keys is None:
-            self._sorted_keys = sorted(self.keys)
+            self._sorted_keys = tuple(sorted(self.keys))
         at = bisect_left(self._sorted_keys, start)
         return at < len(self._sorted_keys) and (end is None or self._sorted_keys[at] < end)
 
@@ -163,6 +182,7 @@ class History:
         "_changes",
         "_count",
         "_cut",
+        "_dropped",
         "_overflow_floor",
         "_segments",
         "_tail_bytes",
@@ -192,7 +212,7 @@ class History:
         self.floor = 0
         self.gaps: tuple[tuple[int, int], ...] = ()
         self.clock: tuple[tuple[int, int], ...] = ()  # (log time, Unix time) when each leader began
-        self.new: list[tuple[int, Key, Record | None, Record]] = []
+        self.new = Changes()
         self._cut = 0  # changes up to this revision are gone; `settle` raises it to `floor`
         self._count = 0
         self._bytes = 0
@@ -202,6 +222,7 @@ class History:
         self.announced: int | None = None  # watchers have been notified up to this revision
         self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
         self._overflow_floor = 0
+        self._dropped: list[Segment] = []  # no longer needed, but not freed yet
 
     @property
     def count(self) -> int:
@@ -303,33 +324,73 @@ class History:
 
     def settle(self, log_time_ms: int) -> None:
         """Ends a log entry: adds its changes, and drops those that have left the window."""
-        if self.new:
-            self._absorb_new(log_time_ms)
+        new = self.new
+        if new.runs:
+            self._absorb_runs(log_time_ms)
+        elif len(new.singles) == 1:  # as in every entry of a lone writer
+            ((revision, key, old, stored),) = new.singles
+            self._append((revision,), (log_time_ms,), (key,), (old,), (stored,))
+        else:
+            self._absorb(new.singles, log_time_ms)
+        new.singles.clear()
         due = self._due(log_time_ms)
         if due > self.floor:
             self._set_floor(due)
         if self._cut < self.floor:
             self._drop_to(self.floor)
+            self.free_some()
 
-    def _absorb_new(self, log_time_ms: int) -> None:
+    def free_some(self) -> None:
+        """Frees a part of the changes that were dropped. Millions at once would block the loop."""
+        del self._dropped[-SEGMENTS_FREED_AT_ONCE:]
+
+    def _absorb(self, changes: list[Changed], log_time_ms: int) -> None:
         """Readers work through one segment at a time, so a large revision is spread over several."""
-        for at in range(0, len(self.new), SEGMENT_CHANGES):
-            tail = self._segments[-1]
-            revisions, keys, olds, news = zip(*self.new[at : at + SEGMENT_CHANGES], strict=True)
-            tail.revisions.extend(revisions)
-            tail.times.extend(repeat(log_time_ms, len(keys)))
-            tail.keys += keys
-            tail.olds += olds
-            tail.news += news
-            added = _size_of(keys, olds, news)
-            self._count += len(keys)
-            self._bytes += added
-            self._tail_bytes += added
-            if len(tail.keys) >= SEGMENT_CHANGES or self._tail_bytes >= SEGMENT_BYTES:
-                tail.sealed = True
-                self._segments.append(_open())
-                self._tail_bytes = 0
-        self.new.clear()
+        for at in range(0, len(changes), SEGMENT_CHANGES):
+            revisions, keys, olds, news = zip(*changes[at : at + SEGMENT_CHANGES], strict=True)
+            self._append(revisions, repeat(log_time_ms, len(keys)), keys, olds, news)
+
+    def _absorb_runs(self, log_time_ms: int) -> None:
+        for piece in self.new.pieces():
+            if not isinstance(piece, DeletedRun):
+                self._absorb(piece, log_time_ms)
+            elif len(piece.keys) < SEGMENT_CHANGES // 2:  # Many small segments would slow readers down.
+                self._absorb(list(piece.changes()), log_time_ms)
+            else:
+                self._seal_tail()
+                segment = Segment.of_run(piece, log_time_ms)
+                self._segments.insert(-1, segment)
+                self._count += len(segment.keys)
+                self._bytes += segment.bytes
+        self.new.runs.clear()
+
+    def _append(
+        self,
+        revisions: Iterable[int],
+        times: Iterable[int],
+        keys: Sequence[Key],
+        olds: Sequence[Record | None],
+        news: Sequence[Record],
+    ) -> None:
+        tail: Any = self._segments[-1]  # Its columns are lists, since it is not sealed.
+        tail.revisions.extend(revisions)
+        tail.times.extend(times)
+        tail.keys += keys
+        tail.olds += olds
+        tail.news += news
+        added = _size_of(keys, olds, news)
+        self._count += len(keys)
+        self._bytes += added
+        self._tail_bytes += added
+        if len(tail.keys) >= SEGMENT_CHANGES or self._tail_bytes >= SEGMENT_BYTES:
+            self._seal_tail()
+
+    def _seal_tail(self) -> None:
+        if self._segments[-1].keys:
+            self._segments[-1].seal(self._tail_bytes)
+            self._segments.append(_open())
+            self._tail_bytes = 0
+        del self._dropped[-2:]  # A replay has no ticks, and must still free more than it adds.
 
     def _due(self, log_time_ms: int) -> int:
         """Returns the revision up to which changes must be dropped."""
@@ -345,6 +406,10 @@ class History:
         size += window.bytes // _SLACK if size > 0 else 0
         floor = self.floor
         for segment in self._segments:
+            count = len(segment.keys)
+            if segment.sealed and (changes >= count or size >= segment.bytes or segment.times[-1] < since):
+                floor, changes, size = segment.revisions[-1], changes - count, size - segment.bytes
+                continue
             for revision, time, key, old, new in zip(
                 segment.revisions, segment.times, segment.keys, segment.olds, segment.news, strict=True
             ):
@@ -359,21 +424,22 @@ class History:
         self._note_overflow(floor)
         self._cut = floor
         segments = self._segments
-        while True:
-            first = segments[0]
-            end = bisect_right(first.revisions, floor)
-            dropped = first.size(end)
-            self._count -= end
-            self._bytes -= dropped
-            if len(segments) == 1:
-                self._tail_bytes -= dropped
-                segments[0] = first.part(end)
-                break
-            if end < len(first.revisions):
-                segments[0] = first.part(end)
-                segments[0].sealed = True
-                break
-            del segments[0]
+        whole = bisect_right(segments, floor, hi=len(segments) - 1, key=_last_revision)
+        for segment in segments[:whole]:
+            self._count -= len(segment.keys)
+            self._bytes -= segment.bytes
+        self._dropped += segments[:whole]
+        del segments[:whole]
+        first = segments[0]
+        end = bisect_right(first.revisions, floor)
+        size = first.size(end)
+        self._count -= end
+        self._bytes -= size
+        segments[0] = first.part(end)
+        if first.sealed:
+            segments[0].seal(first.bytes - size)
+        else:
+            self._tail_bytes -= size
         self._forget_clocks()
 
     def _note_overflow(self, floor: int) -> None:
@@ -382,7 +448,8 @@ class History:
             self.drop_overflow()
             return
         if not self.overflow or self._cut <= self.announced:
-            self.overflow, self._overflow_floor = [], self._cut
+            self.drop_overflow()
+            self._overflow_floor = self._cut
         for segment in self._segments:
             end = bisect_right(segment.revisions, floor)
             if not end:
@@ -391,6 +458,7 @@ class History:
             self.overflow.append(segment if entire else segment.part(0, end))
 
     def drop_overflow(self) -> None:
+        self._dropped += self.overflow
         self.overflow = []
 
     def _set_floor(self, floor: int) -> None:
@@ -434,10 +502,6 @@ class History:
         """
         return _after(self._segments, revision)
 
-    def count_up_to(self, revision: int) -> int:
-        """Returns roughly how many changes a compaction up to `revision` would drop."""
-        return bisect_right(self._segments, revision, key=_last_revision) * SEGMENT_CHANGES
-
     def middle_revision(self) -> int:
         """Returns a revision whose compaction drops roughly half of the history, which must not be empty."""
         segments = [segment for segment in self._segments if segment.revisions]
@@ -478,18 +542,35 @@ class History:
     def extend(
         self, positions: Sequence[bytes], records: Sequence[bytes], last: dict[Key, Record], items: Table
     ) -> None:
-        """Loads the next changes from a snapshot. `last` has each key's latest record so far, and the caller
-        keeps it between calls. Records that are also in `items` are shared with it. Raises ValueError.
+        """Loads the next changes from a snapshot. `last` has the records that later changes will replace, and
+        the caller keeps it between calls. Records that are also in `items` are shared. Raises ValueError.
         """
-        at = 0
-        for position, stored in zip(positions, records, strict=True):
-            time, change = _loaded(position, stored, last, items)
-            if time != at and self.new:
-                self._absorb_new(at)
-            at = time
-            self.new.append(change)
-        if self.new:
-            self._absorb_new(at)
+        try:
+            revisions = [revision for revision, _ in map(_KEY.unpack, positions)]
+            heads = list(map(_RECORD.unpack_from, records))
+        except struct.error as error:
+            raise ValueError(f"the history contains a record that is not a change: {error}") from error
+        key_at = _RECORD.size
+        keys = [
+            stored[key_at : key_at + length] for stored, (_, length, _) in zip(records, heads, strict=True)
+        ]
+        olds: list[Record | None] = []
+        news: list[Record] = []
+        for stored, (_, key_length, old_length), key, held in zip(
+            records, heads, keys, items.get_many(keys), strict=True
+        ):
+            at = key_at + key_length
+            if old_length:
+                old, new = stored[at : at + old_length - 1], stored[at + old_length - 1 :]
+            else:
+                old, new = last.pop(key, DELETED), stored[at:]
+            if held == new:  # A record has its revision, so this is the key's last change.
+                new = held
+            elif not is_gone(new):
+                last[key] = new
+            olds.append(old if old and not is_gone(old) else None)
+            news.append(new)
+        self._append(revisions, [time for time, _, _ in heads], keys, olds, news)
 
     def copy_from(self, other: History) -> None:
         """Fills this empty history. Full segments are shared, since they never change."""
@@ -502,8 +583,12 @@ class History:
         self.overflow, self._overflow_floor = list(other.overflow), other._overflow_floor
 
     def clear(self) -> None:
-        self._segments = [_open()]
+        """Frees everything, in steps so that other threads can run in between."""
         self.drop_overflow()
+        self._dropped += self._segments
+        self._segments = [_open()]
+        while self._dropped:
+            self.free_some()
         self._count = self._bytes = self._tail_bytes = 0
 
 
@@ -512,10 +597,11 @@ class HistoryView:
     stay in memory until the view is closed.
     """
 
-    __slots__ = ("_floor", "_number", "_remaining", "_revision")
+    __slots__ = ("_at", "_floor", "_number", "_remaining", "_revision")
 
     def __init__(self, segments: Sequence[Segment], floor: int) -> None:
         self._remaining = [*segments[:-1], segments[-1].part(0)]
+        self._at = 0  # how much of the first remaining segment was read
         self._floor = floor
         self._revision = self._number = 0  # of the last change that was read
 
@@ -529,36 +615,30 @@ class HistoryView:
         """
         positions: list[bytes] = []
         records: list[bytes] = []
-        size = 0
-        while self._remaining and len(positions) < count and (bytes_max is None or size < bytes_max):
-            segment = self._remaining[0]
-            end = min(len(segment.keys), count - len(positions))
-            count_read = 0
+        room = sys.maxsize if bytes_max is None else bytes_max
+        floor, previous, number = self._floor, self._revision, self._number
+        while self._remaining and len(positions) < count and room > 0:
+            before = len(positions)
+            part = self._remaining[0].part(self._at, self._at + count - before)
             for revision, time, key, old, new in zip(
-                segment.revisions[:end], segment.times, segment.keys, segment.olds, segment.news, strict=False
+                part.revisions, part.times, part.keys, part.olds, part.news, strict=True
             ):
-                position, stored = self._stored(revision, time, key, old, new)
-                positions.append(position)
+                number, previous = number + 1 if revision == previous else 0, revision
+                if old is None or record.mod_revision(old) > floor:
+                    stored = _RECORD.pack(time, len(key), 0) + key + new
+                else:
+                    stored = b"".join((_RECORD.pack(time, len(key), len(old) + 1), key, old, new))
+                positions.append(_KEY.pack(revision, number))
                 records.append(stored)
-                count_read += 1
-                size += len(position) + len(stored)
-                if bytes_max is not None and size >= bytes_max:
+                room -= _KEY.size + len(stored)
+                if room <= 0:
                     break
-            if count_read < len(segment.keys):
-                self._remaining[0] = segment.part(count_read)
-            else:
+            self._at += len(positions) - before
+            if self._at == len(self._remaining[0].keys):
                 self._remaining.pop(0)
+                self._at = 0
+        self._revision, self._number = previous, number
         return positions, records
-
-    def _stored(
-        self, revision: int, time: int, key: Key, old: Record | None, new: Record
-    ) -> tuple[bytes, bytes]:
-        self._number = self._number + 1 if revision == self._revision else 0
-        self._revision = revision
-        implied = old is None or record.mod_revision(old) > self._floor
-        stored_old = b"" if implied or old is None else old
-        head = _RECORD.pack(time, len(key), 0 if implied else len(stored_old) + 1)
-        return _KEY.pack(revision, self._number), b"".join((head, key, stored_old, new))
 
     def close(self) -> None:
         self._remaining.clear()
@@ -574,24 +654,6 @@ def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
     if len(later) > 1 and not later[-1].sealed:
         later[-1] = later[-1].part(0)
     return (segment for segment in later if segment.keys)
-
-
-def _loaded(position: bytes, stored: bytes, last: dict[Key, Record], items: Table) -> tuple[int, Change]:
-    """Decodes a snapshot record into `(log time, change)`."""
-    try:
-        revision, _ = _KEY.unpack(position)
-        time, key_length, old_length = _RECORD.unpack_from(stored)
-    except struct.error as error:
-        raise ValueError(f"the history contains a record that is not a change: {error}") from error
-    key_end = _RECORD.size + key_length
-    new_at = key_end + max(old_length - 1, 0)
-    key, new = stored[_RECORD.size : key_end], stored[new_at:]
-    old: Record | None = stored[key_end:new_at] if old_length else last.get(key)
-    held = items.get(key)
-    if held == new:
-        new = held
-    last[key] = new
-    return time, Change(revision, key, None if old is None or is_gone(old) else old, new)
 
 
 def _size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:

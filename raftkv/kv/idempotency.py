@@ -44,6 +44,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import astuple
 
+from raftkv.kv.columns import Items
 from raftkv.kv.table import Table
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Refused, Result
 
@@ -262,7 +263,7 @@ def _stored(result: Result) -> list[Any]:
 
 
 def _plain(field: Any) -> Any:
-    if isinstance(field, tuple):
+    if isinstance(field, tuple) or type(field) is Items:
         return list(map(_plain, field))
     if isinstance(field, Result):
         return _stored(field)

@@ -19,7 +19,8 @@ from typing import Protocol
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.history import DELETED, History, HistoryView, Window
+from raftkv.kv.changes import DELETED, Changed, Changes, DeletedRun, lease_of
+from raftkv.kv.history import SEGMENT_CHANGES, History, HistoryView, Window
 from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, MachineState, Page, Section
 from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
@@ -29,8 +30,6 @@ from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
 from raftkv.kv.tokens import TokenTable
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
-
-Changed = tuple[int, Key, Record | None, Record]  # an element of `History.new`
 
 _ENCODING_BYTES = 10  # the lengths of a key and its record in a snapshot
 
@@ -85,8 +84,8 @@ class Machine:
         self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
         self._own_leases: list[int] = []  # made for keys in this transaction
         self.open_history = History(self._hashes.changes)
-        self._changes: list[Changed] | None = None  # `History.new`, once a history is kept
-        self._undo: list[tuple[Key, Record | None]] | None = None  # while a transaction runs
+        self._changes: list[Changed] | None = None  # `History.new.singles`, once a history is kept
+        self._undo: Changes | None = None  # while a transaction runs
         self._holder_cache = (b"", -1, 0)  # caches `holder`: (lock, revision, holder)
         self.revision = 0
         self.log_time_ms = 0
@@ -239,7 +238,7 @@ class Machine:
             else:
                 tables[page.section].extend(page.keys, page.records)
         history.load_bounds()
-        machine._changes = None if history.window is None else history.new
+        machine._changes = None if history.window is None else history.new.singles
         machine.applied_index = state.index
         machine.revision = state.revision
         machine.log_time_ms = state.log_time_ms
@@ -255,23 +254,21 @@ class Machine:
         return machine
 
     def copy(self) -> Machine:
-        """Returns an independent machine with the same state, which shares only the keys and records.
-
-        It may run in an executor thread, provided that `advance` was called after the last entry and nothing
-        is applied meanwhile."""
-        assert not self._hashes.changes
+        """Returns an independent machine with the same state, which another thread may use. Call it between
+        entries. It costs a few pointers for each block, since the two share what neither has changed."""
+        self.advance(self.applied_index)
         clone = Machine(self._hashes.hash)
         for (section, table), (_, original) in zip(clone._sections(), self._sections(), strict=True):
             if section is not Section.HISTORY_BOUNDS:
                 table.copy_from(original)
         clone.open_history.copy_from(self.open_history)
-        clone._changes = None if self._changes is None else clone.open_history.new
+        clone._changes = None if self._changes is None else clone.open_history.new.singles
         clone.applied_index, clone.revision = self.applied_index, self.revision
         clone.log_time_ms = self.log_time_ms
         clone._idempotency.sequence = self._idempotency.sequence
         clone._idempotency.due_ms = self._idempotency.due_ms
         clone.tokens.version = self.tokens.version
-        clone.objects.load()
+        clone.objects.copy_totals(self.objects)
         return clone
 
     def swap(self, other: Machine) -> None:
@@ -342,7 +339,7 @@ class Machine:
         """Ends the current entry: settles the history and extends the state hash."""
         if self._changes is not None:
             if self.objects.count:
-                self.objects.release(self._changes)
+                self.objects.release(self.open_history.new)
             self.open_history.settle(self.log_time_ms)
         self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
 
@@ -356,11 +353,11 @@ class Machine:
     def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
         """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`."""
         if self._undo is not None:
-            self._undo.append((key, old))
+            self._undo.singles.append((revision, key, old, new))
         elif self._changes is not None:
             self._changes.append((revision, key, old, new))
             if self.leases.leases.count:  # The property would cost a tenth of a put.
-                self.leases.move(key, _lease(old), _lease(new))
+                self.leases.move(key, lease_of(old), lease_of(new))
         self.items.store(block, key, old, new)
         self.revision = revision
 
@@ -368,34 +365,41 @@ class Machine:
         """Deletes a key that exists. `tombstone` says why."""
         old = self.items.delete(key)
         if self._undo is not None:
-            self._undo.append((key, old))
+            self._undo.singles.append((revision, key, old, DELETED))
         elif self._changes is not None:
             self._changes.append((revision, key, old, tombstone))
             if self.leases.count:
-                self.leases.move(key, _lease(old), 0)
+                self.leases.move(key, lease_of(old), 0)
         self.revision = revision
 
-    def remove_range(
-        self, start: Key, end: Key | None, limit: int, revision: int
-    ) -> tuple[Sequence[Key], Sequence[Record], bool]:
-        """Deletes the first `limit` keys of the range. Returns them, their records, and whether there are
-        more."""
-        items = self.items
-        if self._undo is None:
-            keys, olds = items.delete_first(start, end, limit)
-            if self.leases.count:
-                for key, old in zip(keys, olds, strict=True):
-                    self.leases.move(key, record.lease(old), 0)
+    def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
+        """Deletes the first `limit` keys of the range, and returns them."""
+        runs = self._detach(start, end, limit, revision)
+        for run in runs:
+            self.revision = revision
+            if self._undo is not None:
+                self._undo.add_run(run)
+                continue
             if self._changes is not None:
-                # Unlike `zip`, a generator lets the loop run while a thread deletes a million keys.
-                self._changes += ((revision, key, old, DELETED) for key, old in zip(keys, olds, strict=True))
+                self.open_history.new.add_run(run)
+            if self.leases.count:
+                for key, lease in run.leased():
+                    self.leases.detach(lease, key)
+        return runs
+
+    def _detach(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
+        """Takes the keys out of the table, in runs of about one segment of the history."""
+        items, runs = self.items, list[DeletedRun]()
+        while limit > 0:
+            bound, bytes_before = items.end_of(start, end, SEGMENT_CHANGES // 2), items.bytes
+            keys, olds = items.delete_first(start, bound, limit)
             if keys:
-                self.revision = revision
-        else:
-            keys, olds, _ = items.read(start, end, max(limit, 0))
-            for key in keys:
-                self.remove(key, revision)
-        return keys, olds, bool(items.read(start, end, 1)[0])
+                runs.append(DeletedRun(revision, tuple(keys), tuple(olds), bytes_before - items.bytes))
+            if bound is None or bound == end:
+                break
+            start, limit = bound, limit - len(keys)
+            self._hashes.pack()
+        return runs
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
         self.leases.add(lease, ttl_ms, self.applied_index, self.log_time_ms if self.level else None, own=own)
@@ -425,12 +429,12 @@ class Machine:
         """Starts keeping a history. If already started, updates the window and the leader's clock."""
         self.revision = self.revision or 1
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
-        self._changes = self.open_history.new
+        self._changes = self.open_history.new.singles
 
     def atomically(self, work: Callable[[], Result]) -> Result:
         """Runs `work`, and rolls back its changes if it returns `Refused`."""
         before = self.revision
-        self._undo = []
+        self._undo = Changes()
         result = work()
         undo, self._undo = self._undo, None
         if isinstance(result, Refused):
@@ -440,8 +444,8 @@ class Machine:
         self._own_leases.clear()
         return result
 
-    def _roll_back(self, undo: list[tuple[Key, Record | None]], revision: int) -> None:
-        for key, old in reversed(undo):
+    def _roll_back(self, undo: Changes, revision: int) -> None:
+        for _, key, old, _ in reversed(list(undo)):
             if old is None:
                 self.items.delete(key)
             else:
@@ -450,28 +454,15 @@ class Machine:
             self.leases.remove(lease)
         self.revision = revision
 
-    def _record_changes(self, undo: list[tuple[Key, Record | None]]) -> None:
-        """Records one change per key that the transaction wrote, but none for one it created and deleted."""
-        assert self._changes is not None
-        before: dict[Key, Record | None] = {}
-        for key, old in undo:
-            before.setdefault(key, old)
-        for key, old in before.items():
-            new = self.items.get(key)
-            if new is not None or old is not None:
-                self._changes.append((self.revision, key, old, DELETED if new is None else new))
+    def _record_changes(self, undo: Changes) -> None:
+        changes = undo.net()
+        self.open_history.new.extend(changes)
         if self.leases.count:
-            self.leases.move_all(
-                [(key, _lease(old), _lease(self.lookup(key))) for key, old in before.items()]
-            )
+            self.leases.move_all(changes.lease_moves())
         for lease in self._own_leases:  # it has no key if that key was written again
             entry = self.leases.get(lease)
             if entry is not None and not entry.keys:
                 self.leases.remove(lease)
-
-
-def _lease(stored: Record | None) -> int:
-    return 0 if stored is None else record.lease(stored)
 
 
 def beginning(start: Key, end: Key | None) -> Key:

@@ -145,6 +145,12 @@ class ObjectTable:
         except msgspec.MsgspecError as error:
             raise ValueError(f"the table of objects can't be read: {error}") from error
 
+    def copy_totals(self, other: ObjectTable) -> None:
+        """Like `load` for a copy of the other's table, without reading every object."""
+        self.mode, self.count, self.large_count = other.mode, other.count, other.large_count
+        self.stored_bytes, self.live_bytes = other.stored_bytes, other.live_bytes
+        self.retired_index = other.retired_index
+
     # --- applying the log --------------------------------------------------------------------------
 
     def set_mode(self, mode: Mode) -> None:

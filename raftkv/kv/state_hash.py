@@ -32,31 +32,44 @@ GENESIS: Final = bytes(HASH_BYTES)
 
 _HEAD = struct.Struct("<QQQ")
 _PARTS_AT_ONCE = 50_000  # one call holds the GIL, so a thread hashes a larger entry in pieces
+_PIECES_AT_ONCE = 16  # Each update of the hash gives up the GIL, and has to wait for it again.
 
 
 class HashChain:
     """Tables append their changes to `changes`. An empty `hash` stays empty: earlier changes are unknown."""
 
-    __slots__ = ("changes", "hash")
+    __slots__ = ("_packed_lengths", "_packed_parts", "changes", "hash")
 
     def __init__(self, state_hash: bytes) -> None:
         assert len(state_hash) in (0, HASH_BYTES)
         self.hash = state_hash
-        self.changes: list[bytes] = []
+        self.changes: list[bytes] = []  # empty only if nothing has changed since `seal`
+        self._packed_lengths: list[bytes] = []  # these two hold the parts that precede `changes`
+        self._packed_parts: list[bytes] = []
+
+    def pack(self) -> None:
+        """Joins the changes so far, so that those of a large range never form a list of millions."""
+        parts = self.changes[:-1]
+        del self.changes[:-1]
+        for at in range(0, len(parts), _PARTS_AT_ONCE):
+            piece = parts[at : at + _PARTS_AT_ONCE]
+            self._packed_lengths.append(_lengths(piece).tobytes())
+            self._packed_parts.append(b"".join(piece))
 
     def seal(self, index: int, revision: int, log_time_ms: int) -> None:
         """Extends the chain with `changes`, which must be those of exactly one entry."""
         changes = self.changes
+        head = self.hash + _HEAD.pack(index, revision, log_time_ms)
+        if len(changes) <= _PARTS_AT_ONCE and not self._packed_parts:
+            digest = hashlib.sha256(b"".join((head, _lengths(changes), *changes)))
+        else:
+            self.pack()
+            digest = hashlib.sha256(head)
+            pieces = [*self._packed_lengths, _lengths(changes).tobytes(), *self._packed_parts, *changes]
+            for at in range(0, len(pieces), _PIECES_AT_ONCE):
+                digest.update(b"".join(pieces[at : at + _PIECES_AT_ONCE]))
+            self._packed_lengths, self._packed_parts = [], []
         if self.hash:
-            head = self.hash + _HEAD.pack(index, revision, log_time_ms)
-            if len(changes) <= _PARTS_AT_ONCE:
-                digest = hashlib.sha256(b"".join((head, _lengths(changes), *changes)))
-            else:
-                digest, starts = hashlib.sha256(head), range(0, len(changes), _PARTS_AT_ONCE)
-                for at in starts:
-                    digest.update(_lengths(changes[at : at + _PARTS_AT_ONCE]))
-                for at in starts:
-                    digest.update(b"".join(changes[at : at + _PARTS_AT_ONCE]))
             self.hash = digest.digest()[:HASH_BYTES]
         changes.clear()
 

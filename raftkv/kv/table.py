@@ -17,6 +17,9 @@ halving a block wastes nothing.
 
 A `TableView` shows the table as it was when the view was taken. Before a change the table notifies its open
 views, and they keep the old values that they still need.
+
+A copy shares its blocks with the original, and each side copies a shared block before it changes it. So a
+copy costs a pointer for each block, and another thread may use it while the original goes on changing.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ Block = dict[bytes, bytes]
 class Table:
     """Values are never empty. In a view, an empty value means that the key didn't exist."""
 
-    __slots__ = ("_blocks", "_changes", "_lows", "_views", "bytes", "count", "extra_bytes")
+    __slots__ = ("_blocks", "_changes", "_lows", "_shared", "_views", "bytes", "count", "extra_bytes")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         """Each change is also appended to `changes` as the key and its new value, which is empty for a
@@ -46,6 +49,8 @@ class Table:
         self._changes = changes
         self._lows: list[bytes] = [b""]
         self._blocks: list[Block] = [{}]
+        # Has the id of every block that another table may hold. A leftover id only causes a needless copy.
+        self._shared: set[int] = set()
         self._views: list[TableView] = []
         self.count = 0
         self.bytes = 0  # lengths of all keys and values
@@ -66,6 +71,8 @@ class Table:
         if self._views:
             for view in self._views:
                 view._before(key, old)
+        if self._shared and id(block) in self._shared:
+            block = self._unshare(key)
         if old is not None:
             self.bytes += len(new) - len(old)
         else:
@@ -90,6 +97,8 @@ class Table:
         if self._views:
             for view in self._views:
                 view._before(key, old)
+        if self._shared and id(block) in self._shared:
+            block = self._unshare(key)
         del block[key]
         if self._changes is not None:
             self._changes += (key, b"")
@@ -98,6 +107,15 @@ class Table:
         if len(block) < _BLOCK_KEYS_LOW and len(self._blocks) > 1:
             self._merge(key)
         return old
+
+    def _unshare(self, key: bytes) -> Block:
+        """Returns the block for `key`, which no other table holds afterwards."""
+        at = bisect_right(self._lows, key) - 1
+        block = self._blocks[at]
+        if id(block) in self._shared:
+            self._shared.remove(id(block))
+            block = self._blocks[at] = block.copy()
+        return block
 
     def _split(self, key: bytes) -> Block:
         """Splits the full block of `key`. Returns the half that takes the key."""
@@ -109,9 +127,10 @@ class Table:
             self._lows.insert(at + 1, key)
             self._blocks.insert(at + 1, {})
             return self._blocks[at + 1]
-        middle = keys[_BLOCK_KEYS_HALF]
-        self._blocks[at] = {key: block[key] for key in keys[:_BLOCK_KEYS_HALF]}
-        self._blocks.insert(at + 1, {key: block[key] for key in keys[_BLOCK_KEYS_HALF:]})
+        half = len(keys) // 2
+        middle = keys[half]
+        self._blocks[at] = {key: block[key] for key in keys[:half]}
+        self._blocks.insert(at + 1, {key: block[key] for key in keys[half:]})
         self._lows.insert(at + 1, middle)
         return self._blocks[at] if key < middle else self._blocks[at + 1]
 
@@ -127,6 +146,22 @@ class Table:
                     return
 
     # --- many keys ---------------------------------------------------------------------------------
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        blocks, lows = self._blocks, self._lows
+        return [blocks[bisect_right(lows, key) - 1].get(key) for key in keys]
+
+    def blocks(self, start: bytes, end: bytes | None) -> Iterator[Block]:
+        """Yields the pairs in [start, end) without sorting them. The blocks ascend, and none is empty.
+        Neither they nor the table may be changed while they are in use."""
+        at = bisect_right(self._lows, start) - 1
+        while at < len(self._blocks) and (end is None or self._lows[at] < end):
+            block, entire, upper = self._segment(at, start, end, None)
+            if not entire:
+                block = {key: block[key] for key in _within(block, start, upper)}
+            if block:
+                yield block
+            at += 1
 
     def read(
         self,
@@ -158,7 +193,7 @@ class Table:
                 upper = block_keys[-1] + b"\0"
             block_records = list(map(block.__getitem__, block_keys))
             if bytes_max is not None:
-                lengths: Iterator[int] = map(_pair_length, block_keys, block_records)
+                lengths: Iterator[int] = map(add, map(len, block_keys), map(len, block_records))
                 if self.extra_bytes is not None and not raw:
                     lengths = map(add, lengths, map(self.extra_bytes, block_records))
                 sizes = list(accumulate(lengths, initial=size))
@@ -226,21 +261,18 @@ class Table:
         """Returns the size of the pairs with `start <= key < end`, without sorting or copying them. It stops
         counting at the end of the block that exceeds `limit`."""
         size = 0
-        at = bisect_right(self._lows, start) - 1
-        while size <= limit and at < len(self._blocks) and (end is None or self._lows[at] < end):
-            block, entire, upper = self._segment(at, start, end, None)
-            if not entire:
-                block = {key: block[key] for key in _within(block, start, upper)}
+        for block in self.blocks(start, end):
             size += sum(map(len, block)) + (0 if keys_only else sum(map(len, block.values())))
             if self.extra_bytes is not None and not keys_only:
                 size += sum(map(self.extra_bytes, block.values()))
-            at += 1
+            if size > limit:
+                break
         return size
 
     def delete_first(self, start: bytes, end: bytes | None, count: int) -> tuple[list[bytes], list[bytes]]:
         """Deletes the first `count` keys with `start <= key < end`. Returns them, in order, and their values.
 
-        Deletes whole blocks at once, which costs a third of as many calls of `delete`.
+        It detaches the blocks that lie wholly within the range.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
@@ -258,13 +290,16 @@ class Table:
                 for key, old in removed.items():
                     view._before(key, old)
             if self._changes is not None:
-                for key in ordered:
-                    self._changes += (key, b"")
+                deletions = [b""] * (2 * len(ordered))
+                deletions[::2] = ordered
+                self._changes += deletions
             self.count -= len(removed)
             self.bytes -= sum(map(len, removed)) + sum(map(len, removed.values()))
             if len(removed) == len(block):
+                self._shared.discard(id(block))
                 del self._blocks[at], self._lows[at]
             else:
+                block = self._unshare(self._lows[at])
                 for key in removed:
                     del block[key]
                 at += 1
@@ -290,7 +325,7 @@ class Table:
         assert not self._views
         if not keys:
             return
-        block = self._blocks[-1]
+        block = self._unshare(self._lows[-1])
         if (self.count and max(block) >= keys[0]) or not all(map(lt, keys, keys[1:])):
             raise ValueError("keys are not in ascending order")
         if not all(values) or len(keys) != len(values):
@@ -305,11 +340,23 @@ class Table:
         self.bytes += sum(map(len, keys)) + sum(map(len, values))
 
     def copy_from(self, other: Table) -> None:
-        """Fills this empty table with the pairs of another, block by block so that other threads can run."""
-        self._lows = list(other._lows)
-        self._blocks = [block.copy() for block in other._blocks]
+        """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""
+        self._lows, self._blocks = list(other._lows), other._share_all()
+        self._shared = other._shared.copy()
         self.count, self.bytes = other.count, other.bytes
         self.extra_bytes = other.extra_bytes
+
+    def _share_all(self) -> list[Block]:
+        self._shared = set(map(id, self._blocks))
+        return list(self._blocks)
+
+    def share(self, start: bytes, end: bytes | None) -> list[Block]:
+        """Like `blocks`, but later changes of the table don't affect the result."""
+        blocks = list(self.blocks(start, end))
+        first = bisect_right(self._lows, start) - 1
+        last = first + len(blocks)  # The first block may have no key of the range.
+        self._shared.update(map(id, self._blocks[first : last + 1]))
+        return blocks
 
     @property
     def viewed(self) -> bool:
@@ -415,7 +462,3 @@ def _lower(one: bytes | None, other: bytes | None) -> bytes | None:
     if one is None or other is None:
         return other if one is None else one
     return min(one, other)
-
-
-def _pair_length(key: bytes, value: bytes) -> int:
-    return len(key) + len(value)

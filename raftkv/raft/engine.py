@@ -396,6 +396,7 @@ class Engine:
         self._log_quorum()
         self.catch_up.tick()
         self.compaction.tick()
+        self.machine.open_history.free_some()
         self.full_journal.tick()
         self.deadlines.tick()
         self.proposals.expire()

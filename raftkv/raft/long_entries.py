@@ -1,13 +1,13 @@
 """Applies log entries, and keeps those that touch very many keys from blocking the loop. Sans-IO.
 
-Deleting a million keys takes seconds. On the loop, that would stop the heartbeats and depose the leader. In
+Deleting millions of keys takes seconds. On the loop, that would stop the heartbeats and depose the leader. In
 steps, readers would see half of a revision. So an executor thread applies such an entry to a copy of the
 machine, and the copy's state then replaces the original's at once. Meanwhile the node sends heartbeats,
 appends entries, and serves stale reads and watches from the state before the entry. Later entries, and the
 linearizable reads that depend on them, wait.
 
-The copy shares all keys and values with the original. It costs about 40 bytes a key while it exists. Whether
-an entry counts as long is each node's own decision, and has no effect on the result.
+The copy shares every block that the entry does not change. Whether an entry counts as long is each node's own
+decision, and has no effect on the result.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkv.kv.operations import Command, Put
 from raftkv.model import Applied
 from raftkv.raft.ports import Ports
 
-LONG_ENTRY_KEYS: Final = 20_000  # deleting as many takes 30 ms, or 80 ms in a transaction
+LONG_ENTRY_KEYS: Final = 20_000  # deleting as many takes about 10 ms
 
 Prepared = tuple[Machine, list[Applied]]
 
@@ -60,8 +60,9 @@ class LongEntries:
         self.running, self._prepared = False, None
 
     def _start(self, machine: Machine, index: int, log_time_ms: int, commands: Sequence[Command]) -> None:
+        copy = machine.copy()
+
         def work() -> Prepared:
-            copy = machine.copy()
             results = [copy.apply(index, log_time_ms, command) for command in commands]
             copy.advance(index)  # hashes the changes and adds them to the history
             return copy, results
@@ -72,6 +73,5 @@ class LongEntries:
             if machine is self._machine():
                 self.running, self._prepared = False, outcome
 
-        machine.advance(machine.applied_index)  # completes the entry before this one
         self.running = machine.frozen = True  # the copy is not frozen, so the swap ends that
         self._ports.run("snapshot", work, lambda outcome: self._handle(lambda: finish(outcome)))

@@ -128,6 +128,9 @@ class Feed:
                 return True
         return False
 
+    def overlaps(self, first: Key, last: Key) -> bool:
+        return any(start <= last and (end is None or first < end) for start, end in self.ranges)
+
     def forget(self) -> None:
         """Drops the cached batches. Call it when no watcher has anything to take."""
         self._batches.clear()

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
@@ -21,12 +21,11 @@ import msgspec
 
 from raftkv.kv import record
 from raftkv.kv.machine import Machine, prefix_end
-from raftkv.kv.operations import Command, Fenced, Get, GetRange, RangeTransaction, Transaction
-from raftkv.kv.operations.operation import ALL_KEYS, Operation
-from raftkv.kv.operations.values import WithValues
+from raftkv.kv.operations import Command, GetRange
+from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.record import Key, Record
+from raftkv.kv.table import Block
 from raftkv.model import Applied, Item
-from raftkv.service.feeds import Range
 from raftkv.service.past import count_at, table_at
 from raftkv.system.clock import Deadline
 from raftkv.values.resolver import Resolver, references
@@ -154,80 +153,45 @@ async def select(
         count = await count_at(machine, revision, start, end)
     if not query.limit:
         return Selection(revision or machine().revision, [], []), count
-    limit = query.limit if query.takes_first_keys else ALL_KEYS
-    selection = await scan(machine, start, end, pause=pause, revision=revision, limit=limit)
-    return selection if query.takes_first_keys else await _filter_and_sort(query, selection, rank), count
+    if query.takes_first_keys:
+        return await scan(machine, start, end, pause=pause, revision=revision, limit=query.limit), count
+    if revision is None:
+        revision, table = machine().revision, machine().items
+    else:
+        table = await table_at(machine, revision, start, end, ALL_KEYS)
+    has_references = table.extra_bytes is not None
+    keys, records = await _filter_and_sort(query, table.share(start, end), rank if has_references else None)
+    return Selection(revision, keys, records, has_references=has_references), count
 
 
 async def read_transaction(machine: Machine, command: Command) -> Applied:
-    """Runs a transaction that only reads, but too many keys to do so on the loop. The ranges that it names
-    are copied in steps, as they are now, and it runs on that copy in an executor thread."""
+    """Runs a transaction that only reads, but too many keys to do so on the loop. It runs on a copy of the
+    keys as they are now, in an executor thread."""
     index, copy = machine.applied_index, Machine()
     copy.revision = machine.revision
     copy.open_history.set_level(machine.level, 0)
-    with ExitStack() as stack:
-        views = [
-            stack.enter_context(closing(machine.view(*bounds)))
-            for bounds in _merged(_operation_ranges(command))
-        ]
-        for view in views:
-            while not view.is_over:
-                copy.items.extend(*view.read(KEYS_PER_STEP))
-                await asyncio.sleep(0)
+    copy.items.copy_from(machine.items)
     return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
 
 
-def _operation_ranges(operation: Operation) -> Iterator[Range]:
-    match operation:
-        case Get(key=key):
-            yield key, key + b"\0"
-        case GetRange(start=start, end=end):
-            yield start, end
-        case WithValues(command=command):
-            yield from _operation_ranges(command)
-        case Fenced(lock=lock, command=command):
-            yield lock, prefix_end(lock)
-            yield from _operation_ranges(command)
-        case Transaction(compare=compares, success=success, failure=failure):
-            yield from ((compare.key, compare.key + b"\0") for compare in compares)
-            if isinstance(operation, RangeTransaction):
-                yield from ((compare.start, compare.end) for compare in operation.ranges)
-            for step in (*success, *failure):
-                yield from _operation_ranges(step)
-        case _:
-            raise AssertionError(f"{operation} is not a read")
+async def _filter_and_sort(
+    query: GetRange, blocks: list[Block], rank: Rank | None
+) -> tuple[list[Key], list[Record]]:
+    """`rank` is None if no value is in the store."""
+    is_short = sum(map(len, blocks)) <= KEYS_PER_STEP
 
-
-def _merged(ranges: Iterable[Range]) -> list[Range]:
-    """Returns ranges that cover the same keys, in order and without overlaps."""
-    merged: list[Range] = []
-    for start, end in sorted(ranges, key=lambda bounds: bounds[0]):
-        if end is not None and end <= start:
-            continue
-        if not merged or (merged[-1][1] is not None and merged[-1][1] < start):
-            merged.append((start, end))
-        elif merged[-1][1] is not None and (end is None or end > merged[-1][1]):
-            merged[-1] = merged[-1][0], end
-    return merged
-
-
-async def _filter_and_sort(query: GetRange, selection: Selection, rank: Rank) -> Selection:
     async def run(work: Callable[[], T]) -> T:
         """Sorting a million keys takes a second."""
-        return work() if len(selection.keys) <= KEYS_PER_STEP else await asyncio.to_thread(work)
+        return work() if is_short else await asyncio.to_thread(work)
 
-    rows = zip(selection.keys, selection.records, strict=True)
+    matching = await run(partial(query.matching, blocks))
     if (
-        query.order == "value"
-        and selection.has_references
-        and await run(lambda: bool(references(selection.records)))
+        query.order != "value"
+        or rank is None
+        or not await run(lambda: any(references(list(block.values())) for block in matching))
     ):
-        by_key = msgspec.structs.replace(query, order="key", descending=False)
-        unsorted = await run(partial(by_key.matching, rows))
-        ranks = await rank([data for _, data in unsorted])
-        order = await run(partial(sorted, range(len(ranks)), key=ranks.__getitem__, reverse=query.descending))
-        pairs = [unsorted[at] for at in order[: query.limit]]
-    else:
-        pairs = (await run(partial(query.matching, rows)))[: query.limit]
-    keys, records = await run(lambda: ([key for key, _ in pairs], [data for _, data in pairs]))
-    return replace(selection, keys=keys, records=records)
+        return await run(partial(query.first, matching))
+    by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)
+    keys, records = await run(partial(by_key.first, matching))
+    positions = await run(partial(query.positions, await rank(records)))
+    return await run(lambda: ([keys[at] for at in positions], [records[at] for at in positions]))

@@ -176,10 +176,11 @@ class Watches:
             return
         segments = list(retained)
         if sum(len(segment.keys) for segment in segments) > LOOKUPS_MAX:
-            # Sorting is cheap, because the keys of a large delete are in order already.
-            keys = sorted(chain.from_iterable(segment.keys for segment in segments))
+            keys = sorted(chain.from_iterable(segment.keys for segment in segments if not segment.is_run))
+            # Deleted ranges may have millions of keys, so only their ends count. A needless wake is harmless.
+            ends = sorted(segment.keys[at] for segment in segments if segment.is_run for at in (0, -1))
             for feed in self._feeds.values():
-                if feed.has_any(keys):
+                if feed.has_any(keys) or (ends and feed.overlaps(ends[0], ends[-1])):
                     self._wake(feed, before)
             return
         feeds_at = self._index.at

@@ -35,13 +35,13 @@ calls for lists instead of one call for each record.
 from __future__ import annotations
 
 import hashlib
+import io
 import re
 import struct
 import sys
 from array import array
 from collections.abc import Collection, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import accumulate, pairwise
 from typing import Final
 from zlib import crc32
 
@@ -315,7 +315,9 @@ def _slices(raw: bytes, lengths_at: int, data_at: int, count: int) -> tuple[list
     lengths = array("I", raw[lengths_at : lengths_at + 4 * count])
     if sys.byteorder == "big":
         lengths.byteswap()
-    bounds = list(accumulate(lengths, initial=data_at))
-    if bounds[-1] > len(raw):
+    end = data_at + sum(lengths)
+    if end > len(raw):
         raise ValueError(f"the page's data at byte {data_at} is truncated")
-    return [raw[begin:end] for begin, end in pairwise(bounds)], bounds[-1]
+    stream = io.BytesIO(raw)  # It does not copy `raw`, and cuts it without a loop in Python.
+    stream.seek(data_at)
+    return list(map(stream.read, lengths)), end

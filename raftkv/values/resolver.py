@@ -28,6 +28,7 @@ from raftkv.errors import (
     ValueNotInline,
 )
 from raftkv.kv import record
+from raftkv.kv.columns import Items
 from raftkv.kv.history import Change
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Record
@@ -44,7 +45,7 @@ STREAM_FETCH_S: Final = 20.0
 BATCH_BYTES: Final = 1 << 20  # of the values that a scan fetches at a time
 HELD_BYTES_MAX: Final = 16 << 20  # of the cold values that one command or one pass of a sort holds
 SORT_WIDTH_MIN: Final = 32
-_CONTAINERS: Final = (Result, tuple, list)
+_CONTAINERS: Final = (Result, tuple, list, Items)
 
 
 def stream_deadline() -> Deadline:
@@ -238,6 +239,8 @@ def _with_values(found: Any, values: Values) -> Any:
         return dataclasses.replace(found, value=values[found.reference.digest], reference=None)
     if isinstance(found, Result):
         return type(found)(*(_with_values(each, values) for each in msgspec.structs.astuple(found)))
+    if type(found) is Items:
+        return _with_values(tuple(found), values)
     if type(found) in (tuple, list):
         return type(found)(_with_values(each, values) for each in found)
     return found

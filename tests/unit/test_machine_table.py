@@ -110,6 +110,40 @@ def test_table_and_its_views_agree_with_a_dict(
     assert not table._views or any(not remaining for _, remaining in views)
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_copies_and_shared_blocks_never_see_each_others_changes(seed: int) -> None:
+    rng = random.Random(seed)
+    tables: list[tuple[Table, dict[bytes, bytes]]] = [(Table(), {})]
+    shares: list[tuple[list[dict[bytes, bytes]], dict[bytes, bytes]]] = []
+    for step in range(600):
+        table, model = rng.choice(tables)
+        key, end, value = b"%02d" % rng.randrange(80), b"%02d" % rng.randrange(100), b"%d" % step
+        within = {k: model[k] for k in sorted(model) if key <= k < end}
+        match rng.choices(["set", "delete", "range", "extend", "copy", "share"], [30, 6, 1, 1, 1, 2])[0]:
+            case "set":
+                table.set(key, value)
+                model[key] = value
+            case "delete":
+                assert table.delete(key) == model.pop(key, None)
+            case "range":
+                doomed = list(within)[:15]
+                assert table.delete_first(key, end, 15) == (doomed, [model.pop(k) for k in doomed])
+            case "extend":
+                table.extend([b"9%03d" % step], [value])
+                model[b"9%03d" % step] = value
+            case "copy":
+                tables = [*tables[-2:], (Table(), dict(model))]
+                tables[-1][0].copy_from(table)
+            case "share":
+                shares.append((table.share(key, end), within))
+        assert pairs(table) == model
+    for table, model in tables:
+        check_structure(table)
+        assert pairs(table) == model
+    for blocks, expected in shares:
+        assert [pair for block in blocks for pair in sorted(block.items())] == list(expected.items())
+
+
 def check_next_page(
     view: TableView, remaining: dict[bytes, bytes], count: int, bytes_max: int | None
 ) -> None:

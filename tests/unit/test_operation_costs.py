@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.kv import record
-from raftkv.kv.history import SEGMENT_CHANGES
+from raftkv.kv.history import SEGMENT_CHANGES, SEGMENTS_FREED_AT_ONCE
 from raftkv.kv.operations import (
     Append,
     Compact,
@@ -127,11 +127,18 @@ def test_the_cost_of_an_operation_is_the_keys_that_it_visits(log: Log, command, 
 
 
 @pytest.mark.parametrize("kind", [Compact, TrimHistory])
-def test_the_cost_of_a_compaction_grows_with_the_changes_that_it_drops(log: Log, kind) -> None:
-    log(Transaction((), tuple(Put(b"%d" % number, b"") for number in range(2 * SEGMENT_CHANGES)), ()))
+def test_a_compaction_visits_no_keys_and_its_changes_are_freed_in_steps(kind) -> None:
+    changes = (SEGMENTS_FREED_AT_ONCE + 2) * SEGMENT_CHANGES
+    log = Log(changes=2 * changes)
+    log(Transaction((), tuple(Put(b"%d" % number, b"") for number in range(changes)), ()))
+    command = kind(log.machine.revision)
+    assert command.range_keys(log.machine) == 0
 
-    assert kind(1).range_keys(log.machine) == 0
-    assert kind(log.machine.revision).range_keys(log.machine) == 2 * SEGMENT_CHANGES // 10
+    log(command)
+    history = log.machine.history
+    assert (history.count, history.bytes_kept, len(history._dropped)) == (0, 0, 2)
+    history.free_some()
+    assert not history._dropped
 
 
 @pytest.mark.parametrize(

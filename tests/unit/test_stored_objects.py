@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from raftkv.kv import record
+from raftkv.kv.columns import Items
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
@@ -92,7 +93,7 @@ class Log:
             return replace(result, value=self.values[result.reference.digest], reference=None)
         if isinstance(result, Result):
             return type(result)(*map(self.resolved, msgspec.structs.astuple(result)))
-        return tuple(map(self.resolved, result)) if isinstance(result, tuple) else result
+        return tuple(map(self.resolved, result)) if isinstance(result, tuple | Items) else result
 
     def moves(self, *keys):
         moves, size = [], 0

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import ClassVar, Final, Self
 
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.columns import Items
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations.operation import (
     ALL_KEYS,
@@ -44,7 +46,7 @@ class RangeDeleted(Result, frozen=True, gc=False, tag="d*"):
     revision: int
     deleted: int
     more: bool
-    previous: tuple[Item, ...] = ()
+    previous: Sequence[Item] = ()
 
 
 class Delete(KeyWrite, frozen=True, tag="d"):
@@ -80,8 +82,8 @@ class DeletePrefix(Operation, frozen=True, tag="x"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> Deleted:
-        keys, _, more = machine.remove_range(self.prefix, prefix_end(self.prefix), self.limit, revision)
-        return Deleted(machine.revision, len(keys), more)
+        done = DeleteRange(self.prefix, prefix_end(self.prefix), self.limit).apply(machine, revision)
+        return Deleted(done.revision, done.deleted, done.more)
 
     def permit(self, caller: Rights) -> None:
         caller.check_range("write", self.prefix)
@@ -120,9 +122,14 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         limit = self.limit
         if self.return_previous and not (limit >= ALL_KEYS and machine.level):
             limit = len(machine.items.read(self.start, self.end, limit, PREVIOUS_BYTES_MAX)[0])
-        keys, olds, more = machine.remove_range(self.start, self.end, limit, revision)
-        previous = tuple(map(record.item, keys, olds)) if self.return_previous else ()
-        return RangeDeleted(machine.revision, len(keys), more, previous)
+        runs = machine.remove_range(self.start, self.end, limit, revision)
+        more = any(machine.items.blocks(self.start, self.end))
+        keys: list[Key] = []
+        olds: list[Record] = []
+        for run in runs if self.return_previous else ():
+            keys += run.keys
+            olds += run.olds
+        return RangeDeleted(machine.revision, sum(len(run.keys) for run in runs), more, Items(keys, olds))
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("write", self.start, self.end)

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, compress
+from operator import add
 from typing import Any, ClassVar, Literal, Self, get_args
 
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.columns import Field, Heads, Items
+from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     Condition,
@@ -21,18 +26,10 @@ from raftkv.kv.operations.operation import (
 )
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
+from raftkv.kv.table import Block
 from raftkv.model import Item, Reference, Result
 
-Pair = tuple[Key, Record]
 Order = Literal["key", "value", "version", "create_revision", "mod_revision"]
-
-_ORDERS: dict[Order, Callable[[Pair], Any]] = {
-    "key": lambda pair: pair[0],
-    "value": lambda pair: record.value(pair[1]),
-    "create_revision": lambda pair: record.revisions(pair[1])[0],
-    "mod_revision": lambda pair: record.revisions(pair[1])[1],
-    "version": lambda pair: record.revisions(pair[1])[2],
-}
 
 
 class Got(Result, frozen=True, gc=False, tag="g"):
@@ -44,7 +41,7 @@ class Got(Result, frozen=True, gc=False, tag="g"):
 class GotRange(Result, frozen=True, gc=False, tag="g*"):
     """`count` is the number of items in the whole range, even if fewer are returned."""
 
-    items: tuple[Item, ...]
+    items: Sequence[Item]
     count: int
 
 
@@ -99,15 +96,17 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     def apply(self, machine: Machine, revision: int) -> GotRange:
         items, start, end = machine.items, self.start, self.end
-        if not self.takes_first_keys:
-            keys, records, _ = items.read(start, end, items.count)
-            if self.order == "value" and machine.attached:
-                records = [record.with_value(row, machine.value(row)) for row in records]
-            return self.select(zip(keys, records, strict=True))
-        bytes_max = None if self.keys_only else self.bytes_max
-        keys, records, _ = items.read(start, end, max(self.limit, 0), bytes_max)
-        selected = self.select(zip(keys, records, strict=True))
-        return GotRange(selected.items, items.count_within(start, end))
+        if self.takes_first_keys:
+            bytes_max = None if self.keys_only else self.bytes_max
+            keys, records, _ = items.read(start, end, max(self.limit, 0), bytes_max)
+            return GotRange(self._fitting(keys, records), items.count_within(start, end))
+        blocks = self.matching(items.blocks(start, end))
+        if self.order == "value" and machine.attached:
+            blocks = [
+                {key: record.with_value(row, machine.value(row)) for key, row in block.items()}
+                for block in blocks
+            ]
+        return GotRange(self._fitting(*self.first(blocks)), sum(map(len, blocks)))
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("read", self.start, self.end)
@@ -141,29 +140,74 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         any_revision = self.create_revisions == self.mod_revisions == (0, 0)
         return self.order == "key" and not self.descending and any_revision
 
-    def matching(self, pairs: Iterable[Pair]) -> list[Pair]:
-        """Filters and sorts the pairs. They must come in key order, which breaks ties."""
-        matches = [pair for pair in pairs if self._fits(pair[1])]
-        if self.order != "key" or self.descending:
-            matches.sort(key=_ORDERS[self.order], reverse=self.descending)
-        return matches
+    def matching(self, blocks: Iterable[Block]) -> list[Block]:
+        """Returns the pairs whose revisions are within the bounds. See `Table.blocks`."""
+        blocks = _within(blocks, "create_revision", *self.create_revisions)
+        return _within(blocks, "mod_revision", *self.mod_revisions)
 
-    def select(self, pairs: Iterable[Pair]) -> GotRange:
-        matches = self.matching(pairs)
-        items = []
+    def first(self, blocks: list[Block]) -> tuple[list[Key], list[Record]]:
+        """Returns the first `limit` keys in `order`, and their records. Ties are in key order."""
+        limit = max(self.limit, 0)
+        keys: list[Key] = []
+        records: list[Record] = []
+        ranks: list[Any] = []
+        if self.order == "key":
+            for block in reversed(blocks) if self.descending else blocks:
+                if len(keys) == limit:
+                    break
+                ordered = sorted(block, reverse=self.descending)[: limit - len(keys)]
+                keys += ordered
+                records += map(block.__getitem__, ordered)
+            return keys, records
+        if limit < len(blocks):  # The best n keys are in the n blocks whose best keys are best.
+            best = max if self.descending else min
+            chosen = self.positions([best(self._ranks(block.values())) for block in blocks])
+            blocks = [blocks[at] for at in sorted(chosen)]
+        for block in blocks:
+            ordered = sorted(block)
+            keys += ordered
+            records += map(block.__getitem__, ordered)
+            ranks += self._ranks(records[-len(block) :])
+        positions = self.positions(ranks)
+        return [keys[at] for at in positions], [records[at] for at in positions]
+
+    def positions(self, ranks: Sequence[Any]) -> list[int]:
+        """Returns where the first `limit` ranks are, in this query's direction."""
+        return sorted(range(len(ranks)), key=ranks.__getitem__, reverse=self.descending)[: max(self.limit, 0)]
+
+    def _ranks(self, records: Iterable[Record]) -> Iterable[Any]:
+        assert self.order != "key"
+        return map(record.value, records) if self.order == "value" else Heads(records).column(self.order)
+
+    def _fitting(self, keys: list[Key], records: list[Record]) -> Items:
+        """Returns the items up to the one that reaches `bytes_max`."""
         size = 0
-        for key, stored in matches[: max(self.limit, 0)]:
-            items.append(record.item(key, record.without_value(stored) if self.keys_only else stored))
-            size += len(key) + (0 if self.keys_only else len(stored) + record.cold_bytes(stored))
+        for at in range(0, len(keys), PAGE_RECORDS):
+            sizes: Iterable[int] = map(len, keys[at : at + PAGE_RECORDS])
+            if not self.keys_only:
+                page = records[at : at + PAGE_RECORDS]
+                sizes = map(add, sizes, map(len, page))
+                if not Heads(page).are_plain:
+                    sizes = map(add, sizes, map(record.cold_bytes, page))
+            totals = list(accumulate(sizes, initial=size))
+            size = totals[-1]
             if size >= self.bytes_max:
+                end = at + bisect_left(totals, self.bytes_max, 1)
+                keys, records = keys[:end], records[:end]
                 break
-        return GotRange(tuple(items), len(matches))
-
-    def _fits(self, stored: Record) -> bool:
-        created, modified, _ = record.revisions(stored)
-        return _within(created, self.create_revisions) and _within(modified, self.mod_revisions)
+        return Items(keys, records, keys_only=self.keys_only)
 
 
-def _within(revision: int, bounds: tuple[int, int]) -> bool:
-    minimum, maximum = bounds
-    return minimum <= revision and (not maximum or revision <= maximum)
+def _within(blocks: Iterable[Block], field: Field, minimum: int, maximum: int) -> list[Block]:
+    """A `maximum` of 0 is unbounded."""
+    if not minimum and not maximum:
+        return list(blocks)
+    maximum = maximum or 1 << 64
+    matching = []
+    for block in blocks:
+        revisions = Heads(block.values()).column(field)
+        if max(revisions) >= minimum and min(revisions) <= maximum:
+            fits = [minimum <= revision <= maximum for revision in revisions]
+            if any(fits):
+                matching.append(block if all(fits) else dict(compress(block.items(), fits)))
+    return matching

@@ -109,7 +109,3 @@ class Compact(ClusterOperation, frozen=True, tag="c"):
             return NotInHistory(self.revision, history.floor, machine.revision)
         history.compact(self.revision)
         return HistoryKept(self.revision)
-
-    def range_keys(self, machine: Machine) -> int:
-        """Dropping ten changes takes about as long as deleting one key."""
-        return machine.open_history.count_up_to(self.revision) // 10

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, ClassVar, Final, Literal, Self, assert_never
 
 import msgspec
 
 from raftkv.kv import operations, record
+from raftkv.kv.columns import Field, Heads, Items
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.append import Append
 from raftkv.kv.operations.delete import RangeDeleted
@@ -25,7 +26,8 @@ from raftkv.kv.operations.operation import (
 )
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
-from raftkv.model import Item, Reference, Refused, Result
+from raftkv.kv.table import Block, Table
+from raftkv.model import Reference, Refused, Result
 
 CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "exists"]
 RangeTarget = Literal["value", "mod_revision", "create_revision", "version", "exists", "lease"]
@@ -56,9 +58,47 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     operator: CompareOperator
     value: bytes | bool | int
 
-    def holds(self, machine: Machine) -> bool:
-        _, records, _ = machine.items.read(self.start, self.end, machine.items.count)
-        return all(_compares(self, row, machine) for row in records or (None,))
+    def holds(self, machine: Machine, extremes: _Extremes) -> bool:
+        is_empty = True
+        for block in machine.items.blocks(self.start, self.end):
+            is_empty = False
+            for stored in self._deciding(block, extremes):
+                if not _compares(self, stored, machine):
+                    return False
+        return not is_empty or _compares(self, None, machine)
+
+    def _deciding(self, block: Block, extremes: _Extremes) -> Iterable[Record]:
+        """Returns some of the block's records. If the comparison holds for them, it holds for all."""
+        target, records = self.target, block.values()
+        if target == "value":
+            return records
+        if target == "exists":
+            return islice(records, 1)
+        if target == "lease":
+            return islice(records, 1) if Heads(records).are_plain else records
+        if self.operator == "!=":
+            return records if self.value in Heads(records).column(target) else ()
+        return extremes.of(block, target)
+
+
+class _Extremes:
+    """Finds the two records of a block with the lowest and the highest value of a field. It remembers them,
+    so further comparisons of a range cost a step for each block. It is valid until the table changes."""
+
+    def __init__(self, items: Table) -> None:
+        self._items = items
+        self._known: dict[tuple[int, Field], tuple[Record, Record]] = {}
+
+    def of(self, block: Block, field: Field) -> tuple[Record, Record]:
+        found = self._known.get((id(block), field))
+        if found is None:
+            records = tuple(block.values())
+            numbers = Heads(records).column(field).tolist()
+            found = records[numbers.index(min(numbers))], records[numbers.index(max(numbers))]
+            # The partial blocks at the ends of a range are temporary, so their ids are used again.
+            if self._items.locate(next(iter(block))) is block:
+                self._known[id(block), field] = found
+        return found
 
 
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):
@@ -196,9 +236,12 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
     ranges: tuple[RangeCompare, ...] = ()
 
     def holds(self, machine: Machine) -> bool:
-        return super().holds(machine) and (
-            not self.ranges or all(key_range.holds(machine) for key_range in self.ranges)
-        )
+        if not super().holds(machine):
+            return False
+        if not self.ranges:
+            return True
+        extremes = _Extremes(machine.items)
+        return all(key_range.holds(machine, extremes) for key_range in self.ranges)
 
     def needs(self, machine: Machine) -> list[Reference]:
         needed, items = super().needs(machine), machine.items
@@ -258,15 +301,12 @@ def _size_of(response: Result) -> int:
     """Returns the total size of the values in the response."""
     match response:
         case GotRange(items=items) | RangeDeleted(previous=items):
-            return sum(map(_returned_bytes, items))
+            assert isinstance(items, Items)
+            return items.value_bytes()
         case TransactionDone(responses=responses):
             return sum(map(_size_of, responses))
         case _:
             return 0  # at most one value per operation, and their number is limited
-
-
-def _returned_bytes(item: Item) -> int:
-    return 0 if item.reference is not None and item.reference.large else item.size
 
 
 def _orders_values(compare: Compare | RangeCompare) -> bool:

@@ -348,9 +348,6 @@ class TrimHistory(ValueCommand, frozen=True, tag="Vt"):
         history.compact(self.revision)
         return ObjectsChanged(1)
 
-    def range_keys(self, machine: Machine) -> int:
-        return operations.Compact(self.revision).range_keys(machine)
-
 
 def _movable(machine: Machine, key: Key, revision: int, length: int) -> Record | None:
     stored = machine.lookup(key)

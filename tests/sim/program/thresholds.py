@@ -24,6 +24,7 @@ SMALL: dict[str, tuple[float, ...]] = {
     "RANGE_KEYS_LONG": (3,),  # A write to more keys waits for its turn.
     "LONG_BYTES": (200,),  # So does a request with more bytes.
     "SEGMENT_CHANGES": (2, 7),  # Changes in one segment of the history.
+    "BLOCK_KEYS_MAX": (4,),  # Keys in one block of a table.
     "STEPS_AT_ONCE": (1,),  # Segments that a read of the past takes in one step.
     "SCANNED_AT_ONCE": (3,),
     "PIECE_BYTES": (50, 300),  # What a watch gets at once.

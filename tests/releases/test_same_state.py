@@ -1,0 +1,22 @@
+"""Members of different releases apply one log, so they must reach the same results, hashes and snapshots."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from tests.releases.history import RELEASES, TODAY, Build, checkout
+
+
+@pytest.mark.needs("git history")
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 400), marks=pytest.mark.soak)], ids=str)
+def test_a_random_log_has_the_same_effect_as_in_the_last_release(seeds: range) -> None:
+    def transcript(build: Build) -> list[str]:
+        command = build.python("-m", "tests.releases.random_log", str(seeds.start), str(seeds.stop))
+        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
+
+    expected = transcript(checkout(RELEASES[-1]))
+    assert len(expected) > 100 * len(seeds)
+    for ours, theirs in zip(transcript(TODAY), expected, strict=True):
+        assert ours == theirs
