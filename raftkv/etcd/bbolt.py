@@ -18,8 +18,10 @@ from __future__ import annotations
 
 import mmap
 import struct
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from itertools import count
+from bisect import bisect_right
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from itertools import accumulate, count, islice, repeat
+from operator import add, sub
 from typing import Final, NamedTuple
 
 PAGE_BYTES: Final = 4096
@@ -36,8 +38,10 @@ _BRANCH_ELEMENT = struct.Struct("<IIQ")
 _LEAF_ELEMENT = struct.Struct("<IIII")
 _BUCKET = struct.Struct("<QQ")
 _ELEMENT_BYTES: Final = 16
+_PAIRS_PER_STEP: Final = 1_000
 
 Pair = tuple[bytes, bytes]
+_Child = tuple[bytes, int]  # the first key of a page, and its id
 
 
 class Meta(NamedTuple):
@@ -121,95 +125,111 @@ class Reader:
 
 
 class Writer:
-    """Streams a database without ever holding it in memory.
+    """Lays out a database without ever holding it in memory. The file is `head`, followed by what the other
+    methods return, in the order of their calls.
 
-    The meta pages come first, but describe the whole file. So the pages are built twice: `measure` counts
-    them, and `pages` yields them. Each function in `buckets` must return the same pairs both times, in key
-    order.
+    The head describes the whole file. So a caller that streams it makes a dry run first, with another writer
+    and with `skip` in place of `add`.
     """
 
-    def __init__(self, buckets: Mapping[bytes, Callable[[], Iterable[Pair]]]) -> None:
-        self._buckets = buckets
-        self._root = 0
-        self._next_page = 0
+    def __init__(self) -> None:
+        self._buckets: list[Pair] = []  # those that are complete
+        self._children: list[_Child] = []  # the pages that have no parent yet
+        self._root = 0  # until `finish`
+        self._next_page = _FIRST_DATA_PAGE
 
     @property
     def size_bytes(self) -> int:
-        """The size of the file, once `measure` has finished."""
         return self._next_page * PAGE_BYTES
 
-    def measure(self) -> Iterator[int]:
-        """Yields the size of each page, so that the caller can do other work in between."""
-        return map(len, self._data_pages())
-
-    def pages(self) -> Iterator[bytes]:
-        assert self._root, "measure() must finish first"
+    def head(self) -> bytes:
+        assert self._root, "finish() comes first"
+        pages = []
         for page in (0, 1):
             meta = Meta(_MAGIC, _VERSION, PAGE_BYTES, 0, self._root, 0, _FREELIST_PAGE, self._next_page, page)
             fields = _META_FIELDS.pack(*meta)
-            yield _page(page, _META, 0, fields + _CHECKSUM.pack(_fnv1a(fields)))
-        yield _page(_FREELIST_PAGE, _FREELIST, 0, b"")
-        yield from self._data_pages()
+            pages.append(_page(page, _META, 0, fields + _CHECKSUM.pack(_fnv1a(fields))))
+        return b"".join((*pages, _page(_FREELIST_PAGE, _FREELIST, 0, b"")))
 
-    def _data_pages(self) -> Iterator[bytes]:
-        self._next_page = _FIRST_DATA_PAGE
-        buckets = []
-        for name in sorted(self._buckets):
-            root = yield from self._tree(self._buckets[name](), 0)
-            buckets.append((name, _BUCKET.pack(root, 0)))
-        self._root = yield from self._tree(buckets, _IS_BUCKET)
+    def add(self, keys: Sequence[bytes], values: Sequence[bytes], flags: int = 0) -> bytes:
+        """Returns the leaves for the next pairs of the current bucket, which must come in key order."""
+        key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
+        # From one element to the next, the distance to the key grows by a pair and shrinks by an element.
+        drift = list(accumulate(map(add, key_sizes, value_sizes), initial=0))
+        drift = list(map(sub, drift, count(0, _ELEMENT_BYTES)))
+        pairs = list(map(add, keys, values))
+        pages = []
+        for page, rows in self._allocate(keys, value_sizes):
+            elements = rows.stop - rows.start
+            offsets = map(add, drift[rows], repeat(elements * _ELEMENT_BYTES - drift[rows.start]))
+            heads = map(_LEAF_ELEMENT.pack, repeat(flags), offsets, key_sizes[rows], value_sizes[rows])
+            pages.append(_page(page, _LEAF, elements, b"".join((*heads, *pairs[rows]))))
+        return b"".join(pages)
 
-    def _tree(self, pairs: Iterable[Pair], leaf_flags: int) -> Generator[bytes, None, int]:
-        """Yields the pages of a tree from its leaves up, and returns the id of its root."""
-        for depth in count():
-            level: list[Pair] = []  # the first key and the id of each page
-            for group in _groups(pairs):
-                level.append((group[0][0] if group else b"", self._next_page.to_bytes(8, "little")))
-                body = _branch_body(group) if depth else _leaf_body(group, leaf_flags)
-                page = _page(self._next_page, _BRANCH if depth else _LEAF, len(group), body)
-                self._next_page += len(page) // PAGE_BYTES
-                yield page
-            if len(level) == 1:
-                break
-            pairs = level
-        return int.from_bytes(level[0][1], "little")
+    def skip(self, keys: Sequence[bytes], value_sizes: Sequence[int]) -> None:
+        """Counts the pages that `add` would return."""
+        self._allocate(keys, value_sizes)
+
+    def end_bucket(self, name: bytes) -> Iterator[bytes]:
+        """Yields the branches above the leaves that were added since the last bucket."""
+        root = yield from self._branches()
+        self._buckets.append((name, _BUCKET.pack(root, 0)))
+
+    def bucket(self, name: bytes, pairs: Iterable[Pair]) -> Iterator[bytes]:
+        """Yields the pages of a whole bucket."""
+        rest = iter(pairs)
+        while batch := dict(islice(rest, _PAIRS_PER_STEP)):
+            yield self.add(list(batch), list(batch.values()))
+        yield from self.end_bucket(name)
+
+    def finish(self) -> Iterator[bytes]:
+        """Yields the tree of buckets."""
+        buckets = dict(sorted(self._buckets))
+        yield self.add(list(buckets), list(buckets.values()), _IS_BUCKET)
+        self._root = yield from self._branches()
+
+    def _branches(self) -> Generator[bytes, None, int]:
+        """Yields the levels above the leaves, and returns the id of the root."""
+        if not self._children:
+            self._next_page += 1
+            yield _page(self._next_page - 1, _LEAF, 0, b"")
+            return self._next_page - 1
+        while len(self._children) > 1:
+            children, self._children = self._children, []
+            for page, rows in self._allocate([key for key, _ in children], repeat(0)):
+                yield _page(page, _BRANCH, rows.stop - rows.start, _branch_body(children[rows]))
+        _, root = self._children.pop()
+        return root
+
+    def _allocate(self, keys: Sequence[bytes], value_sizes: Iterable[int]) -> list[tuple[int, slice]]:
+        """Returns the id of each page, and which of the pairs it takes. bbolt requires two pairs in a branch,
+        so a page has only one if there is no other."""
+        sizes = map(add, map(len, keys), value_sizes)
+        starts = list(map(add, accumulate(sizes, initial=0), count(0, _ELEMENT_BYTES)))
+        pages, begin = [], 0
+        while begin < len(keys):
+            end = max(bisect_right(starts, starts[begin] + PAGE_BYTES - _HEADER.size, begin) - 1, begin + 2)
+            if end >= len(keys) - 1:
+                end = len(keys)
+            pages.append((self._next_page, slice(begin, end)))
+            self._children.append((keys[begin], self._next_page))
+            self._next_page += 1 + _overflow(starts[end] - starts[begin])
+            begin = end
+        return pages
 
 
-def _groups(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
-    """Yields the pairs of each page. bbolt requires two pairs in every page but a root."""
-    full: list[Pair] = []
-    group: list[Pair] = []
-    size = _HEADER.size
-    for pair in pairs:
-        pair_bytes = _ELEMENT_BYTES + len(pair[0]) + len(pair[1])
-        if len(group) >= 2 and size + pair_bytes > PAGE_BYTES:
-            if full:
-                yield full
-            full, group, size = group, [], _HEADER.size
-        group.append(pair)
-        size += pair_bytes
-    if full and len(group) >= 2:
-        yield full
-        full = []
-    yield full + group
-
-
-def _leaf_body(pairs: list[Pair], flags: int) -> bytes:
-    elements, offset = [], len(pairs) * _ELEMENT_BYTES
-    for key, value in pairs:
-        elements.append(_LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
-        offset += len(key) + len(value) - _ELEMENT_BYTES
-    return b"".join((*elements, *(part for pair in pairs for part in pair)))
-
-
-def _branch_body(children: list[Pair]) -> bytes:
+def _branch_body(children: list[_Child]) -> bytes:
     elements, offset = [], len(children) * _ELEMENT_BYTES
     for key, page in children:
-        elements.append(_BRANCH_ELEMENT.pack(offset, len(key), int.from_bytes(page, "little")))
+        elements.append(_BRANCH_ELEMENT.pack(offset, len(key), page))
         offset += len(key) - _ELEMENT_BYTES
     return b"".join((*elements, *(key for key, _ in children)))
 
 
+def _overflow(body_bytes: int) -> int:
+    return (_HEADER.size + body_bytes - 1) // PAGE_BYTES
+
+
 def _page(page: int, flags: int, elements: int, body: bytes) -> bytes:
-    overflow = (_HEADER.size + len(body) - 1) // PAGE_BYTES
+    overflow = _overflow(len(body))
     return (_HEADER.pack(page, flags, elements, overflow) + body).ljust((overflow + 1) * PAGE_BYTES, b"\0")

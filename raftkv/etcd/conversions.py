@@ -12,7 +12,6 @@ from google.protobuf.message import Message
 from raftkv.errors import Compacted, ValueNotInline
 from raftkv.etcd.errors import FUTURE_REVISION, Refused
 from raftkv.etcd.messages_pb2 import KeyValue, ResponseHeader
-from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.model import Item
 from raftkv.service.kv_service import KVService
@@ -80,19 +79,6 @@ def key_value(item: Item) -> KeyValue:
         mod_revision=item.mod_revision,
         version=item.version,
         lease=signed(item.lease),
-    )
-
-
-def stored(key: record.Key, data: record.Record) -> KeyValue:
-    """Like `key_value`, without building an `Item`."""
-    created, modified, version = record.revisions(data)
-    return KeyValue(
-        key=key,
-        value=record.value(data),
-        create_revision=created,
-        mod_revision=modified,
-        version=version,
-        lease=signed(record.lease(data)),
     )
 
 

@@ -7,11 +7,13 @@ followed by bytes. `messages.proto` has the field numbers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from operator import add
 from typing import Final
 
 from raftkv.etcd.conversions import not_inline
 from raftkv.kv import record
+from raftkv.kv.columns import FIELDS, Heads
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.record import Key, Record
 
@@ -26,6 +28,7 @@ Piece = bytes | memoryview
 # Varints are looked up 14 bits at a time: the last group of a number, and a group that more follow.
 _LAST: Final = [bytes((n,)) if n < 0x80 else bytes((n & 0x7F | 0x80, n >> 7)) for n in range(1 << 14)]
 _MORE: Final = [bytes((n & 0x7F | 0x80, n >> 7 | 0x80)) for n in range(1 << 14)]
+_FIELD_SIZES: Final = bytes([1 + max(1, (bits + 6) // 7) for bits in range(256)])  # by a number's bits
 
 
 def varint(number: int) -> bytes:
@@ -69,10 +72,42 @@ def key_values(keys: Iterable[Key], records: Iterable[Record], *, keys_only: boo
     return pieces
 
 
+def messages(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> list[bytes]:
+    """Returns each `KeyValue` by itself, without the tag and the length of a field."""
+    pieces = key_values(keys, records, keys_only=keys_only)
+    return list(map(b"".join, zip(pieces[1::3], pieces[2::3], strict=True)))
+
+
+def message_sizes(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> list[int]:
+    """Returns the lengths of `messages`. Unless a record has extras, it doesn't encode them."""
+    heads = Heads(records)
+    if not heads.are_plain:
+        return list(map(len, messages(keys, records, keys_only=keys_only)))
+    key_lengths = list(map(len, keys))
+    sizes: Iterable[int] = map(add, key_lengths, _field_sizes(key_lengths))
+    for name in FIELDS:
+        sizes = map(add, sizes, _field_sizes(heads.column(name)))
+    if not keys_only:
+        lengths = [len(stored) - record.HEAD_BYTES for stored in records]
+        sizes = map(add, sizes, [len(_VALUE[length]) + length for length in lengths])
+    return list(sizes)
+
+
+def key_values_size(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> int:
+    """Returns the total length of `key_values`."""
+    sizes = message_sizes(keys, records, keys_only=keys_only)
+    return sum(sizes) + sum(_field_sizes(sizes))
+
+
+def _field_sizes(numbers: Iterable[int]) -> bytes:
+    """Returns the size of a tag and a varint for each number."""
+    return bytes(map(int.bit_length, numbers)).translate(_FIELD_SIZES)
+
+
 def add_key_value(
     pieces: list[Piece], key: Key, stored: Record, *, keys_only: bool = False, prefix: _Prefixes = _KVS_SIZE
 ) -> None:
-    """Appends one `KeyValue` field. Its value is a piece of its own, so a join copies it once."""
+    """Appends one `KeyValue` field in three pieces. Its value is the last, so a join copies it once."""
     numbers: tuple[int, int, int, int] = record.unpack_head(stored)
     created, modified, version, extras = numbers
     lease, value_at = 0, record.HEAD_BYTES

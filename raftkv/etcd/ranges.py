@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator
 from itertools import chain
 from typing import Final, NamedTuple
 
 from raftkv.api.request import Request
 from raftkv.etcd.conversions import check_readable, header, key_value
-from raftkv.etcd.encoding import Piece, key_values, range_stream_response
+from raftkv.etcd.encoding import Piece, key_values, key_values_size, range_stream_response
 from raftkv.etcd.errors import INVALID_SORT, NO_KEY, Refused
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from raftkv.etcd.responses import LargeMessage
+from raftkv.kv.columns import Items
 from raftkv.kv.operations import GetRange
 from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Key
 from raftkv.service import scans
 from raftkv.service.reads import Freshness
 from raftkv.service.scans import Selection
@@ -141,21 +142,20 @@ class _Part(NamedTuple):
 
     def size_bytes(self) -> int:
         records = self.selection.records[self.rows]
-        return sum(map(len, self._encode(map(blank, records) if self._has_references else records)))
+        if self._has_references:
+            records = list(map(blank, records))
+        return key_values_size(self.selection.keys[self.rows], records, keys_only=self.keys_only)
 
     async def encode(self, deadline: Deadline) -> list[Piece]:
         records = self.selection.records[self.rows]
         if self._has_references:
             is_short = len(records) == len(self.selection.records)
             records = await self.request.service.resolver.records(records, deadline, keep=is_short)
-        return self._encode(records)
+        return key_values(self.selection.keys[self.rows], records, keys_only=self.keys_only)
 
     @property
     def _has_references(self) -> bool:
         return self.selection.has_references and not self.keys_only
-
-    def _encode(self, records: Iterable[Record]) -> list[Piece]:
-        return key_values(self.selection.keys[self.rows], records, keys_only=self.keys_only)
 
 
 async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse, list[_Part], int]:
@@ -187,4 +187,10 @@ def range_response(header: ResponseHeader, message: RangeRequest, result: GotRan
     """Returns the response to a range within a transaction."""
     items = result.items[: message.limit] if message.limit > 0 else result.items
     more = len(items) < len(result.items)
-    return RangeResponse(header=header, kvs=map(key_value, items), more=more, count=result.count)
+    if not isinstance(items, Items):
+        return RangeResponse(header=header, kvs=map(key_value, items), more=more, count=result.count)
+    response = RangeResponse(header=header, more=more, count=result.count)
+    for at in range(0, len(items), scans.KEYS_PER_STEP):
+        part = items[at : at + scans.KEYS_PER_STEP]
+        response.MergeFromString(b"".join(key_values(part.keys, part.records, keys_only=part.keys_only)))
+    return response

@@ -15,47 +15,53 @@ Content types and idempotency keys have no place in it.
 from __future__ import annotations
 
 import hashlib
-import heapq
 import math
 import mmap
 import struct
+from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, groupby
-from operator import itemgetter
-from typing import Final
+from itertools import accumulate, compress
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from raftkv.errors import ValueNotInline
 from raftkv.etcd import bbolt, stored_auth
-from raftkv.etcd.conversions import signed, stored, unsigned
+from raftkv.etcd.conversions import signed, unsigned
+from raftkv.etcd.encoding import message_sizes, messages
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
+from raftkv.kv.columns import Heads
 from raftkv.kv.history import Window, is_gone
 from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
 from raftkv.kv.leases import LeaseTable
 from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
+from raftkv.kv.table import TableView
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.raft.protocol import WITH_LOGGED_LEASES
-from raftkv.values.resolver import Resolver, batches, blank, cold_references, stream_deadline
+from raftkv.values.resolver import BATCH_BYTES, Resolver, blank, stream_deadline
 from raftkv.wire.parsing import quoted
 
-CHUNK_BYTES: Final = 128 << 10  # takes about 2 ms to build from small keys
+CHUNK_BYTES: Final = 128 << 10
 SOURCE: Final = "etcd"  # stands in for the old cluster's id in a restored state
 # A backup whose log begins at entry 2 is taken to begin with an empty state, so this must be higher than 1.
 _RESTORED_INDEX: Final = 2
 _DIGEST_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
 _REVISION = struct.Struct(">QcQ")
+_ANY_POSITION: Final = bytes(_REVISION.size)
+_SAMPLE_STEP, _SAMPLES_PER_PILE = 101, 30  # A pile has about 3,000 keys, unless one revision has more.
 _TOMBSTONE: Final = b"t"
 _ACCESS_BUCKET: Final = b"raftkvAccess"
 _COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 # etcd expects these to exist, and `etcdutl snapshot restore` fills them.
 _EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
+
+_Pile = list[bytes]  # keys and their records in turn, which needs no object for each pair
 
 
 class SnapshotFile:
@@ -72,57 +78,47 @@ class SnapshotFile:
         self._lease_view = machine.leases.leases.view()
         history = machine.history
         self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
-        self._runs: list[tuple[tuple[bytes, ...], tuple[bytes, ...]]] = []  # records and keys, by revision
+        self._batches: list[_Batch] = []  # all keys, by revision
         self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # in the last revision
-        self._cold = False  # whether any value is in the store
-        self._resolved: deque[record.Record] | None = None  # if so, the next records with their values
         access = stored_auth.buckets(machine.tokens, protected=tokens_required or machine.tokens.enabled)
         access[_ACCESS_BUCKET] = _token_records(machine.tokens)
         compaction = _REVISION.pack(self.revision, b"_", 0)
-        self._writer = bbolt.Writer(
-            {
-                **dict.fromkeys(_EMPTY_BUCKETS, tuple),
-                b"key": self._key_bucket,
-                b"lease": self._lease_bucket,
-                **{name: pairs.copy for name, pairs in access.items()},
-                b"meta": lambda: [(key, compaction) for key in _COMPACTION_KEYS],
-            }
-        )
+        self._small_buckets: dict[bytes, Iterable[bbolt.Pair]] = {
+            **dict.fromkeys(_EMPTY_BUCKETS, ()),
+            **access,
+            b"meta": [(key, compaction) for key in _COMPACTION_KEYS],
+        }
+        self._dry_run = bbolt.Writer()
 
     @property
     def database_bytes(self) -> int:
         """The size of the file without its hash."""
-        return self._writer.size_bytes
+        return self._dry_run.size_bytes
 
     def prepare(self) -> Iterator[None]:
-        while (page := self._items.read(PAGE_RECORDS))[0]:
-            keys, records = page
-            self._cold = self._cold or bool(cold_references(records))
-            run = sorted(zip(records, keys, strict=True), key=_mod_revision)
-            self._runs.append((tuple(map(itemgetter(0), run)), tuple(map(itemgetter(1), run))))
-            yield
+        piles = yield from _piles(self._items)
         while (page := self._lease_view.read(PAGE_RECORDS))[0]:
             self._leases.leases.extend(*page)
             yield
         for segment in self._last_changes:
-            self._deleted += (
-                key for key, new in zip(segment.keys, segment.news, strict=True) if is_gone(new)
-            )
+            self._deleted += compress(segment.keys, map(is_gone, segment.news))
             yield
-        size = 0
-        for page_bytes in self._writer.measure():
-            size += page_bytes
-            if size >= CHUNK_BYTES:
-                size = 0
+        while piles:
+            for batch in _sorted_batches(piles.popleft()):
+                self._batches.append(batch)
+                records = _measurable(batch) if batch.has_references else batch.records
+                self._dry_run.skip([_ANY_POSITION] * len(records), message_sizes(batch.keys, records))
                 yield
+        for _ in self._rest(self._dry_run):
+            yield
 
     async def chunks(self, resolver: Resolver) -> AsyncIterator[bytes]:
         """Yields the file. The last chunk is the hash."""
         digest, chunk = hashlib.sha256(), bytearray()
-        async for page in self._pages(resolver):
-            digest.update(page)
-            chunk += page
+        async for pages in self._pages(resolver):
+            chunk += pages
+            digest.update(pages)
             while len(chunk) > CHUNK_BYTES:
                 yield bytes(chunk[:CHUNK_BYTES])
                 del chunk[:CHUNK_BYTES]
@@ -134,36 +130,29 @@ class SnapshotFile:
         self._lease_view.close()
 
     async def _pages(self, resolver: Resolver) -> AsyncIterator[bytes]:
-        """The writer can't wait for a value, so the records that it may take for a page are resolved
-        first."""
-        read_ahead = batches(data for data, _ in self._by_revision()) if self._cold else iter(())
-        self._resolved = resolved = deque[record.Record]() if self._cold else None
-        for page in self._writer.pages():  # the first ones take no records
-            while (
-                resolved is not None and not _fills_two_pages(resolved) and (batch := next(read_ahead, None))
-            ):
-                resolved += await resolver.records(batch, stream_deadline(), keep=False)
-            yield page
+        yield self._dry_run.head()
+        writer = bbolt.Writer()
+        for batch in self._batches:
+            records: Sequence[record.Record] = batch.records
+            if batch.has_references:
+                records = await resolver.records(list(records), stream_deadline(), keep=False)
+            yield writer.add(batch.positions(), messages(batch.keys, records))
+        for pages in self._rest(writer):
+            yield pages
 
-    def _by_revision(self) -> Iterator[tuple[record.Record, record.Key]]:
-        return heapq.merge(*(zip(*run, strict=True) for run in self._runs), key=_mod_revision)
+    def _rest(self, writer: bbolt.Writer) -> Iterator[bytes]:
+        """Yields the pages that follow those of the existing keys."""
+        yield from writer.bucket(b"key", self._tombstones())
+        yield from writer.bucket(b"lease", self._lease_bucket())
+        for name, pairs in self._small_buckets.items():
+            yield from writer.bucket(name, pairs)
+        yield from writer.finish()
 
-    def _with_value(self, key: record.Key, data: record.Record) -> KeyValue:
-        """While the file is measured, zeros stand in for cold values."""
-        data = blank(data) if self._resolved is None else self._resolved.popleft()
-        if record.is_reference(data):
-            raise ValueNotInline(
-                f"raftkv: the value of key {quoted(key)} has {record.value_length(data)} bytes, which is too "
-                "large for an etcd snapshot; delete the key, or use `raftkv snapshot create`"
-            )
-        return stored(key, data)
-
-    def _key_bucket(self) -> Iterator[bbolt.Pair]:
-        revision = sub = 0
-        for revision, written in groupby(self._by_revision(), _mod_revision):
-            for sub, (data, key) in enumerate(written):
-                yield _REVISION.pack(revision, b"_", sub), self._with_value(key, data).SerializeToString()
-        # As in etcd, the deletions of the last revision stay: `etcdutl` takes the revision from the last key.
+    def _tombstones(self) -> Iterator[bbolt.Pair]:
+        """As in etcd, the last revision's deletions stay: `etcdutl` reports the last key's revision."""
+        revision, _, sub = _REVISION.unpack(
+            self._batches[-1].positions()[-1] if self._batches else _ANY_POSITION
+        )
         first = sub + 1 if revision == self.revision else 0
         for sub, key in enumerate(self._deleted, first):
             yield _REVISION.pack(self.revision, b"_", sub) + _TOMBSTONE, KeyValue(key=key).SerializeToString()
@@ -179,15 +168,73 @@ def _token_records(tokens: TokenTable) -> list[bbolt.Pair]:
     return list(zip(keys, records, strict=True))
 
 
-def _fills_two_pages(records: Iterable[record.Record]) -> bool:
-    """Whether these are more records than the writer takes before it yields a page. It fills two pages first,
-    and a page has at least two records, however large they are."""
-    sizes = (min(record.HEAD_BYTES + record.value_length(data), bbolt.PAGE_BYTES // 2) for data in records)
-    return any(total > 3 * bbolt.PAGE_BYTES for total in accumulate(sizes))
+class _Batch(NamedTuple):
+    """The keys that are encoded in one step, by revision. `first_sub` is the first one's sub-revision."""
+
+    keys: tuple[record.Key, ...]
+    records: tuple[record.Record, ...]
+    first_sub: int
+    has_references: bool
+
+    def positions(self) -> list[bytes]:
+        """Returns their keys in the bucket."""
+        revisions = Heads(self.records).column("mod_revision")
+        positions, previous, sub = [], revisions[0], self.first_sub - 1
+        for revision in revisions:
+            previous, sub = revision, sub + 1 if revision == previous else 0
+            positions.append(_REVISION.pack(revision, b"_", sub))
+        return positions
 
 
-def _mod_revision(item: tuple[record.Record, record.Key]) -> int:
-    return record.mod_revision(item[0])
+def _piles(items: TableView) -> Generator[None, None, deque[_Pile]]:
+    """Deals the items into piles of ascending revisions, each small enough to be sorted in one step.
+
+    This is a sample sort. One call of `sorted` would block the loop, and merging sorted pages costs several
+    times as much."""
+    pages: deque[tuple[tuple[bytes, ...], tuple[bytes, ...], Sequence[int]]] = deque()
+    sample: list[int] = []
+    while (page := items.read(PAGE_RECORDS))[0]:
+        keys, records = map(tuple, page)
+        revisions: Sequence[int] = Heads(records).column("mod_revision")
+        pages.append((keys, records, revisions))
+        sample += revisions[len(pages) % _SAMPLE_STEP :: _SAMPLE_STEP]
+        yield
+    bounds = sorted(sample)[::_SAMPLES_PER_PILE]
+    piles: list[_Pile] = [[] for _ in range(len(bounds) + 1)]
+    while pages:
+        for key, data, revision in zip(*pages.popleft(), strict=True):
+            piles[bisect_left(bounds, revision)] += key, data
+        yield
+    return deque(piles)
+
+
+def _sorted_batches(pile: _Pile) -> Iterator[_Batch]:
+    keys, records = pile[::2], pile[1::2]
+    heads = Heads(records)
+    revisions = heads.column("mod_revision").tolist()
+    order = sorted(range(len(keys)), key=revisions.__getitem__)
+    revisions.sort()
+    keys, records = [keys[at] for at in order], [records[at] for at in order]
+    has_references = not heads.are_plain and any(map(record.is_reference, records))
+    starts = list(accumulate(map(record.value_length if has_references else len, records), initial=0))
+    begin = 0
+    while begin < len(keys):
+        end = min(bisect_left(starts, starts[begin] + BATCH_BYTES), begin + PAGE_RECORDS)
+        first_sub = begin - bisect_left(revisions, revisions[begin])
+        yield _Batch(tuple(keys[begin:end]), tuple(records[begin:end]), first_sub, has_references)
+        begin = end
+
+
+def _measurable(batch: _Batch) -> list[record.Record]:
+    """Returns the records with zeros in place of cold values. Raises ValueNotInline for a large one."""
+    records = list(map(blank, batch.records))
+    for key, data in zip(batch.keys, records, strict=True):
+        if record.is_reference(data):
+            raise ValueNotInline(
+                f"raftkv: the value of key {quoted(key)} has {record.value_length(data)} bytes, which is too "
+                "large for an etcd snapshot; delete the key, or use `raftkv snapshot create`"
+            )
+    return records
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,12 @@
 """etcd's snapshot format: round trips, damaged files, and real etcd at either end."""
 
 import asyncio
+import itertools
 import os
+import random
+import struct
 import subprocess
+from collections import defaultdict
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -14,13 +18,16 @@ from hypothesis import strategies as st
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.errors import ConfigError
-from raftkv.etcd import bbolt, snapshot_file
+from raftkv.etcd import bbolt, encoding, snapshot_file
 from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.conversions import key_value
 from raftkv.etcd.snapshot_file import SnapshotFile
+from raftkv.kv import record
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put, Transaction, users
 from raftkv.kv.tokens import User
+from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.peers.identity import load_or_create
 from raftkv.server.main import serve
 from raftkv.system.etcd_directory import refuse_unrestored
@@ -32,11 +39,10 @@ EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")
 
 
 def database(buckets):
-    writer = bbolt.Writer(
-        {name: lambda pairs=pairs: sorted(pairs.items()) for name, pairs in buckets.items()}
-    )
-    list(writer.measure())
-    return b"".join(writer.pages())
+    writer = bbolt.Writer()
+    pages = [page for name, pairs in buckets.items() for page in writer.bucket(name, sorted(pairs.items()))]
+    pages += writer.finish()
+    return writer.head() + b"".join(pages)
 
 
 def machine_of(commands):
@@ -86,6 +92,53 @@ def test_database_round_trips(buckets):
     reader = bbolt.Reader(database(buckets))
     for name, pairs in buckets.items():
         assert list(reader.items(name)) == sorted(pairs.items())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_keys_are_numbered_by_revision_across_piles_and_batches(seed, monkeypatch):
+    for name, size in {"PAGE_RECORDS": 7, "_SAMPLE_STEP": 3, "_SAMPLES_PER_PILE": 4}.items():
+        monkeypatch.setattr(snapshot_file, name, size)
+    rng = random.Random(seed)
+
+    def puts():
+        return [
+            Put(b"%d" % rng.randrange(500), rng.randbytes(rng.randrange(300)))
+            for _ in range(rng.choice((1, 30)))
+        ]
+
+    branches = [[Put(b"gone", b"")], *(puts() for _ in range(40)), [*puts(), Delete(b"gone")]]
+    machine = machine_of([Transaction((), tuple(branch), ()) for branch in branches])
+    subs = defaultdict(itertools.count)
+
+    def position(revision):
+        return struct.pack(">QcQ", revision, b"_", next(subs[revision]))
+
+    items = sorted(machine.scan(b"", None, 1000), key=lambda item: item.mod_revision)
+    expected = [(position(item.mod_revision), key_value(item).SerializeToString()) for item in items]
+    expected.append((position(machine.revision) + b"t", pb.KeyValue(key=b"gone").SerializeToString()))
+    assert list(bbolt.Reader(saved(machine)).items(b"key")) == expected
+
+
+numbers = st.integers(0, 62).flatmap(lambda bits: st.sampled_from([1 << bits, (2 << bits) - 1]))
+values = st.sampled_from([0, 1, 127, 128, 20_000]).map(bytes)
+records = st.builds(
+    record.pack,
+    numbers,
+    numbers,
+    numbers,
+    st.just(DEFAULT_CONTENT_TYPE),
+    values,
+    st.sampled_from([0, 0, 0, 300]),
+)
+
+
+@given(st.dictionaries(blobs, records, max_size=4), st.booleans())
+def test_measuring_agrees_with_encoding(pairs, keys_only):
+    rows = list(pairs), list(pairs.values())
+    messages = encoding.messages(*rows, keys_only=keys_only)
+    assert encoding.message_sizes(*rows, keys_only=keys_only) == list(map(len, messages))
+    response = pb.RangeResponse(kvs=map(pb.KeyValue.FromString, messages))
+    assert encoding.key_values_size(*rows, keys_only=keys_only) == response.ByteSize()
 
 
 keys = st.binary(min_size=1, max_size=1)

@@ -16,7 +16,7 @@ from raftkv.errors import NoLeader, RaftkvError
 from raftkv.etcd import encoding, watching
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
-from raftkv.etcd.conversions import stored
+from raftkv.etcd.conversions import key_value
 from raftkv.etcd.errors import COMPACTED, STALE_MEMBER, Code, grpc_status
 from raftkv.kv import record
 from raftkv.kv.history import DELETED, Change
@@ -225,10 +225,11 @@ RECORDS = st.builds(
 def test_records_are_encoded_as_the_protobuf_library_does(
     key: bytes, revision: int, old: bytes, new: bytes
 ) -> None:
-    expected: Any = etcd.RangeResponse(kvs=[stored(key, old), stored(key, new)])
+    before, after = (key_value(record.item(key, each)) for each in (old, new))
+    expected: Any = etcd.RangeResponse(kvs=[before, after])
     encoded = b"".join(encoding.key_values([key, key], [old, new]))
     assert etcd.RangeResponse.FromString(encoded) == expected
-    put = etcd.Event(kv=stored(key, new), prev_kv=stored(key, old))
+    put = etcd.Event(kv=after, prev_kv=before)
     delete = etcd.Event(type="DELETE", kv=etcd.KeyValue(key=key, mod_revision=revision))
     encoded = encoding.watch_event(Change(revision, key, old, new), previous=True)
     encoded += encoding.watch_event(Change(revision, key, old, DELETED), previous=False)
