@@ -23,7 +23,7 @@ from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.kv.operations import Command, Get, GetRange
+from raftkv.kv.operations import Command, Fenced, Get, GetRange, Transaction
 from raftkv.kv.record import Record
 from raftkv.metrics import Derive, RequestTimes
 from raftkv.raft.protocol import WITH_OWNED_KEYS
@@ -47,7 +47,7 @@ from raftkv.wire.responses import JSON, Response
 
 # Event loop time per byte that each node spends to receive, log, send and apply a large write.
 SECONDS_PER_BYTE: Final = 4e-9
-SECONDS_PER_KEY: Final = 1.3e-6  # to delete, read or search one key of a range
+SECONDS_PER_KEY: Final = 0.7e-6  # to delete, read or search one key of a range
 RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
 
 PERCENT: Final = ord("%")
@@ -417,11 +417,24 @@ class Request:
         keys = command.range_keys(self.pipeline.service.consensus.machine)
         return keys if keys > RANGE_KEYS_LONG else 0
 
+    def check_work(self, command: Command, keys: int) -> None:
+        """Raises BadRequest if a transaction's `many_range_keys` are too many. Other commands visit each key
+        only once, and a range that could not be deleted would be worse than a slow delete."""
+        limit = self.limits.transaction_keys_max
+        if keys > limit and isinstance(
+            command.command if isinstance(command, Fenced) else command, Transaction
+        ):
+            raise BadRequest(
+                f"the ranges of this transaction count as {keys} keys, and the limit is {limit} "
+                "(--transaction-keys-max); use fewer or smaller ranges"
+            )
+
     async def range_turn(self, command: Command) -> int:
-        """Returns `many_range_keys`, after a `write_turn` if there are any."""
+        """Returns `many_range_keys`, after a `write_turn` if there are any. Raises like `check_work`."""
         keys = self.many_range_keys(command) if self.service.accepts_writes else 0
         if not keys:
             return 0
+        self.check_work(command, keys)
         await self.write_turn()
         self.pipeline.turns.keep(keys * SECONDS_PER_KEY)
         return keys

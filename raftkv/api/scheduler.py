@@ -1,7 +1,7 @@
 """Schedules expensive requests so that they do not starve cheap ones. PURE.
 
 **The problem.** One event loop serves everything. A 4 MiB transaction blocks it for 15 ms, a delete of 10,000
-keys for 13 ms, and one client may request hundreds of 8 MiB lists at once. The responses would exhaust
+keys for 7 ms, and one client may request hundreds of 8 MiB lists at once. The responses would exhaust
 memory, the leader would lose its followers, and other clients' small requests would wait.
 
 - Within one loop iteration, no long request starts after `ROUND_S`. The rest wait, with no response in

@@ -54,6 +54,9 @@ class Limits:
     transaction_operations_max: int = _limit(
         128, 1, 1024, "count", "Maximum comparisons and operations in a transaction, counting both branches."
     )
+    transaction_keys_max: int = _limit(
+        30_000_000, 1_000, 1 << 40, "count", "Maximum keys that the ranges of one transaction cover in total."
+    )
     list_items_max: int = _limit(1000, 1, 100_000, "count", "Maximum items on one page of a list.")
     list_bytes_max: int = _limit(
         8 << 20,

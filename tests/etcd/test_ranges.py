@@ -108,6 +108,28 @@ async def test_at_level_5_ranges_of_any_size_are_read_compared_and_deleted_atomi
         assert deleted.header.revision == revision + 1
 
 
+@pytest.mark.parametrize(
+    "then", [{"put": {"key": "x", "value": "1"}}, {"get": {"key": "x"}}], ids=["put", "get"]
+)
+async def test_a_transaction_with_too_much_work_is_refused_before_the_log(then: dict[str, object]) -> None:
+    node = await start_node(Limits(transaction_keys_max=1_100))
+    node.consensus.keep_history()
+    await reach_level_5(node)
+    await fill(node, 100)
+
+    async def compare(times: int):
+        compares = [{"prefix": "p/", "target": "version", "op": ">", "value": 0}] * times
+        body = json.dumps({"compare": compares, "success": [then]}).encode()
+        return await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})
+
+    index = node.service.machine.applied_index
+    refused = await compare(56)
+    assert (refused.status, node.service.machine.applied_index) == (400, index)
+    assert b"1120 keys, and the limit is 1100 (--transaction-keys-max)" in refused.body
+    assert (await compare(55)).status == 200
+    await node.close()
+
+
 @pytest.mark.parametrize("level_5", [False, True])
 @pytest.mark.parametrize("prev", [False, True])
 async def test_our_own_transactions_never_truncate_a_delete_either(

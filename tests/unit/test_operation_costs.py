@@ -118,8 +118,8 @@ def test_an_operation_asks_for_exactly_the_permissions_that_it_needs(command, ex
         (Fenced(b"a", 1, EndLease(LEASE)), 5 + 2, 0),
         (WithValues(EndLease(LEASE), ()), 2, 0),
         (Transaction((), (), ()), 0, 0),
-        (ranges(*[DeleteRange(b"a", b"b", 3)] * 2, failure=(DeleteRange(b"a", b"b", 4),)), 2 + 6, 2 + 6),
-        (ranges(failure=(DeleteRange(b"a", b"b", 4),) * 2, compared=(b"a1", b"a4")), 3 + 8, 3 + 8),
+        (ranges(*[DeleteRange(b"a", b"b", 3)] * 2, failure=(DeleteRange(b"a", b"b", 4),)), 1 + 6, 2 + 6),
+        (ranges(failure=(DeleteRange(b"a", b"b", 4),) * 2, compared=(b"a1", b"a4")), 1 + 8, 3 + 8),
     ],
 )
 def test_the_cost_of_an_operation_is_the_keys_that_it_visits(log: Log, command, visited, searched) -> None:

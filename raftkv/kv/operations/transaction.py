@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from itertools import chain, islice
 from typing import Any, ClassVar, Final, Literal, Self, assert_never
@@ -9,7 +10,7 @@ from typing import Any, ClassVar, Final, Literal, Self, assert_never
 import msgspec
 
 from raftkv.kv import operations, record
-from raftkv.kv.columns import Field, Heads, Items
+from raftkv.kv.columns import FIELDS, Field, Heads, Items
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.append import Append
 from raftkv.kv.operations.delete import RangeDeleted
@@ -35,6 +36,7 @@ CompareOperator = Literal["==", "!=", "<", ">"]
 
 RESPONSE_BYTES_MAX: Final = 256 << 20  # the total size of the values in one response
 VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default in releases of level 1
+NUMBERS_COMPARED_PER_KEY: Final = 5  # Comparing so many revisions takes as long as reading or deleting a key.
 
 Plan = tuple[bool, list[Any]]  # (succeeded, operations and the plans of nested transactions)
 
@@ -66,6 +68,10 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 if not _compares(self, stored, machine):
                     return False
         return not is_empty or _compares(self, None, machine)
+
+    def range_keys(self, machine: Machine) -> int:
+        keys = machine.items.count_within(self.start, self.end)
+        return math.ceil(keys / NUMBERS_COMPARED_PER_KEY) if self.target in FIELDS else keys
 
     def _deciding(self, block: Block, extremes: _Extremes) -> Iterable[Record]:
         """Returns some of the block's records. If the comparison holds for them, it holds for all."""
@@ -258,7 +264,7 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
     def range_keys(self, machine: Machine) -> int:
         keys = super().range_keys(machine)
         for key_range in self.ranges:
-            keys += machine.items.count_within(key_range.start, key_range.end)
+            keys += key_range.range_keys(machine)
         return keys
 
     def permit(self, caller: Rights) -> None:
