@@ -111,6 +111,8 @@ def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
             f"that was there, or {READMIT}"
         )
     if verdict == "reset":
+        if snapshot.term > wal.getCurrentTerm():  # A slow journal had not even recorded that leader's term.
+            wal.setCurrentTerm(snapshot.term, None)
         wal.reset(snapshot.index, snapshot.term, NO_OP)
         sync(wal)
 

@@ -110,7 +110,7 @@ def test_log_that_ends_before_the_snapshot_is_discarded(disks: Disks) -> None:
     disks.write_snapshot(9, 4)
     opened = disks.open()
     assert log_of(opened) == [(9, 4)]
-    assert opened.wal.getCurrentTerm() == 1
+    assert opened.wal.getCurrentTerm() == 4
     assert opened.membership == MEMBERSHIP
 
 
@@ -206,3 +206,12 @@ def test_a_second_process_does_not_touch_the_files_of_the_first(tmp_path: Path) 
             start()
         assert running.opened.store.read_chunk(name, 0) == b"half"
     running.opened.wal.close()
+
+
+def test_a_vote_does_not_carry_over_into_the_later_term_of_a_snapshot(disks: Disks) -> None:
+    """PySyncObj would take the term from the log's last entry, and keep the vote of the journal's term."""
+    disks.write_log(1, 1)
+    disks.write_snapshot(9, 5)
+    disks.open().wal.close()
+    wal = Wal.open(disks.journal)
+    assert (wal.getCurrentTerm(), wal.getVotedForNodeId()) == (5, None)
