@@ -16,7 +16,7 @@ from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
 from raftkv.node import startup
-from raftkv.node.witness import check_mark, load_marks
+from raftkv.node.witness import binding_marks, check_mark, load_marks
 from raftkv.peers.forming import Persist
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
@@ -76,6 +76,7 @@ class DataDirectory:
                 log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
             stored = reconcile(path, stored, opened.membership)
             marks = load_marks(path, stored.identity.cluster)
+            marks = binding_marks(marks, stored.identity.instance, opened.membership)
             if len(opened.wal):
                 check_mark(marks, name, stored.identity.instance, opened.wal[-1][1])
             on_failure.pop_all()

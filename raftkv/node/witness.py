@@ -8,6 +8,8 @@ The leader learns the marks from the acknowledgements, and sends them to all mem
 and sends them first on every connection. So a node that lacks its own mark finds out before it gets a vote or
 a request for one from any witness. It stops, and stores the mark too, so that a restart does not help.
 
+The only member of a cluster has no election to spoil, so it may start from any copy.
+
 A mark that is too low only notices less. So the file, `witness`, is never synced, and is ignored if it is
 damaged. It is overwritten in place, which also works on a full disk. Only its first line counts:
 
@@ -26,6 +28,7 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import JournalDamaged, older_copy
+from raftkv.model import Membership
 from raftkv.node.threads import Executors
 from raftkv.raft.core import Core
 from raftkv.raft.messages import Marks, Message
@@ -82,6 +85,7 @@ class Witness:
         try:
             check_mark(self._marks, self._core.name, self._core.instance, self._core.last_index)
         except JournalDamaged:
+            self._marks = message.marks | self._marks  # The copy may predate all other members.
             _write(self._directory, self._encoded())
             raise
 
@@ -109,6 +113,12 @@ class Witness:
 
     def _save_ended(self, outcome: object) -> None:
         self._is_saving = False
+
+
+def binding_marks(marks: dict[str, int], instance: str, membership: Membership | None) -> dict[str, int]:
+    """Returns the stored marks, or none if neither they nor the log know of another member."""
+    is_alone = membership is not None and len(membership.members) == 1 and marks.keys() <= {instance}
+    return {} if is_alone else marks
 
 
 def check_mark(marks: Mapping[str, int], name: str, instance: str, last_index: int) -> None:

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from raftkv.errors import JournalDamaged
-from raftkv.node.witness import FILE, Witness, load_marks
+from raftkv.node.witness import FILE, Witness, binding_marks, load_marks
 from raftkv.raft.messages import Marks
 from raftkv.raft.protocol import WITH_MARKS
+from tests.unit.core_bench import membership_of
 from tests.unit.test_engine import Node
 from tests.unit.test_fitness import Cluster
 
@@ -63,3 +64,11 @@ def test_a_damaged_file_is_ignored(tmp_path: Path) -> None:
         for damaged in (content[:at], content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]):
             (tmp_path / FILE).write_bytes(damaged)
             assert load_marks(tmp_path, cluster_id) == {}
+
+
+def test_marks_bind_every_node_but_one_that_is_alone() -> None:
+    own, alone = {"disk": 9}, membership_of(("n1",))
+    assert binding_marks(own, "disk", alone) == {}
+    assert binding_marks(own, "disk", membership_of(("n1",), learners=("n2",))) == own
+    grown = own | {"the disk of a later member": 9}
+    assert binding_marks(grown, "disk", alone) == grown
