@@ -17,7 +17,7 @@ from cluster.commands.output import print_json
 from cluster.commands.store import backup_key_option, backup_keys
 from cluster.diagnosis.checks import Check, machine_checks, node_checks
 from cluster.diagnosis.store import check_bucket_settings, check_store
-from cluster.diagnosis.survey import Node, survey
+from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
 
@@ -91,7 +91,7 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
 
 
 async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
-    async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
+    async with Client(urls, timeout_s=LOOKUP_SECONDS, patient=False, **client_settings()) as client:
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         await asyncio.sleep(SAMPLE_SECONDS)
         nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)

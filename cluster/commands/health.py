@@ -26,12 +26,14 @@ NODE_SECONDS = 5.0
 _COLUMNS = ("name", "url", "role", "ready", "term", "applied", "alarms")
 
 
-def survey_cluster(endpoints: tuple[str, ...], timeout_s: float, *, ready: bool = False) -> list[Node]:
+def survey_cluster(
+    endpoints: tuple[str, ...], timeout_s: float, *, node_s: float = NODE_SECONDS, ready: bool = False
+) -> list[Node]:
     """Surveys all nodes that the endpoints know of. With `ready`, tries a linearizable read on each."""
 
     async def run_survey() -> list[Node]:
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
-            return await survey(client, timeout_s=min(timeout_s, NODE_SECONDS), ready=ready)
+            return await survey(client, timeout_s=min(timeout_s, node_s), ready=ready)
 
     return asyncio.run(run_survey())
 

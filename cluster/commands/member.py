@@ -61,7 +61,7 @@ Exit code 5 if there is no quorum, or no node can be reached.""",
 @connection_options
 def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show each member's role, addresses, lag and reachability, as the leader sees them."""
-    nodes = survey_cluster(endpoints, min(timeout_s, NODE_SECONDS))
+    nodes = survey_cluster(endpoints, timeout_s, node_s=NODE_SECONDS)
     health, best = assess_health(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
     if output == "json":

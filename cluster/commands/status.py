@@ -42,9 +42,9 @@ To look further:
 def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show each node's role, term, revision and progress. One node's address is enough.
 
-    The state of the cluster, its problems, its alarms and the nodes' builds go to stderr.
+    The state of the cluster, its problems, its alarms, the nodes' builds and their round trips go to stderr.
     """
-    nodes = survey_cluster(endpoints, min(timeout_s, NODE_SECONDS))
+    nodes = survey_cluster(endpoints, timeout_s, node_s=NODE_SECONDS)
     if output == "json":
         statuses = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
         print_json({"nodes": statuses})
@@ -57,8 +57,16 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     exit_with(health)
     if builds := _builds(nodes):
         click.echo(f"build: {builds}", err=True)
+    if round_trips := _round_trips(nodes):
+        click.echo(f"round trip from the leader: {round_trips}", err=True)
     if health.problems or sys.stderr.isatty():
         click.echo(_FURTHER, err=True)
+
+
+def _round_trips(nodes: Sequence[Node]) -> str:
+    peers = next((node.status.get("peers", ()) for node in nodes if node.status.get("role") == "leader"), ())
+    measured = [peer for peer in peers if peer.get("round_trip_ms") is not None]
+    return ", ".join(f"{peer['name']} {peer['round_trip_ms']:.1f} ms" for peer in measured)
 
 
 def _builds(nodes: Sequence[Node]) -> str:

@@ -23,7 +23,7 @@ SYNCS = 200  # enough for a p99 with two samples above it
 SYNC_BYTES = 4096
 # Every write waits for such a sync on the leader and on a majority. Above this, elections begin to suffer.
 SYNC_S_P99_MAX = 0.05
-ROUND_TRIP_S_MAX = 0.1  # a fifth of the default election timeout; an election needs several round trips
+ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, which clients notice from here on.
 CLOCK_S_MAX = 1.0
 LATE_S_P99_MAX = 0.1
 DISK_BYTES_MIN = 2 << 30
@@ -332,7 +332,8 @@ def round_trip_check(now: Readings) -> Check | None:
     peer, longest = max(trips.items(), key=lambda pair: pair[1])
     detail = f"{longest * 1000:.2f} ms at most, to {peer}"
     if longest > ROUND_TRIP_S_MAX:
-        return Check("round trip", "warn", f"{detail}: raise the election timeouts on every node")
+        advice = "requests take that much longer. Above 300 ms, raise the election timeouts on every node"
+        return Check("round trip", "warn", f"{detail}: {advice}")
     return Check("round trip", "ok", detail)
 
 

@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv.client import Client, ClientError
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
+LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.
 
 Labels = frozenset[tuple[str, str]]
 
@@ -183,6 +184,9 @@ def in_order(nodes: Sequence[Node]) -> list[Node]:
 
 async def query_node(client: Client, node: Node, *, timeout_s: float, ready: bool, metrics: bool) -> Node:
     """Queries one node, and stores its responses in `node`."""
+    # A slow name server must not look like a node that is down, or like a clock that is wrong.
+    requests = client._requests
+    await requests.connections.look_up(node.url, min(LOOKUP_SECONDS, requests.timeout_s))
     started_at, started_wall = time.monotonic(), time.time()
     try:
         node.status = await client.status(node.url, timeout_s=timeout_s)

@@ -23,9 +23,11 @@ from raftkv.net.resolver import Resolver
 from raftkv.net.tls.contexts import system_context
 from raftkv.system.threads import FORKED
 
-CONNECT_SECONDS: Final = 1.0
+CONNECT_SECONDS: Final = 1.0  # including TLS; it doubles for a node each time that it runs out
+CONNECT_SECONDS_MAX: Final = 4.0
 STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
 CONNECTIONS_MAX: Final = 512
+OVERDUE_MAX: Final = CONNECTIONS_MAX // 4  # A paused node must leave enough connections for the others.
 LINE_BYTES_MAX: Final = 64 << 20  # for a batch's response line or an exported item
 PLAIN_BODY_BYTES_MAX: Final = 1 << 20  # aiohttp warns of larger bodies that are bytes
 CLOSED: Final = "this client is closed; create a new one"
@@ -53,6 +55,9 @@ class Connections:
         self._headers = headers
         self._token = token
         self._tls = tls
+        self._resolver = Resolver()
+        self.overdue = 0  # the number of attempts that `Race` keeps open
+        self._connect_s: dict[str, float] = {}  # for the nodes whose latest connection has timed out
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._pid = 0  # of the process that has opened the sessions
         self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
@@ -68,14 +73,16 @@ class Connections:
         *,
         fresh: bool,
         timeout_s: float | None = None,
+        link: Link | None = None,
     ) -> Response:
         """Returns the complete response, whatever its status, or the open stream of a large value. Raises
         NoResponse."""
         is_long = isinstance(body, bytes) and len(body) > PLAIN_BODY_BYTES_MAX
         data = io.BytesIO(cast(bytes, body)) if is_long else body or None
-        with _attempt(method, url) as link:
+        with _attempt(method, url, link) as link:
             async with asyncio.timeout(timeout_s):
                 response = await self._start(method, url, data, headers, link, fresh=fresh)
+                link.body = response.content
                 if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
                     return Response(response.status, _headers_of(response), b"", response)
                 return await _read_response(response)
@@ -98,18 +105,31 @@ class Connections:
                 return response if response.status < 300 else await _read_response(response)
 
     async def _start(
-        self, method: str, url: URL, data: object, headers: Mapping[str, str], link: _Link, *, fresh: bool
+        self, method: str, url: URL, data: object, headers: Mapping[str, str], link: Link, *, fresh: bool
     ) -> aiohttp.ClientResponse:
-        return await self.session(fresh=fresh).request(
-            method,
-            url,
-            data=data,
-            headers=self.with_token(headers),
-            allow_redirects=False,
-            ssl=(self._tls or system_context()) if url.scheme == "https" else True,
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS),
-            trace_request_ctx=link,
-        )
+        connect_s = self._connect_s.get(url.raw_authority, CONNECT_SECONDS)
+        try:
+            response = await self.session(fresh=fresh).request(
+                method,
+                url,
+                data=data,
+                headers=self.with_token(headers),
+                allow_redirects=False,
+                ssl=(self._tls or system_context()) if url.scheme == "https" else True,
+                timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s),
+                trace_request_ctx=link,
+            )
+        except aiohttp.ServerTimeoutError:
+            self._connect_s[url.raw_authority] = min(2 * connect_s, CONNECT_SECONDS_MAX)
+            raise
+        self._connect_s.pop(url.raw_authority, None)
+        return response
+
+    async def look_up(self, origin: str, timeout_s: float) -> None:
+        """Waits for the node's address, which a request does only briefly before it tries another node."""
+        self.adopt_loop()
+        with suppress(ValueError):  # A request to a malformed URL reports that.
+            await self._resolver.learn(URL(origin).raw_host or "", timeout_s)
 
     def with_token(self, headers: Mapping[str, str]) -> Mapping[str, str]:
         """Returns the headers with the Authorization header added."""
@@ -125,7 +145,10 @@ class Connections:
         self.adopt_loop()
         if fresh not in self._sessions:
             connector = _Connector(
-                limit=CONNECTIONS_MAX, force_close=fresh, ssl=True if self._tls is None else self._tls
+                self._resolver,
+                limit=CONNECTIONS_MAX,
+                force_close=fresh,
+                ssl=True if self._tls is None else self._tls,
             )
             session = aiohttp.ClientSession(
                 connector=connector,
@@ -155,6 +178,7 @@ class Connections:
                     )
                 # Without their loop, only the garbage collector can close the previous sockets.
                 self._loop, self._pid, self._sessions = loop, os.getpid(), {}
+                self._resolver = Resolver()
         return loop
 
     async def close(self) -> None:
@@ -227,15 +251,20 @@ def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:
 # --- tracking whether a request was sent -------------------------------------------------------------------
 
 
-class _Link:
+class Link:
     """Records whether an attempt got a connection. Until then, no node can have received the request."""
 
     established = False
+    body: aiohttp.StreamReader | None = None  # once the response has begun
+
+    @property
+    def received_bytes(self) -> int:
+        return getattr(self.body, "total_bytes", 0)
 
 
 @contextmanager
-def _attempt(method: str, url: URL) -> Iterator[_Link]:
-    link = _Link()
+def _attempt(method: str, url: URL, link: Link | None = None) -> Iterator[Link]:
+    link = link or Link()
     try:
         yield link
     except TRANSPORT_ERRORS as error:
@@ -257,7 +286,7 @@ def _link_tracing() -> aiohttp.TraceConfig:
         session: aiohttp.ClientSession, context: SimpleNamespace, parameters: object
     ) -> None:
         link = context.trace_request_ctx
-        if isinstance(link, _Link):
+        if isinstance(link, Link):
             link.established = True
 
     tracing = aiohttp.TraceConfig()
@@ -290,11 +319,16 @@ class _Connector(aiohttp.TCPConnector):
     is closed meanwhile, their sockets leak.
     """
 
-    def __init__(self, *, limit: int, force_close: bool, ssl: ssl.SSLContext | bool) -> None:
+    def __init__(
+        self, resolver: Resolver, *, limit: int, force_close: bool, ssl: ssl.SSLContext | bool
+    ) -> None:
         self._pid = os.getpid()
-        resolver = cast(AbstractResolver, Resolver())
         super().__init__(
-            limit=limit, force_close=force_close, ssl=ssl, resolver=resolver, use_dns_cache=False
+            limit=limit,
+            force_close=force_close,
+            ssl=ssl,
+            resolver=cast(AbstractResolver, resolver),
+            use_dns_cache=False,
         )
         self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()  # by protocol
         self._own_loop = asyncio.get_running_loop()

@@ -16,7 +16,7 @@ import secrets
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
@@ -66,7 +66,7 @@ class Coordination:
         >>> lease = await client.grant_lease(30)
         >>> await client.keep_lease(lease)
         """
-        await self._requests.send_to_leader(Request("POST", f"/v1/leases/{lease}/keepalive"), timeout_s)
+        await self._requests.renew(Request("POST", f"/v1/leases/{lease}/keepalive"), timeout_s)
 
     async def end_lease(self, lease: str, *, timeout_s: float | None = None) -> int:
         """Revokes the lease and returns how many keys were deleted with it. Raises NotFound.
@@ -273,7 +273,7 @@ class Lock:
             "value": self._value,
             "lease": self.lease,
         }
-        request = json_request("POST", self._path, body)
+        request = replace(json_request("POST", self._path, body), wait_s=wait_s)
         # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock waiters
         # would use up the in-flight slots of other writes.
         return (await self._client._requests.send_to_leader(request, None)).json()
@@ -306,17 +306,16 @@ class Lock:
             self._in_use = False
 
     async def _keep_alive(self) -> None:
-        pause_s = self._ttl_s / KEEPALIVES_PER_TTL
+        """A renewal is due by when the last one was sent, because a slow response has used up its time."""
+        pause_s = 0.0
         while (remaining_s := self._held_until - now_s()) > 0:
-            await asyncio.sleep(min(pause_s, remaining_s))
-            sent_at = now_s()
-            # A paused or unreachable node may use up half of the remaining time, leaving the rest for others.
-            attempt_timeout_s = max(0.001, min((self._held_until - sent_at) / 2, TIMEOUT_SECONDS_MAX))
-            pause_s = min(RETRY_S, attempt_timeout_s)
+            due_in_s = remaining_s - self._ttl_s * (1 - 1 / KEEPALIVES_PER_TTL)
+            await asyncio.sleep(max(due_in_s, min(pause_s, remaining_s / 2)))
+            sent_at, pause_s = now_s(), RETRY_S
+            timeout_s = max(0.001, min(self._held_until - sent_at, TIMEOUT_SECONDS_MAX))
             try:
-                await self._client.keep_lease(self.lease, timeout_s=attempt_timeout_s)
-                self._held_until = sent_at + self._ttl_s
-                pause_s = self._ttl_s / KEEPALIVES_PER_TTL
+                await self._client.keep_lease(self.lease, timeout_s=timeout_s)
+                self._held_until, pause_s = sent_at + self._ttl_s, 0.0
             except NotFound:
                 break
             except Exception as error:  # noqa: BLE001 (after any error, the holder must be cancelled in time)

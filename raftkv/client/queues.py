@@ -390,8 +390,11 @@ class Queue:
         return (await self._client.txn([Compare(keys.claim, "lease", "==", lease)], ending)).succeeded
 
     async def _keep_alive(self, lease: str) -> None:
-        while True:
-            await asyncio.sleep(self._ttl_s / KEEPALIVES_PER_TTL)
+        clock = asyncio.get_running_loop().time
+        sent_at = clock()
+        while True:  # The wait for a response counts towards the pause, as it does against the lease.
+            await asyncio.sleep(sent_at + self._ttl_s / KEEPALIVES_PER_TTL - clock())
+            sent_at = clock()
             with suppress(ClientError):
                 await self._client.keep_lease(lease)
 

@@ -7,6 +7,7 @@ The path of `client.put("hello", "world")`:
     3. `nodes.py` chooses the node: the leader if it is known, else one endpoint after another.
     4. `connections.py` sends it. On failure it reports whether a node may have received the request.
     5. `retry.py` decides whether to return the response, retry after a backoff, or raise an error.
+    6. If the node is silent, another one is asked too, and the first response counts (`race.py`).
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ import math
 import os
 import secrets
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -29,12 +31,14 @@ from yarl import URL
 from raftkv.client.cache import Cache
 from raftkv.client.connections import Connections, NoResponse
 from raftkv.client.nodes import Nodes
+from raftkv.client.race import Race
 from raftkv.client.responses import Json, Response
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step, origin_of
 
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
 ATTEMPT_SECONDS_FIRST: Final = 2.5  # doubles after each silence; a paused node connects but never responds
 ATTEMPT_SECONDS_MAX: Final = 20.0
+SLOW_LINK_BYTES_PER_S: Final = 125_000  # 1 Mbit/s; a second copy of a body would only slow down the first
 SUSPECT_SECONDS: Final = 0.05  # a node that has not responded by a later cancellation may be paused
 ANSWER_SECONDS: Final = 1.0  # for the response to a request that waits on the node until the caller's timeout
 
@@ -48,6 +52,7 @@ class Request:
     query: Query = field(default_factory=dict)
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
+    wait_s: float = 0.0  # how long it asks the node to wait for something
 
     def url(self, origin: str) -> URL:
         tail = "?" + urlencode(self.query, quote_via=quote) if self.query else ""
@@ -109,7 +114,7 @@ class Requests:
         attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
         request = Request("GET", path, query or {}, b"", headers or {})
         is_prompt = self._patient and "timeout" not in request.query
-        return await self._run(attempts, request, self.deadline(timeout_s), only=only, is_prompt=is_prompt)
+        return await self._race(attempts, request, self.deadline(timeout_s), only=only, is_prompt=is_prompt)
 
     async def send(
         self, request: Request, deadline: float, *, to_leader: bool = False, only: str | None = None
@@ -121,6 +126,11 @@ class Requests:
     async def send_to_leader(self, request: Request, timeout_s: float | None) -> Response:
         """Like `send`, but prefers the leader."""
         return await self.send(request, self.deadline(timeout_s), to_leader=True)
+
+    async def renew(self, request: Request, timeout_s: float | None) -> Response:
+        """Like `send_to_leader`, for a request that is even harmless if two attempts run at once."""
+        attempts = Attempts(write=False, keyed=False, random=self.random)
+        return await self._race(attempts, request, self.deadline(timeout_s), to_leader=True, is_urgent=True)
 
     async def write(
         self,
@@ -149,7 +159,7 @@ class Requests:
         attempts = Attempts(write=True, keyed=True, random=self.random)
         headers = {**request.headers, "Idempotency-Key": idempotency_key}
         keyed = Request(request.method, request.path, request.query, request.body, headers)
-        return await self._run(attempts, keyed, deadline, to_leader=True, is_prompt=True)
+        return await self._race(attempts, keyed, deadline, to_leader=True, is_prompt=True)
 
     def writing(self, key: str | None) -> AbstractContextManager[None]:
         return nullcontext() if self.cache is None else self.cache.writing(key)
@@ -179,6 +189,11 @@ class Requests:
 
     # --- attempts -----------------------------------------------------------------------------------
 
+    async def _race(self, attempts: Attempts, request: Request, deadline: float, **options: Any) -> Response:
+        """Like `_run`, but an attempt that is overdue stays open beside the next."""
+        with closing(Race(self.connections, deadline)) as race:
+            return await self._run(attempts, request, deadline, race=race, **options)
+
     async def _run(
         self,
         attempts: Attempts,
@@ -188,11 +203,18 @@ class Requests:
         to_leader: bool = False,
         only: str | None = None,
         is_prompt: bool = False,
+        is_urgent: bool = False,
+        race: Race | None = None,
     ) -> Response:
         """Makes one attempt after another until `attempts` says to stop, or the deadline passes. A request
-        `is_prompt` if it can be repeated, and does not ask the node to wait for something."""
+        `is_prompt` if it can be repeated, and does not ask the node to wait for something. If it
+        `is_urgent`, no attempt waits alone for more than half of the time that is left."""
         loop = asyncio.get_running_loop()
-        attempt_timeout_s = ATTEMPT_SECONDS_FIRST if attempts.repeatable else TIMEOUT_SECONDS_MAX
+        attempt_timeout_s = TIMEOUT_SECONDS_MAX  # An attempt that is the only one gets all the time.
+        if attempts.repeatable and attempts.patient:
+            attempt_timeout_s = (
+                ATTEMPT_SECONDS_FIRST + request.wait_s + len(request.body) / SLOW_LINK_BYTES_PER_S
+            )
         if is_prompt and only is None and len(self.nodes.endpoints) > 1:
             # A paused node must not use up a short timeout, or the others would never be asked.
             attempt_timeout_s = min(attempt_timeout_s, (deadline - loop.time()) / 2)
@@ -202,9 +224,10 @@ class Requests:
             remaining_s = deadline - loop.time()
             if remaining_s <= 0:
                 raise attempts.out_of_time()
-            timeout_s = min(remaining_s, attempt_timeout_s)
+            share = 0.5 if is_urgent and remaining_s > last_attempt_s else 1.0
+            timeout_s = min(share * remaining_s, attempt_timeout_s)
             try:
-                response, step = await self._attempt(attempts, request, origin, timeout_s)
+                response, step = await self._attempt(attempts, request, origin, timeout_s, race)
             except asyncio.CancelledError:
                 # Otherwise a caller whose own timeout is shorter than an attempt would never leave this node.
                 if remaining_s - (deadline - loop.time()) >= SUSPECT_SECONDS:
@@ -228,14 +251,12 @@ class Requests:
                         raise attempts.out_of_time()  # One that is cut off would leave the outcome unknown.
 
     async def _attempt(
-        self, attempts: Attempts, request: Request, origin: str, timeout_s: float
+        self, attempts: Attempts, request: Request, origin: str, timeout_s: float, race: Race | None
     ) -> tuple[Response | None, Step]:
         url = request.url(origin)
-        fresh = not attempts.repeatable
+        send = race.request if race else partial(self.connections.request, fresh=not attempts.repeatable)
         try:
-            response = await self.connections.request(
-                request.method, url, request.body, request.headers, fresh=fresh, timeout_s=timeout_s
-            )
+            response = await send(request.method, url, request.body, request.headers, timeout_s=timeout_s)
         except NoResponse as failure:
             self.nodes.note_silence(origin, asyncio.get_running_loop().time())
             return None, _failed(attempts, failure)

@@ -70,7 +70,7 @@ class Attempts:
         self._write = write
         self.repeatable = keyed or not write
         self._random = random
-        self._patient = patient
+        self.patient = patient
         self._ambiguous_problem: Problem | None = None
         self._last: Problem | None = None
         self._no_leader: Problem | None = None
@@ -131,7 +131,7 @@ class Attempts:
             self._ambiguous_problem = problem
             if not self.repeatable:
                 return Fail(OutcomeUnknown(problem))
-        if not self._patient:
+        if not self.patient:
             return Fail(OutcomeUnknown(problem) if problem.outcome == "unknown" else Unavailable(problem))
         ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_FIRST * 2**self._retries)
         self._retries = min(self._retries + 1, 16)

@@ -6,6 +6,7 @@ them. Therefore:
 
 - Each host has at most one lookup in progress, on its own thread. All callers for that host share it.
 - No caller waits longer than `wait_seconds_max`. Then the last known addresses are used, if there are any.
+  If the previous lookup took longer too, they are used at once. A late result serves the next caller.
 - If a lookup says that the host doesn't exist, its old addresses are not used: they may belong to another
   host now.
 
@@ -55,6 +56,7 @@ class Resolver:
         self._wait_seconds_max = wait_seconds_max
         self._in_flight: dict[str, asyncio.Future[list[Address]]] = {}
         self._last: dict[str, list[Address]] = {}
+        self._slow: set[str] = set()  # the hosts whose previous lookup outlasted the wait
 
     async def resolve(self, host: str, port: int = 0, family: int = socket.AF_UNSPEC) -> list[Address]:
         """Raises OSError."""
@@ -65,11 +67,18 @@ class Resolver:
             if family in (socket.AF_UNSPEC, address["family"])
         ]
 
+    async def learn(self, host: str, timeout_s: float) -> None:
+        """Waits for a host's first lookup, for a caller that can't repeat `resolve`. Never raises."""
+        if not _is_numeric(host) and host not in self._last:
+            await asyncio.wait((self._in_flight.get(host) or self._start_lookup(host),), timeout=timeout_s)
+
     async def close(self) -> None:
         """Does nothing, since pending lookups finish on their own."""
 
     async def _addresses(self, host: str) -> list[Address]:
         future = self._in_flight.get(host) or self._start_lookup(host)
+        if host in self._slow and host in self._last:
+            return self._last[host]
         await asyncio.wait((future,), timeout=self._wait_seconds_max)  # does not cancel the lookup
         if future.done() and not _is_temporary(future.exception()):
             return future.result()
@@ -81,6 +90,7 @@ class Resolver:
         """Starts a lookup in a daemon thread, so that it can't keep the process from exiting."""
         loop = asyncio.get_running_loop()
         future = self._in_flight[host] = loop.create_future()
+        began_at = loop.time()
 
         def run_lookup() -> None:
             outcome: list[Address] | OSError
@@ -89,14 +99,20 @@ class Resolver:
             except OSError as error:
                 outcome = error
             with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
-                loop.call_soon_threadsafe(self._on_resolved, host, outcome)
+                loop.call_soon_threadsafe(self._on_resolved, host, outcome, began_at)
 
         threading.Thread(target=run_lookup, name=f"lookup of {host}", daemon=True).start()
         return future
 
-    def _on_resolved(self, host: str, outcome: list[Address] | OSError) -> None:
+    def _on_resolved(self, host: str, outcome: list[Address] | OSError, began_at: float) -> None:
         future = self._in_flight.pop(host)
+        if future.get_loop().time() - began_at > self._wait_seconds_max:
+            self._slow.add(host)
+        else:
+            self._slow.discard(host)
         if isinstance(outcome, OSError):
+            if not _is_temporary(outcome):
+                self._last.pop(host, None)
             future.set_exception(outcome)
             future.exception()  # avoids "exception was never retrieved" if no caller is left
         else:

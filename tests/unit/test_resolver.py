@@ -91,3 +91,16 @@ async def test_a_numeric_host_needs_no_lookup() -> None:
     assert await numeric(resolver, "127.0.0.1") == ["127.0.0.1"]
     ((address),) = await resolver.resolve("::1", 8401)
     assert (address["host"], address["port"]) == ("::1", 8401)
+
+
+async def test_a_late_result_serves_the_next_caller() -> None:
+    server = NameServer(n1="10.0.0.1")
+    server.available.clear()
+    resolver = Resolver(server.lookup, wait_seconds_max=0.0)
+    with pytest.raises(socket.gaierror):
+        await resolver.resolve("n1")
+    server.available.set()
+    await resolver.learn("n1", LONG_WAIT_S)
+    server.available.clear()
+    assert await numeric(resolver, "n1") == ["10.0.0.1"]
+    server.available.set()
