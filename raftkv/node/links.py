@@ -37,7 +37,6 @@ EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, 
 
 LEVEL_WITHOUT_LEGACY_SECRET = 5  # at this level, no member reads the secret file the old way
 RELAY_S_MAX = 5.0  # the default timeout of a request
-DUPLICATE_TIMEOUTS = 3  # A connection to a dead process may look alive for up to two peer timeouts.
 
 
 class Links:
@@ -85,7 +84,7 @@ class Links:
         self._addresses: dict[str, str] = {}  # that the transport dials, by member
         self._dial_by = math.inf  # while it waits to be told new ones
         self._limits = limits
-        self._duplicate_since = self._duplicate_at = -math.inf  # the first and last of such refusals in a row
+        self._duplicate_since = math.inf  # since when it is a proven duplicate that no member admits
         self._forming = Forming(
             disk.stored.identity, members, founding=disk.stored.founding, draw=draw_id, joining=joining
         )
@@ -244,6 +243,7 @@ class Links:
             self.membership_changed()
 
     def _on_connected(self, peer: Hello) -> None:
+        self._duplicate_since = math.inf
         if self._witness is not None:
             self._witness.tell(peer.name)
         if self.known.linked(peer):
@@ -264,12 +264,14 @@ class Links:
             self.engine.peer_gone(peer)
 
     def _stop_if_duplicate(self, peer: str, refusal: Refusal) -> None:
-        """Stops a copy that no member admits. It would take the original's place at its next restart."""
-        now, limits = now_s(), self._limits
-        if self.known.reached or now - self._duplicate_at > 2 * limits.reconnect_seconds_max:
-            self._duplicate_since = now
-        self._duplicate_at = now
-        if now - self._duplicate_since > DUPLICATE_TIMEOUTS * limits.peer_timeout_ms / 1000:
+        """Stops a copy that no member admits. It would take the original's place at its next restart.
+
+        One member may have met the copy first, so the others get the time of a handshake to admit this node.
+        """
+        if not refusal.proven or self.known.reached:
+            return
+        self._duplicate_since = min(self._duplicate_since, now_s())
+        if now_s() - self._duplicate_since > self._limits.handshake_seconds_max:
             self._on_fatal(IdentityRefused(f"{peer} refuses this node: {refusal.reason}"))
 
     def _on_refused(self, peer: str, refused: Refused) -> None:
@@ -281,8 +283,10 @@ class Links:
         before = self.known.refusals.get(peer)
         if before is None or before.refusal != refusal:
             member = self.known.member(peer)
+            is_suspicion = refusal.code == DUPLICATE and not refusal.proven
+            is_expected = waiting or (member is not None and member.is_placeholder)
             log.log(
-                logging.INFO if waiting or (member is not None and member.is_placeholder) else logging.ERROR,
+                logging.INFO if is_expected else logging.WARNING if is_suspicion else logging.ERROR,
                 "refused_by_peer node=%s peer=%s code=%s reason=%s",
                 self._name,
                 peer,

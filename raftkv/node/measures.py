@@ -187,7 +187,7 @@ def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Samples:
         help = "Bytes queued for the member."
         yield Sample("peer_backlog_bytes", help, float(backlog), labels)
         if seconds is not None:
-            help = "Shortest network round trip to the member in the last five minutes."
+            help = "Shortest of the latest round trips to the member, through any proxies."
             yield Sample("peer_round_trip_seconds", help, seconds, labels)
 
 

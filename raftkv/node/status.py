@@ -100,6 +100,7 @@ def _peer_status(
     last_contact = None if core is None else core.last_contact.get(member.name)
     contact_ms = 0 if is_self else None if last_contact is None else int((now_s() - last_contact) * 1000)
     leads = leadership.leader == member.name
+    round_trip_s = links.transport.round_trip_s(member.name)
     return PeerStatus(
         name=member.name,
         peer=member.peer,
@@ -109,6 +110,7 @@ def _peer_status(
         lag=None if match is None or core is None else core.last_index - match,
         reachable=is_self or (links.transport.connected(member.name) and not silent),
         last_contact_ms=contact_ms,
+        round_trip_ms=None if round_trip_s is None else round(round_trip_s * 1000, 3),
         old_secret=links.transport.uses_old_secret(member.name),
         unfit=()
         if links.engine is None

@@ -13,6 +13,7 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
     context.py        the limits, callbacks and checks that both directions share
     handshake.py      proves the secret, and decides whom to admit (`admit`)
     frames.py         frames that nobody can alter, replay or drop unnoticed
+    pings.py          checks each connection from end to end
     tunnel.py         byte streams over the same connections, for requests that need the leader
     forming.py        the bootstrap of a new cluster
     identity.py       `identity.json`: the node's name, its disk's ID and its cluster

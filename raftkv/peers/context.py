@@ -27,16 +27,18 @@ _TLS_PREFIXES = (b"\x16\x03", b"\x15\x03")
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Limits and timeouts of the raft port. The defaults suit members within one region."""
+    """Limits and timeouts of the raft port."""
 
     frame_bytes_max: int = 64 * 1024 * 1024  # the largest batch of entries or snapshot part, with headroom
     backlog_bytes_max: int = 256 * 1024 * 1024  # a few of the largest frames; flow control stops far earlier
     handshake_seconds_max: float = 5.0
-    connect_seconds_max: float = 1.0  # dialing again is faster than the kernel's exponential backoff
+    connect_seconds_max: float = 1.5  # then the peer's next address is tried
+    redial_seconds: float = 0.8  # dialing again is faster than the kernel's exponential backoff
     unauthenticated_connections_max: int = 128  # beyond this, an old one is evicted; a member needs only one
     reconnect_seconds_min: float = 0.05
     reconnect_seconds_max: float = 1.0
-    peer_timeout_ms: int = 2000  # a few election timeouts
+    peer_timeout_ms: int = 2000  # for TCP's acknowledgements; a few election timeouts
+    ping_seconds: float = 0.5  # a connection ends after `SILENT_PINGS_MAX` times this without a response
 
 
 @dataclass(frozen=True, slots=True)

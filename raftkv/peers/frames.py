@@ -1,7 +1,9 @@
 """Frames on an authenticated connection: size-limited, ordered and tamper-proof. No I/O.
 
     frame   = length u32 | mac 16 bytes | payload (length bytes)          little endian
-    payload = kind u8 (0 control, 1 raft, 2 tunnel) | body
+    payload = kind u8 (0 control, 1 raft, 2 tunnel, 3 ping) | body
+
+The responses to pings (`pings.py`) travel the other way, in frames with their own key and sequence.
 
 The body of a tunnel's frame is also encrypted, with AES-256-GCM under a key derived from the frame key, and
 the nonce below. It can hold a client's token or password, and the Raft port may run without TLS while the API
@@ -33,6 +35,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 KIND_CONTROL = 0
 KIND_RAFT = 1
 KIND_TUNNEL = 2
+KIND_PING = 3
 
 FORM = 2  # the latest form that this release supports
 MAC_BYTES = 16
@@ -63,6 +66,11 @@ def mac_of(key: bytes, form: int) -> Mac:
         return mac.digest()
 
     return blake2b
+
+
+def reverse_key(key: bytes) -> bytes:
+    """Returns the key of the acceptor's frames, given the dialer's."""
+    return hashlib.blake2b(b"raftkv acceptor frames", key=key, digest_size=32).digest()
 
 
 def _cipher_of(key: bytes) -> AESGCM:

@@ -9,7 +9,7 @@ tries several secrets, and the connection uses the one that verifies the dialer'
                                                                       ◄─────       greeting, role 'A'
       statement = length u16 | mac 32 | payload (length bytes)        ─────►       payload: `Hello`
                                                                       ◄─────       statement: `HelloReply`
-      frames (`frames.py`)                                            ─────►       never the other way
+      frames (`frames.py`)                                            ─────►       only pongs come back
 
     keys: base      = HMAC(secret, "raftkv raft port 1" | dialer's greeting | acceptor's greeting)
           hello     = HMAC(base, "dialer hello")          MAC of the dialer's statement, over length | payload
@@ -110,10 +110,14 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True):
-    """Why one node rejects another. `code` is stable, and `reason` tells an operator what to do."""
+    """Why one node rejects another. `code` is stable, and `reason` tells an operator what to do.
+
+    `proven` marks a duplicate that is more than a suspicion. Older releases neither send nor read it.
+    """
 
     code: Annotated[str, msgspec.Meta(max_length=64)]
     reason: Annotated[str, msgspec.Meta(max_length=_REASON_CHARACTERS_MAX)]
+    proven: bool = False
 
 
 class HelloReply(msgspec.Struct, frozen=True, array_like=True):
@@ -306,22 +310,32 @@ def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusa
     )
 
 
-def check_duplicate(hello: Hello, connected: Hello | None) -> Refusal | None:
+def check_duplicate(
+    hello: Hello, connected: Hello | None, both_run: Callable[[Hello], bool]
+) -> Refusal | None:
     """Refuses a second process with the disk of a member that is `connected`, such as a cloned machine.
 
     Each would vote and acknowledge entries in the member's name, and know nothing of the other's promises.
+    A member that has merely restarted looks the same while its old connection lasts. So the refusal is
+    `proven` only if `both_run(hello)`.
     """
     if connected is None or connected.instance != hello.instance:
         return None
     if (connected.process, connected.me) == (hello.process, hello.me):
         return None
     where = "" if connected.me is None else f" at {connected.me.peer}"
+    if not both_run(hello):
+        return Refusal(
+            DUPLICATE,
+            f"an earlier process of {hello.name}{where} still has a connection, which is being checked. If "
+            f"{hello.name} has only restarted or moved, it is admitted in a few seconds",
+        )
     return Refusal(
         DUPLICATE,
-        f"two processes claim to be {hello.name} with the same data directory, and the one{where} is still "
-        "connected. If this one runs on a copy, such as a cloned machine, stop it and delete the copy. If "
-        f"the other one is the copy, it has the newer data by now: keep it, or replace {hello.name}. If "
-        f"{hello.name} has only moved or restarted, it is admitted once the old connection has timed out",
+        f"two processes claim to be {hello.name} with the same data directory, and the one{where} still "
+        "responds. If this one runs on a copy, such as a cloned machine, stop it and delete the copy. If "
+        f"the other one is the copy, it has the newer data by now: keep it, or replace {hello.name}",
+        proven=True,
     )
 
 
@@ -464,7 +478,7 @@ class Acceptor:
         self._received.expect_nothing_more()
         refusal = self._check_admission(hello)
         if refusal is not None:  # the reason may list many long addresses
-            refusal = Refusal(refusal.code, refusal.reason[:_REASON_CHARACTERS_MAX])
+            refusal = Refusal(refusal.code, refusal.reason[:_REASON_CHARACTERS_MAX], refusal.proven)
         reply = msgspec.msgpack.encode(HelloReply(self._introduce(hello.name), refusal))
         send = Send(_statement(keys.reply, self._received.last_statement, reply))
         if refusal is not None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 from collections import Counter
 from collections.abc import Callable
@@ -25,7 +26,16 @@ from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import SecurePort, listening_socket
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
 from raftkv.peers.forming import decode_control
-from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, KIND_TUNNEL, FrameError, Opener
+from raftkv.peers.frames import (
+    KIND_CONTROL,
+    KIND_PING,
+    KIND_RAFT,
+    KIND_TUNNEL,
+    FrameError,
+    Opener,
+    Sealer,
+    reverse_key,
+)
 from raftkv.peers.handshake import (
     NONCE_BYTES,
     Acceptor,
@@ -37,6 +47,7 @@ from raftkv.peers.handshake import (
     Send,
     check_duplicate,
 )
+from raftkv.peers.pings import PONG, RECEIPT, RECEIPT_S
 from raftkv.peers.sockets import set_socket_options
 from raftkv.peers.tunnel import decode_segment
 from raftkv.raft import messages
@@ -46,16 +57,19 @@ _LISTEN_BACKLOG = 1024
 
 class Listener:
     """The raft port and its connections. `on_admitted` is called for each peer that passes the handshake.
-    `dialed` returns who is at the other end of the outbound connection to a member, if there is one."""
+    `dialed` returns who is at the other end of the outbound connection to a member, if there is one.
+    `both_run` returns whether that process is known to run at the same time as the given one."""
 
     def __init__(
         self,
         context: PeerContext,
         on_admitted: Callable[[Hello], None],
         dialed: Callable[[str], Hello | None],
+        both_run: Callable[[Hello], bool],
     ) -> None:
         self.context = context
         self._dialed = dialed
+        self._both_run = both_run
         self.throttled_log = ThrottledLog(logger)
         self.admitted: dict[str, InboundConnection] = {}
         self.unauthenticated: dict[InboundConnection, None] = {}  # oldest first
@@ -123,7 +137,7 @@ class Listener:
 
     def check_peer(self, hello: Hello) -> Refusal | None:
         connected = self._dialed(hello.name) or self._active_caller(hello.name)
-        return self.context.check_peer(hello) or check_duplicate(hello, connected)
+        return self.context.check_peer(hello) or check_duplicate(hello, connected, self._both_run)
 
     def recheck_peers(self) -> None:
         """Closes the connections of peers that would no longer be admitted."""
@@ -179,6 +193,8 @@ class InboundConnection(asyncio.Protocol):
         self._address = "?"
         self._closed = False
         self._opener: Opener | None = None
+        self._sealer: Sealer | None = None
+        self._receipt_at = math.inf  # Bytes that arrive after this time are confirmed.
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
         self.peer: Hello | None = None
         self.heard_at = monotonic()
@@ -249,6 +265,7 @@ class InboundConnection(asyncio.Protocol):
         self.peer, self.secret = event.peer, event.secret
         frame_bytes_max = self._context.limits.frame_bytes_max
         self._opener = Opener(event.frame_key, event.frame_form, frame_bytes_max=frame_bytes_max)
+        self._sealer = Sealer(reverse_key(event.frame_key))
         if self._deadline is not None:
             self._deadline.cancel()
         self._listener.admit(self, event.peer)
@@ -261,6 +278,9 @@ class InboundConnection(asyncio.Protocol):
             if self._closed:
                 return
             kind, body = payload[0], payload[1:]
+            if kind == KIND_PING:
+                self._respond(PONG)
+                continue
             try:
                 if kind == KIND_RAFT:
                     message = messages.decode(body)
@@ -280,6 +300,19 @@ class InboundConnection(asyncio.Protocol):
                 callbacks.on_control(self.peer, control)
         if opener.buffered_bytes and not self._closed:
             callbacks.on_part(self.peer)
+        if self.heard_at >= self._receipt_at and not self._closed:
+            self._respond(RECEIPT)
+
+    def _respond(self, payload: bytes) -> None:
+        assert self._transport is not None
+        assert self._sealer is not None
+        self._receipt_at = self.heard_at + RECEIPT_S
+        if not self._transport.is_closing():
+            self._transport.write(self._sealer.seal(payload) + payload)
+
+    def pause_writing(self) -> None:
+        """Thousands of pongs are unread, and would pile up without a limit."""
+        self.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._closed = True

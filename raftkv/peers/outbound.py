@@ -2,7 +2,7 @@
 
 A `Connector` keeps one connection to one peer, and reconnects with backoff. If a slow peer's backlog exceeds
 `backlog_bytes_max`, the connection is closed instead of dropping single messages, so that a connection never
-has gaps.
+has gaps. It is also closed if the peer does not respond to pings (`pings.py`).
 
 A peer is dialed at its recorded address first. If it is not there, the connector tries where it may have
 moved, because recording a new address needs a leader, and electing one may need that peer.
@@ -16,15 +16,18 @@ import os
 import random
 import ssl
 from collections.abc import Callable, Iterable
+from time import monotonic
 from typing import cast
 
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.port import SHUTDOWN_S, reason_of
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
-from raftkv.peers.frames import Sealer
+from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
 from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Hello, Refused, Send
-from raftkv.peers.sockets import set_socket_options, split_address
+from raftkv.peers.pings import PING, PONG, Pings
+from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
+from raftkv.raft.protocol import WITH_PINGS
 
 # The delay between attempts to move a connection to the newest secret. Until the peer knows that secret, each
 # attempt adds a line to its log.
@@ -32,6 +35,7 @@ RENEW_SECONDS = 2.0
 
 # A larger payload is written separately from its header, which is cheaper than copying it.
 _JOIN_BYTES_MAX = 64 * 1024
+_RIVALS_MAX = 16  # A clone that is restarted in a loop is a new process each time.
 
 
 class Connector:
@@ -68,6 +72,7 @@ class Connector:
         self.peer: Hello | None = None
         self.problem = "not connected yet"
         self._woken = asyncio.Event()
+        self._rivals: dict[str, float] = {}  # when each other process first called in the peer's name
         self._failures = 0
         self._secret_index = 0  # of the secret to dial with
         self._renewal: asyncio.Task[None] | None = None
@@ -77,11 +82,13 @@ class Connector:
     async def _run(self) -> None:
         while True:
             link, self._renewed = self._renewed, None
+            began_at = monotonic()
             found = link or await self._find_peer()
+            dialing_s = monotonic() - began_at
             reason = found if isinstance(found, str) else await self._use(found)
             if self._renewed is None:
                 self._record_problem(reason)
-                await self._back_off()
+                await self._back_off(dialing_s)
 
     async def _find_peer(self) -> OutboundConnection | str:
         """Returns an authenticated connection, or why there is none to the recorded address."""
@@ -103,17 +110,33 @@ class Connector:
         return outcome
 
     async def _open(self, address: str, secret: bytes) -> OutboundConnection | Refused | str:
-        link = OutboundConnection(self._context, self._name, address, secret)
-        outcome: Established | Refused | str = "closed"
-        try:
-            outcome = await self._dial(link, address)
-        finally:
-            if not isinstance(outcome, Established):
+        """Dials again and again until the peer responds, without giving up the earlier attempts.
+
+        A proxy accepts a connection at once, so silence may mean a lost attempt as well as a slow one. The
+        first to get a response ends the others, because the peer would keep only the last to finish.
+        """
+        attempts: dict[OutboundConnection, asyncio.Task[Established | Refused | str]] = {}
+
+        def keep_only(kept: OutboundConnection | None) -> None:
+            for link in [link for link in attempts if link is not kept]:
+                attempts.pop(link).cancel()
                 link.end("closed")
-        if not isinstance(outcome, Established):
-            return outcome
-        self.found_at = address
-        return link
+
+        established = None
+        try:
+            while not (ended := [link for link, task in attempts.items() if task.done()]):
+                if not any(link.has_responded for link in attempts):
+                    link = OutboundConnection(self._context, self._name, address, secret, keep_only)
+                    attempts[link] = self._tasks.create_task(self._dial(link, address))
+                pause_s = self._context.limits.redial_seconds
+                await asyncio.wait(attempts.values(), timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+            outcome = attempts[ended[0]].result()
+            if not isinstance(outcome, Established):
+                return outcome
+            established, self.found_at = ended[0], address
+            return established
+        finally:
+            keep_only(established)
 
     async def _use(self, link: OutboundConnection) -> str:
         """Sends over an authenticated connection until it ends, and returns why it did."""
@@ -121,7 +144,7 @@ class Connector:
         connected_at = loop.time()
         try:
             self._connected(link, link.ready.result().peer)
-            reason = await link.lost
+            reason = await link.watch()
         finally:
             link.end("closed")
             self._disconnected()
@@ -248,13 +271,13 @@ class Connector:
                 'peer_unreachable peer=%s address=%s reason="%s"', self._name, self.address, problem
             )
 
-    async def _back_off(self) -> None:
+    async def _back_off(self, waited_s: float) -> None:
         """Waits with exponential backoff and jitter, or until `wake` is called."""
         limits = self._context.limits
         delay_s = min(limits.reconnect_seconds_max, limits.reconnect_seconds_min * 2.0**self._failures)
         self._failures = min(self._failures + 1, 16)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0)):
+            async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0) - waited_s):
                 await self._woken.wait()
         self._woken.clear()
 
@@ -278,6 +301,18 @@ class Connector:
     def backlog_bytes(self) -> int:
         return self.link.backlog_bytes() if self.link is not None else 0
 
+    def runs_beside(self, rival: Hello) -> bool:
+        """Returns whether the connected process has responded since `rival` first called in its name. As
+        `rival` is calling again, the two then run at the same time."""
+        if self.link is None:
+            return False
+        if rival.process not in self._rivals:
+            if len(self._rivals) >= _RIVALS_MAX:
+                self._rivals.clear()
+            self._rivals[rival.process] = monotonic()
+            self.link.challenge()
+        return self.link.pings.alive_after > self._rivals[rival.process]
+
     def recheck_peer(self) -> None:
         if self.link is not None and self.peer is not None:
             refusal = self._context.check_peer(self.peer)
@@ -296,9 +331,21 @@ class Connector:
 
 
 class OutboundConnection(asyncio.Protocol):
-    """One outbound connection. `ready` is done after the handshake, and `lost` once it has ended."""
+    """One outbound connection. `ready` is done after the handshake, and `lost` once it has ended.
+    `on_response` is called when the peer's first bytes arrive."""
 
-    def __init__(self, context: PeerContext, name: str, address: str, secret: bytes) -> None:
+    def __init__(
+        self,
+        context: PeerContext,
+        name: str,
+        address: str,
+        secret: bytes,
+        on_response: Callable[[OutboundConnection], None],
+    ) -> None:
+        self.has_responded = False
+        self.pings = Pings(monotonic())
+        self._on_response = on_response
+        self._pongs: Opener | None = None  # None during the handshake, and if the peer knows no pings
         self._context = context
         self._address = address
         self.secret = secret
@@ -339,8 +386,11 @@ class OutboundConnection(asyncio.Protocol):
         if self.lost.done():
             return
         if self.ready.done():
-            self.end("the peer sent bytes on a connection that it may only read from")
+            self._read_pongs(data)
             return
+        if not self.has_responded:
+            self.has_responded = True
+            self._on_response(self)
         try:
             events = self._handshake.feed(data)
         except HandshakeFailed as error:
@@ -352,9 +402,49 @@ class OutboundConnection(asyncio.Protocol):
                     self.transport.write(event.data)
                 case Established():
                     self.sealer = Sealer(event.frame_key, event.frame_form)
+                    if event.peer.protocol >= WITH_PINGS:
+                        self._pongs = Opener(reverse_key(event.frame_key), frame_bytes_max=len(PONG))
                     self.ready.set_result(event)
                 case Refused():
                     self.ready.set_result(event)
+
+    async def watch(self) -> str:
+        """Pings the peer until the connection ends, and returns why it did."""
+        while self._pongs is not None and not self.lost.done():
+            if self.pings.is_silent:
+                self.end("the connection is open, but the peer does not respond")
+            else:
+                self._ping()
+                await asyncio.wait((self.lost,), timeout=self._context.limits.ping_seconds)
+        return await self.lost
+
+    def challenge(self) -> None:
+        """Makes the peer show that it is alive. Without pings, only a new handshake can do that."""
+        if self._pongs is None:
+            self.end("another process has called in its name, so it is dialed again")
+
+    def round_trip_s(self) -> float | None:
+        """Without a pong there is only the kernel's figure, which ends at the first proxy."""
+        seconds = self.pings.round_trip_s
+        if seconds is None and self.transport is not None and not self.transport.is_closing():
+            return round_trip_seconds(self.transport.get_extra_info("socket"))
+        return seconds
+
+    def _ping(self) -> None:
+        assert self.transport is not None
+        assert self.sealer is not None
+        self.pings.sent(monotonic())
+        if not self.transport.is_closing():
+            self.transport.write(self.sealer.seal(PING) + PING)
+
+    def _read_pongs(self, data: bytes) -> None:
+        try:
+            if self._pongs is None:
+                raise FrameError("it was sent no ping")
+            for payload in self._pongs.feed(data):
+                self.pings.received(bytes(payload), monotonic())
+        except FrameError as error:
+            self.end(f"the peer sent bytes on a connection that it may only read from: {error}")
 
     def connection_lost(self, error: Exception | None) -> None:
         if self.ready.done():

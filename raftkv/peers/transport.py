@@ -5,7 +5,7 @@ While a connection lasts, nothing is lost or reordered. When it breaks, the mess
 have arrived. `on_connected` and `on_disconnected` report on the outbound connection to a peer, and strictly
 alternate; only messages that were sent between the two can have arrived.
 
-A peer that vanishes without a FIN is detected after `peer_timeout_ms`. A peer that comes back is usually
+A peer that vanishes without a FIN is detected by pings (`pings.py`). A peer that comes back is usually
 reached at once, because its inbound connection wakes this node's connector. When a peer's process ends, its
 kernel closes both connections and refuses the next one, which `on_gone` reports within a round trip.
 
@@ -35,7 +35,7 @@ from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, KIND_TUNNEL
 from raftkv.peers.handshake import SECRET_BYTES_MIN, AdmissionState, Hello
 from raftkv.peers.inbound import Listener
 from raftkv.peers.outbound import Connector
-from raftkv.peers.sockets import round_trip_seconds, split_address
+from raftkv.peers.sockets import split_address
 from raftkv.peers.tunnel import Segment, encode_segment
 from raftkv.raft import messages
 from raftkv.raft.messages import Message
@@ -78,7 +78,7 @@ class Transport:
         self._context = PeerContext(
             accepted_secrets, admission_state, callbacks, limits or Limits(), credentials
         )
-        self._listener = Listener(self._context, self._on_admitted, self._dialed)
+        self._listener = Listener(self._context, self._on_admitted, self._dialed, self._both_run)
         self._connectors: dict[str, Connector] = {}
         self._rng = random.Random()
         self._resolver = Resolver()
@@ -146,6 +146,10 @@ class Transport:
     def _dialed(self, name: str) -> Hello | None:
         connector = self._connectors.get(name)
         return None if connector is None else connector.peer
+
+    def _both_run(self, rival: Hello) -> bool:
+        connector = self._connectors.get(rival.name)
+        return connector is not None and connector.runs_beside(rival)
 
     def _other_addresses(self, name: str) -> list[str]:
         """Returns the address that the member announces, and the one that this node was started with."""
@@ -233,9 +237,12 @@ class Transport:
     def links(self) -> Iterator[tuple[str, float | None, int]]:
         """Yields (name, round-trip time in seconds if known, `backlog_bytes`) for each connected peer."""
         for name, connector in self._connectors.items():
-            if connector.link is not None and connector.link.transport is not None:
-                connection = connector.link.transport.get_extra_info("socket")
-                yield name, round_trip_seconds(connection), connector.backlog_bytes()
+            if connector.link is not None:
+                yield name, connector.link.round_trip_s(), connector.backlog_bytes()
+
+    def round_trip_s(self, peer: str) -> float | None:
+        connector = self._connectors.get(peer)
+        return None if connector is None or connector.link is None else connector.link.round_trip_s()
 
     def problem(self, peer: str) -> str:
         """Explains why the outbound connection to `peer` is down, or returns "" if it is up."""

@@ -27,6 +27,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         tokens of users that expire (`access.sign_ins`)
         lock claims that may be repeated, and releases in one step (`kv.operations.locks`)
         object numbers that never repeat, and members that name their stores (`kv.operations.values`)
+    7   pings between members (`peers.pings`), as soon as both ends of a connection support them
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.
@@ -53,6 +54,7 @@ WITH_TUNNEL = 6
 WITH_FITNESS = 6
 WITH_MARKS = 6
 WITH_DEPARTURES = 6
+WITH_PINGS = 7
 
 
 def check_level(membership: Membership, where: str) -> None:

@@ -66,6 +66,8 @@ class PeerStatus:
     """Why its client URL does not lead to it. Each node checks its own every 15 s, and reports only that."""
     unfit: tuple[str, ...] = ()
     """The reasons why it should not lead, as it reports them. Empty if it is fit or silent."""
+    round_trip_ms: float | None = None
+    """The shortest of the latest round trips to it, or None if this node has no connection to it."""
 
 
 @dataclass(frozen=True, slots=True)

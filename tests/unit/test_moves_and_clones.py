@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import DUPLICATE, AdmissionState
 from raftkv.peers.transport import Limits
+from raftkv.raft import protocol
 from raftkv.raft.messages import Echo
 from tests.unit.raft_port import Node, connected, instance_of, until
 
@@ -63,9 +68,10 @@ async def test_a_clone_is_refused_while_the_member_responds() -> None:
         await connected(n1, n2)
         run_as_member(moved_clone, recorded, n1.member, moved_clone.member)
         run_as_member(exact_clone, recorded)
-        await until(lambda: bool(moved_clone.refusals and exact_clone.refusals))
         for clone in (moved_clone, exact_clone):
-            _, refusal = clone.refusals[0]
+            await until(lambda clone=clone: any(refusal.proven for _, refusal in clone.refusals))
+            (_, first), *_, (_, refusal) = clone.refusals
+            assert not first.proven, "the member had yet to respond"
             assert refusal.code == DUPLICATE
             assert "two processes claim to be n2" in refusal.reason
         assert n2.links == ["+n1"]
@@ -83,3 +89,34 @@ async def test_the_member_at_the_recorded_address_displaces_a_clone_that_called_
         await until(lambda: bool(clone.refusals))
         n2.transport.send("n1", Echo(1, 1))
         await until(lambda: n1.messages == [("n2", Echo(1, 1))])
+
+
+async def test_a_restarted_member_is_no_clone_although_its_old_connections_stay_open() -> None:
+    """As behind a proxy, the sockets of the old process accept everything, and nothing responds."""
+    limits = replace(FAST_RECONNECT, ping_seconds=0.05, peer_timeout_ms=200)
+    async with Node("n1", limits=limits) as n1, Node("n2") as old, Node("n2", limits=limits) as new:
+        recorded = founding_of(n1.member, old.member)
+        run_as_member(n1, recorded)
+        run_as_member(old, recorded)
+        await connected(n1, old)
+        old.transport._listener._server.close()
+        for connection in old.transport._listener.admitted.values():
+            connection._transport.pause_reading()
+        old.transport._connectors["n1"].stop()
+        run_as_member(new, recorded, n1.member, new.member)
+        await until(lambda: new.transport.connected("n1"))
+        assert not [refusal for _, refusal in new.refusals if refusal.proven]
+
+
+async def test_a_member_that_knows_no_pings_proves_its_life_by_a_handshake(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(protocol, "PROTOCOL", protocol.WITH_PINGS - 1)
+    async with Node("n1") as n1, Node("n2") as n2, Node("n2", limits=FAST_RECONNECT) as clone:
+        recorded = founding_of(n1.member, n2.member)
+        run_as_member(n1, recorded)
+        run_as_member(n2, recorded)
+        await connected(n1, n2)
+        run_as_member(clone, recorded)
+        await until(lambda: any(refusal.proven for _, refusal in clone.refusals))
+        assert n1.links == ["+n2", "-n2", "+n2"]

@@ -146,7 +146,8 @@ class Relay:
 
                 def give_up() -> str:
                     """A leader that steps down still responds, which settles what can't be repeated."""
-                    return attempt.give_up() or (leader.was_replaced(exchange) if attempt.repeatable else "")
+                    may_leave = attempt.repeatable or not exchange.is_sent
+                    return attempt.give_up() or (leader.was_replaced(exchange) if may_leave else "")
 
                 try:
                     return await leader.send(exchange, give_up)

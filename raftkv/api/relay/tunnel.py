@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from raftkv.api.relay.exchange import CONNECT_S, Exchange
+from raftkv.api.relay.exchange import Exchange
 from raftkv.wire.body import Chunks
 from raftkv.wire.responses import Response
 
@@ -20,8 +20,8 @@ async def send(exchange: Exchange, open_tunnel: OpenTunnel) -> Response:
     """See `Leader.send`. Raises OSError."""
     reader, body = asyncio.StreamReader(), exchange.body
     protocol = asyncio.StreamReaderProtocol(reader)
-    async with asyncio.timeout(CONNECT_S):
-        transport = await open_tunnel(exchange.leader, protocol)
+    # This needs no timeout of its own, because the stream ends with the connection if the leader is silent.
+    transport = await open_tunnel(exchange.leader, protocol)
     exchange.close = transport.abort
     head = f"{exchange.method} {exchange.target} HTTP/1.1\r\nHost: localhost\r\n"
     head += "".join(f"{name}: {value}\r\n" for name, value in exchange.headers.items())

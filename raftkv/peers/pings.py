@@ -1,0 +1,64 @@
+"""Checks a connection from end to end, and measures its round trip. Protocol 7. No I/O.
+
+An open socket proves nothing: a proxy acknowledges whatever it is sent, long after its own connection has
+died. So the dialer sends pings, and the acceptor responds on the same connection, whose way back is otherwise
+unused. A ping may wait behind megabytes, so the acceptor also confirms that bytes keep arriving.
+
+    dialer                acceptor
+      PING        ->
+                  <-      PONG        one for each, in order
+      any bytes   ->
+                  <-      RECEIPT     if it has sent nothing for `RECEIPT_S`
+
+An acceptor sends nothing before the first ping, because an older dialer would take that for an error.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from raftkv.peers.frames import KIND_PING, FrameError
+
+PING: Final = bytes([KIND_PING])
+PONG: Final = b"\x00"
+RECEIPT: Final = b"\x01"
+
+RECEIPT_S: Final = 0.5
+# Silence is counted in pings, not in seconds, so that a pause of this process is not held against the peer.
+SILENT_PINGS_MAX: Final = 4
+ROUND_TRIPS_KEPT: Final = 8
+
+
+class Pings:
+    """The dialer's side. `dialed_at` is when the handshake began."""
+
+    def __init__(self, dialed_at: float) -> None:
+        # The peer has responded to something that was sent at this time, so it was alive afterwards. The time
+        # of arrival would not prove that, because a proxy can deliver the last bytes of a dead process late.
+        self.alive_after = dialed_at
+        self._sent_at: deque[float] = deque()  # of the pings that await their pong
+        self._round_trips_s: deque[float] = deque(maxlen=ROUND_TRIPS_KEPT)
+        self._silent_pings = 0
+
+    @property
+    def is_silent(self) -> bool:
+        return self._silent_pings >= SILENT_PINGS_MAX
+
+    @property
+    def round_trip_s(self) -> float | None:
+        """The shortest of the latest round trips, which is the one that has spent least time in queues."""
+        return min(self._round_trips_s, default=None)
+
+    def sent(self, now: float) -> None:
+        self._sent_at.append(now)
+        self._silent_pings += 1
+
+    def received(self, payload: bytes, now: float) -> None:
+        """Raises FrameError unless the payload is a receipt, or a pong that was due."""
+        if payload == PONG and self._sent_at:
+            self.alive_after = self._sent_at.popleft()
+            self._round_trips_s.append(now - self.alive_after)
+        elif payload != RECEIPT:
+            raise FrameError("a response that nothing has asked for")
+        self._silent_pings = 0
