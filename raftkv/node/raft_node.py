@@ -66,6 +66,7 @@ TICK_S = 0.02
 MEMBERS_TICKS = 10  # five times a second
 VERIFY_DISK_TICKS = 50
 CLOCK_STEP_S = 1.0
+READY_READ_S_MAX = 30.0  # The timeout of the first read doubles up to this, in case reads are merely slow.
 
 
 class RaftNode:
@@ -218,6 +219,7 @@ class RaftNode:
             lasting_history=settings.lasting_history,
             unix_time=time.time,
             backup_store=self.snapshots.published(),
+            round_trip_s=lambda peer: links.transport.round_trip_s(peer) or 0.0,
         )
         self.machine = engine.machine
         self.disk_space = DiskSpace(disk, engine)
@@ -346,7 +348,7 @@ class RaftNode:
     async def wait_ready(self, on_waiting: Callable[[str], None] = lambda reason: None) -> None:
         """Returns once the node is ready and a linearizable read succeeds. Reports each new reason why it
         isn't to `on_waiting`."""
-        reported = ""
+        reported, timeout_s = "", self._settings.timing.election_timeout_s_max
         while True:
             try:
                 if reason := self._not_ready():
@@ -354,7 +356,7 @@ class RaftNode:
                         on_waiting(reported := reason)
                     raise NotReady(reason)
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                deadline = deadline_in(self._settings.timing.election_timeout_s_max)
+                deadline, timeout_s = deadline_in(timeout_s), min(2 * timeout_s, READY_READ_S_MAX)
                 self.read_soon(callback_for(future), deadline=deadline)
                 await future
             except (RaftkvError, TimeoutError):
@@ -586,14 +588,14 @@ class RaftNode:
                 "transferred"
             )
         core = engine.core
-        deadline = asyncio.get_running_loop().time() + self._settings.timing.election_timeout_s_max
-        await self._waiting.until(lambda: not core.is_leader and core.leader is not None, deadline)
+        # The successor may need this long once to catch up, and once more to be elected.
+        await self.wait_for_leader(deadline=deadline_in(2 * core.timing.lag_s_max))
         if core.is_leader:
             later = ". It may still take over when it responds" if core.timeout_now_sent else ""
             defects = ", ".join(sorted(engine.fitness.reasons_of(to or "") or ()))
             cause = f"it is unfit ({defects})" if defects else "it was not caught up or did not respond"
             raise TransferFailed(
-                f"{to or 'no other member'} did not take over within an election timeout, since {cause}: "
+                f"{to or 'no other member'} did not take over in time, since {cause}: "
                 f"{self._settings.name} remains the leader{later}"
             )
 

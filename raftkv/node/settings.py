@@ -12,7 +12,7 @@ from raftkv.model import Member
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.peers.transport import Limits
 from raftkv.raft.compaction import CompactionLimits
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import HISTORY
 from raftkv.values.maintenance import MaintenanceSettings
 

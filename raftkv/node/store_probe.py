@@ -2,10 +2,14 @@
 
 Only the leader writes there, but each follower must know too. Otherwise a leader could not tell its own
 broken route or credentials from an outage of the store, in which a handover would not help.
+
+One request that hangs says little about the store. So a second probe starts beside a late one, and the
+response to either counts.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -31,7 +35,8 @@ class StoreProbe:
         leads: Callable[[], bool],
         thread: str,
     ) -> None:
-        self._thread = thread
+        self._idle_threads = [f"{thread}-spare", thread]
+        self._outcomes: asyncio.Queue[bool | BaseException] = asyncio.Queue()
         self.error = ""
         self._store = store
         self._executors = executors
@@ -50,7 +55,7 @@ class StoreProbe:
         membership, url = self._membership(), self._store.url
         is_recorded = membership is not None and membership.store is not None and membership.store.url == url
         try:
-            exists = await self._executors.call(self._thread, partial(self._store.probe, leads=self._leads()))
+            exists = await self._next_outcome()
         except RaftkvError as error:
             self.error = str(error)
             return RETRY_S
@@ -59,3 +64,23 @@ class StoreProbe:
             return RETRY_S
         self.error, self._worked_at = "", now_s()
         return INTERVAL_S
+
+    async def _next_outcome(self) -> bool:
+        """Returns or raises what the next probe to finish does."""
+        while True:
+            if self._idle_threads and self._outcomes.empty():
+                thread = self._idle_threads.pop()
+                probe = partial(self._store.probe, leads=self._leads())
+                self._executors.run(thread, probe, partial(self._finished, thread))
+            try:
+                async with asyncio.timeout(RETRY_S):
+                    outcome = await self._outcomes.get()
+            except TimeoutError:
+                continue
+            if isinstance(outcome, BaseException):
+                raise outcome
+            return outcome
+
+    def _finished(self, thread: str, outcome: bool | BaseException) -> None:
+        self._idle_threads.append(thread)
+        self._outcomes.put_nowait(outcome)

@@ -13,13 +13,13 @@ simulation replays any failure from its seed.
 **Where to start.**
 
     core.py               one Raft member: calls PySyncObj, and adds pre-vote and flow control
+    election_timer.py     when a member campaigns, and when it helps another one to
     guards.py             a small function for each bug of PySyncObj that must not fire
     pysyncobj_adapter.py  PySyncObj behind a typed interface; the only module that knows its private names
     engine.py             the core together with its journal, state machine and snapshots
     messages.py           the messages between members
     durability_gate.py    holds votes and acknowledgements back until they are on disk
     membership.py         who is a member, and the effect of each change
-    departures.py         lets a member that is removed finish its requests
     read_index.py         linearizable reads without a log entry
     read_lease.py         linearizable reads without a message, if clocks can be trusted
     fitness.py            whether a node that is alive is fit to lead; `fitness_monitor.py` acts on it

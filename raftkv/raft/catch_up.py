@@ -1,7 +1,7 @@
 """Snapshot transfer to a follower that needs entries which have been compacted. No I/O.
 
-The leader offers a manifest, and the follower fetches each chunk in parts at its own pace. So a slow follower
-costs the leader nothing, and a broken connection costs one part. The follower verifies each chunk against the
+The leader offers a manifest, and the follower fetches the chunks in parts at its own pace (`part_stream.py`).
+So a slow follower costs the leader nothing. While more parts arrive, it verifies each chunk against the
 manifest and fetches a corrupt one again. Verified chunks stay on its disk, so an interrupted transfer
 resumes. An executor thread builds the new state machine, which then replaces the old one in one step. A
 snapshot at or below the follower's commit index is never installed; the follower acknowledges what it has
@@ -15,7 +15,7 @@ the store fails once or takes longer than `STORE_WAIT_S`, the leader sends the r
 
     leader                      follower
       SnapshotOffer(manifest) ->
-                              <- SnapshotFetch(id, chunk, offset)
+                              <- SnapshotFetch(id, chunk, offset), several at a time
       SnapshotPart(bytes)     ->   … until every chunk is verified and durable
                               <- SnapshotInstalled(index), once the journal is aligned and synced
 """
@@ -23,11 +23,15 @@ the store fails once or takes longer than `STORE_WAIT_S`, the leader sends the r
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Collection
-from typing import Any, Protocol
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.errors import Fatal, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
+from raftkv.raft import part_stream
 from raftkv.raft.compaction import Compaction
 from raftkv.raft.core import Core
 from raftkv.raft.messages import Heartbeat, SnapshotFetch, SnapshotInstalled, SnapshotOffer, SnapshotPart
@@ -38,16 +42,14 @@ from raftkv.snapshot.loader import load_machine
 
 log = logging.getLogger("raftkv.snapshot")
 
-# One part is in flight at a time. 256 KiB fill a 1 ms round trip at 250 MB/s and delay no heartbeat.
-PART_BYTES_MAX = 256 << 10
 # The delay between offers doubles from the first value to the second. It starts short because the follower
 # may just have been busy, and grows because large manifests would saturate a slow link.
-OFFER_RETRY_S = (0.1, 2.0)
-# A part that has not arrived after this long was lost with a connection, and is requested again.
-PART_WAIT_S = 1.0
+OFFER_RETRY_S_MIN = 0.1
+OFFER_RETRY_S_MAX = 2.0
+CORRUPT_RETRY_S = 1.0  # A chunk that stays corrupt must not keep the link and the log busy.
 STORE_WAIT_S = 20.0  # longer than any store's own timeouts
 # The leader keeps a snapshot for this long after a follower last requested a part of it. A follower does so
-# at least once a second, unless its connection or its disk is in trouble.
+# every few seconds, unless its connection or its disk is in trouble.
 SERVED_S = 60.0
 # A state of at least this size is freed before its replacement is loaded. A smaller one keeps serving stale
 # reads in the meantime.
@@ -79,6 +81,30 @@ class Owner(Protocol):
         """Stops the node."""
 
 
+@dataclass(slots=True)
+class _Offer:
+    """The latest offer to a peer. The next one is due `delay_s` after `active_at`."""
+
+    sequence: int
+    active_at: float  # when it was last known to be on its way, or the peer last requested a part
+    delay_s: float
+
+
+class _Served(NamedTuple):
+    snapshot: str
+    requested_at: float
+
+
+class _Failure(NamedTuple):
+    log_index: int
+    cause: str
+
+
+class _Chunk(NamedTuple):
+    number: int
+    data: bytes
+
+
 class CatchUp:
     """Both sides of the transfer. `backup_store` is None if the cluster has none."""
 
@@ -100,9 +126,9 @@ class CatchUp:
         self._ports = ports
         self._clock = clock
         self._fetch: _Fetch | None = None
-        self._failure = (0, "")  # the index of the last snapshot that could not be fetched, and the cause
-        self._offers: dict[str, tuple[float, float]] = {}  # per peer: (next offer due, delay after it)
-        self._served: dict[str, tuple[str, float]] = {}  # per peer: (snapshot last requested, when)
+        self._failure = _Failure(0, "")  # the last snapshot that could not be fetched
+        self._offers: dict[str, _Offer] = {}
+        self._served: dict[str, _Served] = {}  # what each peer has requested last
         compaction.served = self._recently_served
         self.installed = 0  # snapshots received from a leader since startup
 
@@ -118,6 +144,11 @@ class CatchUp:
         if index > self._core.commit_index and not self._core.is_leader:
             return f"the node needs a snapshot to catch up, and its last attempt failed: {cause}"
         return ""
+
+    def peer_connected(self, peer: str) -> None:
+        self.forget_offer(peer)
+        if self._fetch is not None and peer == self._fetch.peer:
+            self._fetch.parts.reconnected()
 
     # --- the follower's side ------------------------------------------------------------------------------
 
@@ -141,6 +172,10 @@ class CatchUp:
     def on_part(self, peer: str, message: SnapshotPart) -> None:
         if self._fetch is not None and peer == self._fetch.peer:
             self._fetch.on_part(message)
+
+    def bytes_arrived(self, peer: str) -> None:
+        if self._fetch is not None and peer == self._fetch.peer:
+            self._fetch.parts.bytes_arrived()
 
     def tick(self) -> None:
         fetch = self._fetch
@@ -172,14 +207,20 @@ class CatchUp:
 
     def offer(self, peer: str, sequence: int) -> None:
         """Offers `peer` the snapshot or, if the next offer is not due yet, sends it a heartbeat."""
-        core, now = self._core, self._clock()
+        core, last = self._core, self._offers.get(peer)
         manifest = self._compaction.manifest_to_offer()
-        due, wait_s = self._offers.get(peer, (now, OFFER_RETRY_S[0]))
-        if manifest is None or now < due:
+        if last is not None and core.progress[peer].echoed < last.sequence:
+            last.active_at = self._clock()
+        if manifest is None or not self._is_offer_due(peer):
             core.send(peer, Heartbeat(core.term, sequence), 0)
         else:
-            self._offers[peer] = now + wait_s, min(2 * wait_s, OFFER_RETRY_S[1])
+            delay_s = OFFER_RETRY_S_MIN if last is None else min(2 * last.delay_s, OFFER_RETRY_S_MAX)
+            self._offers[peer] = _Offer(sequence, self._clock(), delay_s)
             core.send(peer, SnapshotOffer(core.term, sequence, manifest), 0)
+
+    def _is_offer_due(self, peer: str) -> bool:
+        last = self._offers.get(peer)
+        return last is None or self._clock() >= last.active_at + last.delay_s
 
     def forget_offer(self, peer: str) -> None:
         """Allows the next offer at once, because the last one was lost or has been used."""
@@ -194,7 +235,7 @@ class CatchUp:
         With it, the follower skips the values that have been deleted since."""
         compaction, manifest = self._compaction, self._compaction.manifest
         if manifest is not None and manifest.index > applied_index and manifest.bytes <= space_bytes:
-            if self._clock() >= self._offers.get(peer, (0.0, 0.0))[0]:
+            if self._is_offer_due(peer):
                 self.offer(peer, self._core.sequence)
         elif image_bytes <= space_bytes and self._core.last_applied > applied_index:
             compaction.start_if_idle()
@@ -205,14 +246,17 @@ class CatchUp:
 
     def on_fetch(self, peer: str, message: SnapshotFetch) -> None:
         newest = self._compaction.manifest
-        self._served[peer] = message.snapshot, self._clock()
+        self._served[peer] = _Served(message.snapshot, self._clock())
+        if peer in self._offers:
+            self._offers[peer].active_at = self._clock()
 
         def read() -> bytes:
+            size = part_stream.PART_BYTES_MAX
             if message.offset or newest is None or newest.id != message.snapshot:
-                return self._store.read_chunk(message.snapshot, message.chunk, message.offset, PART_BYTES_MAX)
+                return self._store.read_chunk(message.snapshot, message.chunk, message.offset, size)
             data = self._store.read_chunk(message.snapshot, message.chunk)
             check_chunk(newest.chunks[message.chunk], data)
-            return data[:PART_BYTES_MAX]
+            return data[:size]
 
         def respond(result: Any) -> None:
             # Empty data means that the snapshot is gone or corrupt here. A new offer will name another.
@@ -241,10 +285,14 @@ class _Fetch:
         self.peer = peer
         self.manifest = manifest
         self._receiver: DirectoryReceiver | None = None
-        self._missing: list[int] = []
-        self._parts: list[bytes] = []
-        self._offset = 0
-        self._requested_at = 0.0
+        core = catch_up._core
+        self.parts = part_stream.PartStream(
+            manifest, lambda fetch: core.send(peer, fetch, 0), core.clock, partial(core.round_trip_s, peer)
+        )
+        self._missing: list[int] = []  # the chunks that are not durable here
+        self._unwritten: deque[_Chunk] = deque()  # those of them that have arrived, and wait for the disk
+        self._resume_at = 0.0  # no part is requested before then
+        self._read_began_at = 0.0
         self._busy = False
         self.discarded = False  # the old state is gone, so only this snapshot can replace it
         self._backup_store = catch_up._backup_store  # None after its first failure
@@ -263,39 +311,42 @@ class _Fetch:
         return True
 
     def tick(self) -> None:
-        waited_s = self._catch_up._clock() - self._requested_at
+        waited_s = self._catch_up._clock() - self._read_began_at
         if self._reading is not None and waited_s > STORE_WAIT_S:
             self._fall_back_to_leader(f"no response for {waited_s:.0f} s")
-        elif not self._busy and waited_s > PART_WAIT_S:
-            self._request_part()
+        self.parts.tick()
+        self._request_parts()
 
     def on_part(self, part: SnapshotPart) -> None:
-        expected = (self.manifest.id, self._missing[0] if self._missing else -1, self._offset)
-        if self._busy or (part.snapshot, part.chunk, part.offset) != expected:
-            return  # a duplicate response to a repeated request
-        size = self.manifest.chunks[part.chunk].bytes
-        if not part.data or self._offset + len(part.data) > size:
+        try:
+            data = self.parts.on_part(part)
+        except SnapshotMissing:
             log.warning("snapshot_gone peer=%s snapshot=%s", self.peer, self.manifest.id)
             self._catch_up._ended(self)
             return
-        self._parts.append(part.data)
-        self._offset += len(part.data)
-        if self._offset < size:
-            self._request_part()
-        else:
-            self._store_chunk(part.chunk)
+        if data is not None:
+            self._unwritten.append(_Chunk(part.chunk, data))
+            if not self._busy:
+                self._next_step()
+        self._request_parts()
 
     # --- steps --------------------------------------------------------------------------------------------
 
     def _receiver_opened(self, receiver: DirectoryReceiver) -> None:
         self._receiver = receiver
         self._missing = list(receiver.missing())
-        self._next_chunk()
+        if self._backup_store is None:
+            self.parts.want(self._missing)
+        self._next_step()
 
-    def _next_chunk(self) -> None:
-        self._parts, self._offset = [], 0
-        if self._missing:
-            self._request_part()
+    def _next_step(self) -> None:
+        if self._unwritten:
+            self._write_chunk(self._unwritten.popleft())
+            self._request_parts()
+        elif self._missing and self._backup_store is not None:
+            self._read_from_store(self._backup_store, self._missing[0])
+        elif self._missing:
+            self._request_parts()
         elif self._catch_up._compaction.state_bytes < DISCARD_FIRST_BYTES:
             self._run(self._finish, self._finished)
         else:
@@ -316,21 +367,18 @@ class _Fetch:
         self.discarded = True
         catch_up._owner.discard_state(lambda: self._run(self._load, self._finished))
 
-    def _request_part(self) -> None:
-        self._requested_at = self._catch_up._clock()
-        if self._backup_store is not None:
-            self._read_from_store(self._backup_store, self._missing[0])
-            return
-        fetch = SnapshotFetch(self.manifest.id, self._missing[0], self._offset)
-        self._catch_up._core.send(self.peer, fetch, 0)
+    def _request_parts(self) -> None:
+        if self.peer in self._catch_up._core.connected and self._catch_up._clock() >= self._resume_at:
+            self.parts.request(sum(len(chunk.data) for chunk in self._unwritten))
 
     def _fall_back_to_leader(self, reason: object) -> None:
         log.info("snapshot_from_leader snapshot=%s store_said=%s", self.manifest.id, reason)
         self._busy, self._reading, self._backup_store = False, None, None
-        self._request_part()
+        self.parts.want(self._missing)
+        self._request_parts()
 
     def _read_from_store(self, source: ChunkSource, number: int) -> None:
-        self._busy = True
+        self._busy, self._read_began_at = True, self._catch_up._clock()
         self._reading = reading = object()
 
         def done(result: Any) -> None:
@@ -340,19 +388,35 @@ class _Fetch:
                 self._catch_up._owner.handle(lambda: self._fall_back_to_leader(result))
             else:
                 self._busy, self._reading = False, None
-                self._parts = [result]
-                self._catch_up._owner.handle(lambda: self._store_chunk(number))
+                self._catch_up._owner.handle(lambda: self._write_chunk(_Chunk(number, result)))
 
         self._ports.run(STORE_WORKER, lambda: source.read_chunk(self.manifest.id, number), done)
 
-    def _store_chunk(self, number: int) -> None:
-        receiver, data = self._receiver, b"".join(self._parts)
+    def _write_chunk(self, chunk: _Chunk) -> None:
+        receiver = self._receiver
         assert receiver is not None
-        self._run(lambda: receiver.write_chunk(number, data), self._chunk_stored)
 
-    def _chunk_stored(self, _: object) -> None:
-        del self._missing[0]
-        self._next_chunk()
+        def write() -> bool:
+            try:
+                receiver.write_chunk(chunk.number, chunk.data)
+            except SnapshotDamaged as error:
+                log.warning("snapshot_chunk_refused peer=%s error=%s", self.peer, error)
+                return False
+            return True
+
+        self._run(write, partial(self._chunk_written, chunk.number))
+
+    def _chunk_written(self, number: int, is_intact: bool) -> None:
+        if self._catch_up._fetch is not self:  # The sender has lost the snapshot meanwhile.
+            return
+        if is_intact:
+            self._missing.remove(number)
+        elif self._backup_store is not None:
+            self._fall_back_to_leader(f"chunk {number} is corrupt")
+        else:
+            self._resume_at = self._catch_up._clock() + CORRUPT_RETRY_S
+            self.parts.want((number,))
+        self._next_step()
 
     def _finish(self) -> Machine:
         receiver = self._receiver
@@ -373,15 +437,9 @@ class _Fetch:
             self._busy = False
             if isinstance(result, Fatal) or (self.discarded and isinstance(result, BaseException)):
                 self._catch_up._owner.fail(result)
-            elif isinstance(result, SnapshotDamaged) and self._missing:
-                # The chunk does not match the manifest, so it is fetched again.
-                log.warning("snapshot_chunk_refused peer=%s error=%s", self.peer, result)
-                self._parts, self._offset = [], 0
-                self._backup_store = None
-                self._requested_at = self._catch_up._clock()
             elif isinstance(result, BaseException):
                 log.error("snapshot_fetch_failed snapshot=%s error=%s", self.manifest.id, result)
-                self._catch_up._failure = (self.manifest.index, str(result))
+                self._catch_up._failure = _Failure(self.manifest.index, str(result))
                 self._catch_up._ended(self)
             else:
                 self._catch_up._owner.handle(lambda: on_done(result))

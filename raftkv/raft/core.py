@@ -22,13 +22,19 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
 
 from raftkv.errors import older_copy
 from raftkv.journal.record import LogEntry
 from raftkv.model import Membership
 from raftkv.raft import guards
+from raftkv.raft.election_timer import ElectionTimer, Timing
 from raftkv.raft.entries import MEMBERSHIP
+from raftkv.raft.link_window import LinkWindow
 from raftkv.raft.membership_tracker import MembershipTracker
 from raftkv.raft.messages import (
     AppendEntries,
@@ -45,7 +51,7 @@ from raftkv.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from raftkv.raft.progress import Progress
+from raftkv.raft.progress import WINDOW_BYTES_MIN, Progress
 from raftkv.raft.protocol import WITH_OPTIONAL_ECHO
 from raftkv.raft.pysyncobj_adapter import Log, Role
 from raftkv.raft.quorum import is_majority, missing_quorum, quorum_index
@@ -54,23 +60,31 @@ RESPONSES = frozenset((AppendReply, Echo, PreVoteReply, SnapshotInstalled, VoteR
 
 # Without a leader, each voter sends a pre-vote per election timeout. One that misses this many is silent.
 SILENT_ELECTIONS = 3
-# Requests wait for a new leader during this many election timeouts, which allows for one split vote.
+# Requests wait this many election timeouts for an election to begin, and twice as many for its syncs.
 AWAITED_ELECTIONS = 2
-# Once the leader's process is gone, the voters start their pre-votes this share of a heartbeat apart.
-TURN_HEARTBEATS = 0.2
 # A follower that is catching up receives entries faster than it applies them. Beyond this backlog, it
 # acknowledges only what it has applied, so that the leader's flow control bounds its memory.
 UNAPPLIED_BYTES_MAX = 2 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
-    """A member that hears from no leader starts an election after a random time between the two timeouts."""
+class _Standing(NamedTuple):
+    role: Role
+    leader: str | None
+    term: int
 
-    election_timeout_s_min: float = 0.5
-    election_timeout_s_max: float = 1.0
-    heartbeat_s: float = 0.1
-    read_lease: bool = False  # see `read_lease.py`
+
+class _SharedAppend(msgspec.Struct, frozen=True, gc=False):
+    """Peers at the same position get the same message object, which the transport encodes only once."""
+
+    key: tuple[int, ...]
+    message: AppendEntries
+    size_bytes: int
+
+
+@dataclass(slots=True)
+class _Candidacy:
+    request: RequestVote
+    votes: set[tuple[str, int]] = field(default_factory=set)  # the voter and term of each that was counted
 
 
 class Core(MembershipTracker):
@@ -79,18 +93,18 @@ class Core(MembershipTracker):
     `send(peer, message, position)` may send the message once the journal is durable up to `position`.
     `apply(index, term, payload)` receives each committed entry in order.
     `offer_snapshot(peer, sequence)` is called when a peer needs entries that are no longer in memory.
+    `round_trip_s(peer)` is the link's recent round-trip time, which only flow control uses.
 
     After each input, the owner calls `broadcast` if `broadcast_due` is set, or else `broadcast_commit` if
     `commit_due` is. So one message serves all the reasons that the input produced.
     """
 
     __slots__ = (  # see docs/profile.md
-        "_awake_since", "_election_deadline", "_handed_over", "_hurry_until", "_last_append",
-        "_leader_lost_at", "_next_heartbeat", "_partial_message_at", "_pre_votes", "_reported", "_silent_ms",
-        "_ticked_at", "_unechoed_sequence", "_vote_request", "_votes", "apply", "broadcast_due",
-        "campaigns_last", "clock", "commit_due", "connected", "last_contact", "last_leader_contact",
-        "matched_term", "offer_snapshot", "on_membership", "on_role", "progress", "rng", "send", "sequence",
-        "timeout_now_sent", "timing",
+        "_awaits_leader_until", "_candidacy", "_last_append", "_next_heartbeat", "_partial_message_at",
+        "_pre_votes", "_reported", "_silent_ms", "_unechoed_sequence", "apply", "broadcast_due", "clock",
+        "commit_due", "connected", "last_contact", "last_leader_contact", "matched_term", "offer_snapshot",
+        "on_membership", "on_role", "progress", "round_trip_s", "send", "sequence", "timeout_now_sent",
+        "timer", "timing",
     )  # fmt: skip
 
     def __init__(
@@ -108,39 +122,42 @@ class Core(MembershipTracker):
         offer_snapshot: Callable[[str, int], None],
         on_role: Callable[[], None],
         on_membership: Callable[[], None],
+        round_trip_s: Callable[[str], float] = lambda peer: 0.0,
     ) -> None:
         self.clock = clock
-        self.rng = rng
         self.timing = timing
         self.send = send
         self.apply = apply
         self.offer_snapshot = offer_snapshot
         self.on_role = on_role
         self.on_membership = on_membership
-        self.connected: set[str] = set()
-        self.last_contact: dict[str, float] = {}
-        self.last_leader_contact = float("-inf")
-        self.matched_term = 0  # the leader's, while its AppendEntries on this connection match our log
-        self._partial_message_at = float("-inf")
-        self._awake_since = self._ticked_at = self._leader_lost_at = clock()
-        self._hurry_until = 0.0  # set while the leader's process is known to be gone; see `peer_gone`
-        self.campaigns_last = False  # another voter is fitter to lead
-        self._silent_ms: tuple[tuple[str, int], ...] = ()  # as reported by the leader
-        self._reported: tuple[Role, str | None, int] | None = None
-        # Candidate state.
-        self._pre_votes: set[str] | None = None  # None unless a pre-vote is in progress
-        self._votes: set[tuple[str, int]] = set()  # (voter, term)
-        self._vote_request = RequestVote(0, 0, 0)
-        self._handed_over = False  # the leader asked for this election
-        # Leader state.
-        self.progress: dict[str, Progress] = {}
-        self.sequence = 0  # of the latest message that followers echo
-        self.timeout_now_sent = False  # in this term
-        self.broadcast_due = False
-        self.commit_due = False
+        self.round_trip_s = round_trip_s
+        self.timer = ElectionTimer(timing, rng, clock())
+        self.connected: set[str] = set()  # Messages to any other peer are dropped.
+        self.last_contact: dict[str, float] = {}  # When each peer's latest message arrived.
+        self._reported: _Standing | None = None  # What `on_role` has announced last.
+
+        # As a follower.
+        self.last_leader_contact = float("-inf")  # When a whole message of a current leader last arrived.
+        self._partial_message_at = float("-inf")  # When a part of one was last echoed.
+        self._awaits_leader_until = clock() + AWAITED_ELECTIONS * timing.election_timeout_s_max
+        self.matched_term = 0  # The leader's, while its AppendEntries on this connection match our log.
+        self._silent_ms: tuple[tuple[str, int], ...] = ()  # The silent members, according to the leader.
+
+        # As a candidate. Both are None in any other role. Both are set while it polls for the next term,
+        # and the votes of this term may still arrive.
+        self._pre_votes: set[str] | None = None  # Who would vote for it in the next term, including itself.
+        self._candidacy: _Candidacy | None = None  # Its term, role and membership are unchanged since.
+
+        # As the leader. In any other role, these are left over and mean nothing.
+        self.progress: dict[str, Progress] = {}  # Has exactly the `peers`.
+        self.sequence = 0  # Of the latest message that followers echo. It never decreases.
+        self.timeout_now_sent = False  # A successor was told to campaign in this term, so no lease holds.
+        self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.
+        self.commit_due = False  # The commit index has advanced since it was last sent.
         self._next_heartbeat = 0.0
-        self._unechoed_sequence = -1  # of the latest broadcast whose entries need no echo
-        self._last_append: tuple[tuple[int, ...], AppendEntries, int] | None = None
+        self._unechoed_sequence = -1  # Of the latest broadcast whose entries need no echo.
+        self._last_append: _SharedAppend | None = None
         super().__init__(name, instance, log, configurations)
         guards.never_split_entries(self)
 
@@ -151,9 +168,8 @@ class Core(MembershipTracker):
         """
         self.last_applied = max(index, 1)
         self.commit_index = max(index, 1, guards.commit_index_within_log(self))
-        self._restart_election_timer()
-        if self.voters == {self.name}:  # there is no other leader to wait for
-            self._election_deadline = self.clock()
+        if self.voters != {self.name}:  # A sole voter has no other leader to wait for.
+            self.timer.restart(self.clock())
 
     # --- inputs -------------------------------------------------------------------------------------------
 
@@ -196,16 +212,16 @@ class Core(MembershipTracker):
     def tick(self) -> None:
         """Runs the timers. Call it several times per heartbeat."""
         now = self.clock()
-        if now - self._ticked_at > self.timing.election_timeout_s_max:  # the process was paused
-            self._awake_since = now
-        self._ticked_at = now
+        self.timer.tick(now, is_syncing=self.log.durable_position < self.log.position)
         if self.is_leader:
+            for peer, progress in self.progress.items():
+                progress.measure_lag(self.match_index[peer], self.commit_index, now)
             self._silent_ms = tuple(
                 (peer, int(silence_s * 1000)) for peer, silence_s in self.silent_s().items()
             )
             guards.report_silent_peers(self, self.peers, self.reachable)
             self._run_leader_rules()
-        elif now >= self._election_deadline + self._reluctance_s():
+        elif self.timer.is_due(now):
             self._on_election_timeout()
         if self.is_leader and now >= self._next_heartbeat:
             self.broadcast_due = True
@@ -218,10 +234,10 @@ class Core(MembershipTracker):
         if self.is_leader:
             match_index = self.match_index[peer]
             self._restart_replication(peer, match_index + 1 if match_index else self.next_index[peer])
-        elif self._pre_votes is not None:
+        if self._candidacy is not None and peer in self.voters:
+            self._request_vote(peer, self._candidacy)
+        if self._pre_votes is not None:
             self._request_pre_vote(peer)
-        elif self.role == "candidate" and peer in self.voters:
-            self.send(peer, self._vote_request, guards.after_sync(self))
 
     def peer_disconnected(self, peer: str) -> None:
         self.connected.discard(peer)
@@ -239,11 +255,8 @@ class Core(MembershipTracker):
             return
         self._step_down(self.term)
         now = self.clock()
-        self._hurry_until = now + self.timing.election_timeout_s_max
-        turn = sum(voter < self.name for voter in self.voters if voter != peer)
-        wait_s = 2 * self.timing.heartbeat_s if self.campaigns_last else self._turns_s(turn)
-        self._election_deadline = min(self._election_deadline, max(now, self._loyal_until()) + wait_s)
-        if now >= self._election_deadline:
+        self.timer.leader_gone(now, turn=sum(voter < self.name for voter in self.voters if voter != peer))
+        if self.timer.is_due(now):
             self._on_election_timeout()
 
     # --- terms and roles (§5.1) ---------------------------------------------------------------------------
@@ -254,23 +267,23 @@ class Core(MembershipTracker):
         return self.is_leader and self.last_applied >= self.noop_index
 
     def _role_changed(self, previous: Role) -> None:
-        self._pre_votes = None
+        self._pre_votes = self._candidacy = None
         if self.is_leader:
-            self.progress = {peer: Progress(self.clock(), self.sequence) for peer in self.peers}
+            self.progress = {peer: self._new_progress(peer) for peer in self.peers}
             self.next_index, self.match_index = {}, {}
             self.timeout_now_sent = False
             self.broadcast_due = True
-            self._hurry_until = 0.0
         elif previous == "leader":
             assert self.leader == self.name or self.term > self.last_term, f"two leaders in term {self.term}"
-            self._restart_election_timer()
+            self.timer.restart(self.clock())
 
     def _report_role(self) -> None:
-        current = (self.role, self.leader, self.term)
-        if current != self._reported:
-            if self._reported is not None and self._reported[1] is not None:
-                self._leader_lost_at = self.clock()
-            self._reported = current
+        before = self._reported
+        if before != (self.role, self.leader, self.term):
+            if before is not None and (before.leader is not None or before.term != self.term):
+                timeouts = AWAITED_ELECTIONS if before.term == self.term else 2 * AWAITED_ELECTIONS
+                self._awaits_leader_until = self.clock() + timeouts * self.timing.election_timeout_s_max
+            self._reported = _Standing(self.role, self.leader, self.term)
             self.on_role()
 
     def _step_down(self, term: int) -> None:
@@ -283,30 +296,8 @@ class Core(MembershipTracker):
 
     # --- pre-vote (thesis §9.6) ---------------------------------------------------------------------------
 
-    def _restart_election_timer(self) -> None:
-        """The timeout is random, so that two members seldom campaign at the same time (§5.2)."""
-        timeout_s = self.rng.uniform(self.timing.election_timeout_s_min, self.timing.election_timeout_s_max)
-        self._election_deadline = self.clock() + timeout_s
-
-    def _reluctance_s(self) -> float:
-        """An unfit member lets the timers of all others run out first."""
-        if not self.campaigns_last or self._hurries or len(self.voters) == 1:
-            return 0.0
-        return (
-            self.timing.election_timeout_s_max - self.timing.election_timeout_s_min + self.timing.heartbeat_s
-        )
-
-    def _turns_s(self, turns: int) -> float:
-        return turns * TURN_HEARTBEATS * self.timing.heartbeat_s
-
-    @property
-    def _hurries(self) -> bool:
-        return self.clock() < self._hurry_until
-
     def _on_election_timeout(self) -> None:
-        self._restart_election_timer()
-        if self._hurries:  # The others may not have noticed yet, and a pre-vote is cheap to repeat.
-            self._election_deadline = self.clock() + self._turns_s(len(self.voters))
+        self.timer.ran_out(self.clock(), len(self.voters))
         if self.is_voter:
             self._start_pre_vote()
         else:
@@ -330,19 +321,14 @@ class Core(MembershipTracker):
         granted = (
             message.term > self.term
             and not self.is_leader
-            and not self._heard_leader_recently()
+            and not self.timer.supports_someone(self.clock())
             and (message.last_log_term, message.last_log_index) >= (self.last_term, self.last_index)
         )
-        if granted and self._hurries:
-            self._give_way(peer)
+        # If two pre-votes cross, both could succeed and split the vote. So only the first name goes ahead.
+        if granted and peer in self.connected and (self._pre_votes is None or peer < self.name):
+            self._pre_votes = None
+            self.timer.give_way(self.clock())
         self.send(peer, PreVoteReply(message.term, granted, self.term), 0)
-
-    def _give_way(self, peer: str) -> None:
-        """Avoids a split vote between members that lost their leader at the same moment. If their pre-votes
-        cross, the first name goes ahead."""
-        self._election_deadline = max(self._election_deadline, self.clock() + self.timing.heartbeat_s)
-        if self._pre_votes is not None and peer < self.name:
-            self._step_down(self.term)
 
     def _on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
         if message.current_term > self.term:
@@ -352,55 +338,46 @@ class Core(MembershipTracker):
             if is_majority(self._pre_votes, self.voters):
                 self.campaign()
 
-    def _heard_leader_recently(self) -> bool:
-        return self.clock() < self._loyal_until()
-
-    def _loyal_until(self) -> float:
-        """Returns until when this member helps nobody to replace its leader.
-
-        With read leases, a promise made before this process started or was paused may still hold.
-        """
-        heard_at = max(self.last_leader_contact, self._partial_message_at)
-        if self.timing.read_lease:
-            heard_at = max(heard_at, self._awake_since)
-        elif self._hurry_until:
-            return float("-inf")
-        return heard_at + self.timing.election_timeout_s_min
-
     # --- elections (§5.2) ---------------------------------------------------------------------------------
 
     def campaign(self, *, handed_over: bool = False) -> None:
         """Starts an election, after a pre-vote or because the leader hands over (thesis §3.10)."""
         if not self.is_voter or self.is_leader:
             return
-        self._handed_over = handed_over
-        self._pre_votes, self._votes = None, set()
+        self._pre_votes, term = None, self.term
         guards.hide_unsynced_entries(self)  # a sole voter goes on to commit
         self.pysyncobj_start_election()
+        if self.term > term and not self.is_leader:
+            self.timer.voted(self.clock())
+            self._candidacy = _Candidacy(RequestVote(self.term, self.last_index, self.last_term, handed_over))
+            for peer in self.peers:
+                if peer in self.voters:
+                    self._request_vote(peer, self._candidacy)
         self._report_role()
 
-    def _send_vote_request(self, peer: str, term: int, last_log_index: int, last_log_term: int) -> None:
-        self._vote_request = RequestVote(term, last_log_index, last_log_term, self._handed_over)
-        self.send(peer, self._vote_request, guards.after_sync(self))
+    def _request_vote(self, peer: str, candidacy: _Candidacy) -> None:
+        self.send(peer, candidacy.request, guards.after_sync(self))
 
     def _on_request_vote(self, peer: str, message: RequestVote) -> None:
-        if self.timing.read_lease and not message.handed_over and self._heard_leader_recently():
+        now = self.clock()
+        if self.timer.is_promised(now) and not message.handed_over:
             return  # the leader's lease may rest on our promise (thesis §4.2.3)
         granted = self.pysyncobj_vote(peer, message.term, message.last_log_index, message.last_log_term)
         self._report_role()
-        if not granted and (message.term, peer) == (self.term, self.voted_for):
-            granted = True  # PySyncObj sends a vote only once, but that response may have been lost
-            self._restart_election_timer()
+        if granted and self.leader is None:
+            self._pre_votes = None
+            self.timer.voted(now)
+        # PySyncObj sends a vote only once, but that response may have been lost.
+        granted = granted or (message.term, peer) == (self.term, self.voted_for)
         self.send(peer, VoteReply(self.term, granted), guards.after_sync(self) if granted else 0)
 
     def _on_vote_reply(self, peer: str, message: VoteReply) -> None:
-        vote = (peer, message.term)
+        """A vote counts even after the timer has run out, as long as the candidacy lasts."""
+        vote, candidacy = (peer, message.term), self._candidacy
         if message.term > self.term:
             self._step_down(message.term)
-        elif (
-            message.granted and self._pre_votes is None and guards.is_new_vote(vote, self.voters, self._votes)
-        ):
-            self._votes.add(vote)
+        elif message.granted and candidacy and guards.is_new_vote(vote, self.voters, candidacy.votes):
+            candidacy.votes.add(vote)
             self.pysyncobj_count_vote(peer, message.term)
             self._report_role()
 
@@ -448,7 +425,8 @@ class Core(MembershipTracker):
         if term != self.term:
             self.send(peer, AppendReply(self.term, sequence, False, self.last_index), 0)
             return False
-        self.last_leader_contact, self._hurry_until = self.clock(), 0.0
+        self.last_leader_contact = now = self.clock()
+        self.timer.leader_heard(now)
         self._report_role()
         return True
 
@@ -460,17 +438,26 @@ class Core(MembershipTracker):
         return probe_index
 
     def part_received(self, peer: str) -> None:
-        """Treats a part of a long message from the leader as a heartbeat.
+        """Treats bulk data from the leader as a heartbeat, and from a follower as a sign of life.
 
-        On a slow link, one message can take longer than an election timeout, and heartbeats queue behind it.
+        On a slow link, one message can take longer than an election timeout, and heartbeats or echoes queue
+        behind it. Such a sign confirms no read and extends no lease, because it names no sequence number.
         """
         now = self.clock()
-        if peer == self.leader and now >= self._partial_message_at + self.timing.heartbeat_s:
+        if self.is_leader:
+            if peer in self.progress and peer in self.connected:
+                self.progress[peer].last_response = now
+        elif peer == self.leader and now >= self._partial_message_at + self.timing.heartbeat_s:
             self._partial_message_at = now
-            self._restart_election_timer()
+            self.timer.leader_heard(now)
             self.send(peer, Echo(self.term, 0, self.promise_ms), 0)
 
     # --- replicating as leader (§5.3) ---------------------------------------------------------------------
+
+    def _new_progress(self, peer: str) -> Progress:
+        # Only the next heartbeat's echo may show that entries have arrived, so the window must outlast one.
+        window = LinkWindow(WINDOW_BYTES_MIN, 2 * self.timing.heartbeat_s, partial(self.round_trip_s, peer))
+        return Progress(window, self.clock(), self.sequence)
 
     def append(self, payload: bytes) -> int:
         """Appends an entry to the leader's log and returns its index. The next `broadcast` sends it."""
@@ -514,7 +501,7 @@ class Core(MembershipTracker):
         if prev_term is None:
             self.offer_snapshot(peer, self.sequence)
         elif self.progress[peer].window_open:
-            self.pysyncobj_send_entries(peer)
+            self.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
         else:
             self._send_append(peer, prev_index, prev_term, [])
 
@@ -533,9 +520,9 @@ class Core(MembershipTracker):
         progress = self.progress[peer]
         acknowledged = progress.probing and 0 < prev_index == self.match_index[peer]
         echo = self.sequence != self._unechoed_sequence or progress.probing or not entries
-        # Peers at the same position get the same object, which the transport encodes only once.
         key = (self.term, self.sequence, self.commit_index, prev_index, len(entries), acknowledged, echo)
-        if self._last_append is None or self._last_append[0] != key:
+        shared = self._last_append
+        if shared is None or shared.key != key:
             batch, size_bytes = [], 0
             for payload, _, term in entries:
                 batch.append(Entry(term, payload))
@@ -551,11 +538,10 @@ class Core(MembershipTracker):
                 acknowledged,
                 echo,
             )
-            self._last_append = (key, message, size_bytes)
-        _, message, size_bytes = self._last_append
-        self.send(peer, message, 0)
+            shared = self._last_append = _SharedAppend(key, message, size_bytes)
+        self.send(peer, shared.message, 0)
         if entries:
-            progress.sent(prev_index + len(entries), size_bytes, self.sequence)
+            progress.sent(prev_index + len(entries), shared.size_bytes, self.sequence, self.clock())
         return progress.window_open
 
     def _on_append_reply(self, peer: str, message: AppendReply) -> None:
@@ -569,7 +555,7 @@ class Core(MembershipTracker):
                 self.first_index < self.next_index[peer] <= self.last_index
                 and self.progress[peer].window_open
             ):
-                self.pysyncobj_send_entries(peer)
+                self.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
         elif message.sequence >= self.progress[peer].probe_sequence:
             next_index = min(message.match_index + 1, self.next_index[peer] - 1)
             self._restart_replication(peer, max(next_index, self.match_index[peer] + 1))
@@ -580,7 +566,7 @@ class Core(MembershipTracker):
         next_index = self.next_index[peer]
         self.pysyncobj_track(peer, index + 1, success=True)
         guards.keep_entries_in_flight(self, peer, next_index)
-        self.progress[peer].acknowledged(self.match_index[peer])
+        self.progress[peer].acknowledged(self.match_index[peer], self.clock())
         self.advance_commit()
 
     # --- committing and applying (§5.3, §5.4) -------------------------------------------------------------
@@ -631,12 +617,7 @@ class Core(MembershipTracker):
 
     def _on_echo(self, peer: str, message: Echo) -> None:
         if self.is_leader and message.term == self.term and message.sequence <= self.sequence:
-            progress = self.progress[peer]
-            progress.echoed = max(progress.echoed, message.sequence)
-            progress.promise_ms = message.promise_ms
-            progress.last_response = self.clock()
-            if not progress.window_open:
-                progress.merge_received()
+            self.progress[peer].on_echo(message.sequence, message.promise_ms, self.clock())
 
     def confirmed_sequence(self) -> int:
         """Returns the highest sequence number that a majority has echoed. Until then, nobody else led."""
@@ -698,7 +679,7 @@ class Core(MembershipTracker):
         reachable = self.reachable if self.is_leader else frozenset()
         if len(reachable) > len(self.peers):
             return {}
-        now, started_at = self.clock(), max(self._awake_since, self.last_leader_contact)
+        now, started_at = self.clock(), max(self.timer.awake_since, self.last_leader_contact)
         silent_s = {
             peer: now - max(started_at, self.last_contact.get(peer, started_at)) for peer in self.peers
         }
@@ -713,9 +694,8 @@ class Core(MembershipTracker):
 
     @property
     def expects_leader(self) -> bool:
-        """Whether a leader is known, or was until so recently that a request should wait for the next one."""
-        awaited_s = AWAITED_ELECTIONS * self.timing.election_timeout_s_max
-        return self.leader is not None or self.clock() < self._leader_lost_at + awaited_s
+        """Whether a leader is known, or the next one is so likely that a request should wait for it."""
+        return self.leader is not None or self.clock() < self._awaits_leader_until
 
     def why_no_leader(self) -> str:
         return self.missing_quorum() or "no leader is known here; an election takes about a second"
@@ -727,9 +707,7 @@ class Core(MembershipTracker):
             self._step_down(self.term)
         if self.is_leader:
             assert self.is_voter, "PySyncObj counts the leader towards every majority"
-            self.progress = {
-                peer: self.progress.get(peer) or Progress(self.clock(), self.sequence) for peer in self.peers
-            }
+            self.progress = {peer: self.progress.get(peer) or self._new_progress(peer) for peer in self.peers}
             self.next_index = {peer: self.next_index.get(peer, self.last_index + 1) for peer in self.peers}
             self.match_index = {peer: self.match_index.get(peer, 0) for peer in self.peers}
         self.on_membership()

@@ -10,24 +10,32 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+import msgspec
+
 from raftkv.journal.wal import Wal
 from raftkv.raft.messages import Message
+
+
+class _Held(msgspec.Struct, frozen=True, gc=False):
+    position: int
+    peer: str
+    message: Message
 
 
 class DurabilityGate:
     def __init__(self, wal: Wal, send: Callable[[str, Message], None]) -> None:
         self._wal = wal
         self._send = send
-        self._waiting: deque[tuple[int, str, Message]] = deque()
+        self._waiting: deque[_Held] = deque()  # Their positions never decrease.
 
     def send(self, peer: str, message: Message, position: int) -> None:
         if position <= self._wal.durable_position:
             self._send(peer, message)
         else:
-            self._waiting.append((position, peer, message))
+            self._waiting.append(_Held(position, peer, message))
 
     def release(self) -> None:
         """Sends the messages whose position has become durable. Call it after each sync."""
-        while self._waiting and self._waiting[0][0] <= self._wal.durable_position:
-            _, peer, message = self._waiting.popleft()
-            self._send(peer, message)
+        while self._waiting and self._waiting[0].position <= self._wal.durable_position:
+            held = self._waiting.popleft()
+            self._send(held.peer, held.message)

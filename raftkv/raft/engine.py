@@ -29,8 +29,9 @@ from raftkv.model import Applied, Member, Membership, Reconfigured, StoreIdentit
 from raftkv.raft.agreement import Agreement
 from raftkv.raft.catch_up import CatchUp, ChunkSource
 from raftkv.raft.compaction import Compaction, CompactionLimits
-from raftkv.raft.core import Core, Timing
+from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import DurabilityGate
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.entries import COMMANDS, MEMBERSHIP, NO_OP
 from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.fitness_monitor import FitnessMonitor
@@ -119,6 +120,7 @@ class Engine:
         waiting_commands_max: int = 20_000,
         waiting_bytes_max: int = 64 << 20,
         backup_store: ChunkSource | None = None,
+        round_trip_s: Callable[[str], float] = lambda peer: 0.0,
     ) -> None:
         self.name = name
         self.wal = wal
@@ -166,6 +168,7 @@ class Engine:
             offer_snapshot=self._catch_up_peer,
             on_role=self._on_role,
             on_membership=self._on_membership,
+            round_trip_s=round_trip_s,
         )
         self.core.start_from(1 if snapshot is None else snapshot.index)
         machine.advance(self.core.last_applied)
@@ -214,10 +217,11 @@ class Engine:
         """Call it for each piece of an incomplete message; see `Core.part_received`."""
         if not self.stopped:
             self.core.part_received(peer)
+            self.catch_up.bytes_arrived(peer)
 
     def peer_connected(self, peer: str) -> None:
         """Reports a new outbound connection to `peer`, on which messages arrive in order."""
-        self.catch_up.forget_offer(peer)
+        self.catch_up.peer_connected(peer)
         self.fitness.report_soon()
         if not self.stopped:
             self.forwarder.peer_connected(peer)
@@ -407,6 +411,8 @@ class Engine:
         self.fitness.tick()
         if self.transfer.to is None:
             self._hand_over_if_unfit()
+        else:
+            self.fitness.handover_continues()
         if self._syncs.needs_probe:
             self.wal.repeat_term()
 
@@ -492,7 +498,6 @@ class Engine:
             self._log_first_commands()
         if self.transfer.to not in self.core.voters:
             self.transfer.cancel()
-        self.changes.forget_former_learners()
         self.changes.departures.membership_changed()
         self._log_membership()
         self.on_membership()

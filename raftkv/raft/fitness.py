@@ -31,6 +31,7 @@ REASONS: Final = get_args(Reason)
 
 SLOW_SYNCS_S_MAX: Final = 2.0  # A write waits for two syncs, and by default it times out after 5 s.
 STORE_SILENCE_S_MAX: Final = 4.0  # One failed probe is tolerated.
+STORE_LATE_S: Final = 2.5  # Probes are 2 s apart, so after this silence one has failed or was slow.
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,16 @@ class Defect:
 def assess(condition: Condition) -> tuple[Defect, ...]:
     """Returns the node's defects, each reason at most once. A node without any is fit."""
     return tuple(_defects(condition))
+
+
+def symptoms(condition: Condition) -> Iterator[Reason]:
+    """Yields the defects that come and go, if the node is at least halfway to having them."""
+    if condition.slow_syncs_s > SLOW_SYNCS_S_MAX / 2:
+        yield "disk_slow"
+    if condition.store_silent_s > STORE_LATE_S:
+        yield "store_unreachable"
+    if condition.mirror_silent_s > STORE_LATE_S:
+        yield "mirror_unreachable"
 
 
 def severity(reasons: Collection[str]) -> int:

@@ -4,6 +4,9 @@ One member is *fitter* than another if its defects are less severe (`fitness.sev
 to a voter that has been fitter for `PATIENCE_S`. So a fault that all share causes no election, and a series
 of handovers ends, because each one makes the leader fitter.
 
+A fault that comes and goes, such as a flaky store, strikes the members at different moments. So a member also
+reports its recent *symptoms*, and is not spared a defect of the leader's if it has had a symptom of it.
+
 Fitness never affects safety: it only chooses the successor in a transfer, and delays a campaign.
 """
 
@@ -16,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftkv.raft.core import Core
-from raftkv.raft.fitness import Condition, Defect, assess, severity
+from raftkv.raft.fitness import Condition, Defect, assess, severity, symptoms
 from raftkv.raft.messages import FitnessReport
 from raftkv.raft.protocol import WITH_FITNESS
 from raftkv.raft.quorum import is_majority
@@ -32,6 +35,7 @@ REPORT_INTERVALS: Final = 3
 # Some jobs run only on the leader, and seem to recover on a follower. If such a job fails everywhere,
 # leadership would circle forever, unless the failure is held against a member for a while.
 JOB_MEMORY_S: Final = 600.0
+SYMPTOM_MEMORY_S: Final = 30.0  # A flaky store hardly passes all 15 probes of this time.
 ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its room has changed by this share.
 
 
@@ -56,6 +60,7 @@ class FitnessMonitor:
         self._condition = Condition()
         self._reported_room_bytes = 0
         self._reports: dict[str, _Report] = {}
+        self._symptom_at: dict[str, float] = {}  # when this node last had each, within SYMPTOM_MEMORY_S
         self._job_failed_at: dict[str, float] = {}
         self._fitter_since: dict[str, float] = {}  # on a leader, the voters that are fitter than it
         self._assess_at = self._report_at = -math.inf
@@ -70,7 +75,7 @@ class FitnessMonitor:
             self._report()
         core = self._core
         fitter = [peer for peer in core.peers if peer != core.leader and self._is_fitter(peer)]
-        core.campaigns_last = bool(fitter)
+        core.timer.goes_last = bool(fitter)
         self._fitter_since = {peer: self._fitter_since.get(peer, now) for peer in fitter if core.is_leader}
 
     def _assess(self) -> None:
@@ -83,6 +88,7 @@ class FitnessMonitor:
             self._report_at = -math.inf
         stores = max((report.stores for report in self._current_reports().values()), default=0)
         self._condition = replace(condition, slow_syncs_s=self._syncs.slow_s, stores_of_others=stores)
+        self._note_symptoms()
         self.defects = assess(self._condition)
         before, self._reasons = self._reasons, frozenset(defect.reason for defect in self.defects)
         if self._reasons == before:
@@ -94,6 +100,14 @@ class FitnessMonitor:
                 log.warning(event, self._core.name, defect.reason, defect.detail)
         if not self._reasons:
             log.info("node_fit node=%s", self._core.name)
+
+    def _note_symptoms(self) -> None:
+        now = self._clock()
+        recent = {reason: at for reason, at in self._symptom_at.items() if now - at < SYMPTOM_MEMORY_S}
+        recent.update(dict.fromkeys(symptoms(self._condition), now))
+        if recent.keys() != self._symptom_at.keys():
+            self._report_at = -math.inf
+        self._symptom_at = recent
 
     # --- reports ------------------------------------------------------------------------------------------
 
@@ -118,6 +132,7 @@ class FitnessMonitor:
                 applied_index=core.last_applied,
                 stores=condition.stores,
                 space_bytes=condition.space_bytes,
+                symptoms=tuple(sorted(self._symptom_at)),
             )
             for peer in core.peers:
                 core.send(peer, report, 0)
@@ -198,25 +213,29 @@ class FitnessMonitor:
         reasons = self.reasons_of(peer)
         if reasons is None or peer not in self._core.voters:
             return False
-        failed_recently = self._clock() - self._job_failed_at.get(peer, -math.inf) < JOB_MEMORY_S
-        if failed_recently and "job_failing" in self._reasons:
-            reasons |= {"job_failing"}
-        return severity(reasons) < severity(self._reasons)
+        suspected = set(self._reports[peer].message.symptoms)
+        if self._clock() - self._job_failed_at.get(peer, -math.inf) < JOB_MEMORY_S:
+            suspected.add("job_failing")
+        return severity(reasons | (suspected & self._reasons)) < severity(self._reasons)
 
     def successors(self) -> list[str]:
         """Returns the voters that this leader should hand over to."""
         since = self._clock() - PATIENCE_S
         fitter = [peer for peer, fitter_since in self._fitter_since.items() if fitter_since <= since]
-        return fitter if fitter and self._can_elect() else []
+        return fitter if fitter and self._has_prompt_majority() else []
 
-    def _can_elect(self) -> bool:
-        """A vote is synced before it is sent, so an election that needs a slow disk may never end."""
+    def _has_prompt_majority(self) -> bool:
+        """Without one, commits would be as slow under any leader. And if those disks hang, so would the
+        election, whereas this leader still serves reads."""
         core = self._core
         prompt = (name for name in core.reachable if "disk_slow" not in (self.reasons_of(name) or ()))
         return is_majority(prompt, core.voters)
 
-    def handover_began(self, successor: str) -> None:
+    def handover_continues(self) -> None:
         """If the handover fails, the next attempt waits again, because each one holds up the writes."""
         self._fitter_since.clear()
+
+    def handover_began(self, successor: str) -> None:
+        self.handover_continues()
         reasons = ",".join(sorted(self._reasons))
         log.warning("stepping_aside node=%s reasons=%s next_leader=%s", self._core.name, reasons, successor)

@@ -50,9 +50,10 @@ class LogCatchUp:
         if peer in self._reading or progress.probing or not progress.window_open:
             return
         self._reading.add(peer)
+        bytes_max = min(APPEND_BYTES_MAX, progress.window.bytes)
         self._ports.run(
             "snapshot-read",
-            self._wal.evicted_reader(index, APPEND_BYTES_MAX, self._cursors.get(peer)),
+            self._wal.evicted_reader(index, bytes_max, self._cursors.get(peer)),
             lambda result: self._handle(lambda: self._send(peer, index, result)),
         )
 

@@ -29,8 +29,17 @@ from raftkv.raft.proposals import Done, Proposals
 
 log = logging.getLogger("raftkv.raft")
 
-# A learner may be promoted although it lacks this many committed entries, since some are always in flight.
+# A member that lacks no more committed entries than this has caught up, however long that took.
 CAUGHT_UP_ENTRIES = 100
+
+
+def keeps_up(core: Core, peer: str) -> bool:
+    """Returns whether the peer responds, and lags no more than distance and a slow disk explain."""
+    return peer in core.reachable and core.progress[peer].lag_s <= core.timing.lag_s_max
+
+
+def is_caught_up(core: Core, peer: str) -> bool:
+    return core.commit_index - core.match_index.get(peer, 0) <= CAUGHT_UP_ENTRIES or keeps_up(core, peer)
 
 
 class MembershipChanges:
@@ -44,9 +53,6 @@ class MembershipChanges:
         self._core = core
         self._proposals = proposals
         self._check_leads = check_leads
-        self._clock = clock
-        # Each learner's catch-up round: its target index, its start, and when it was last seen unfinished.
-        self._rounds: dict[str, tuple[int, float, float]] = {}
 
     def plan(self, change: Change) -> Membership:
         """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`."""
@@ -91,7 +97,7 @@ class MembershipChanges:
         core = self._core
         match_index = core.match_index[name]
         responds = name in core.reachable
-        if not responds or core.commit_index - match_index > CAUGHT_UP_ENTRIES:
+        if not responds or not is_caught_up(core, name):
             raise NotCaughtUp(
                 f"{name} has the log up to {match_index} of {core.commit_index}"
                 f"{'' if responds else ' and does not respond'}: as a voter it would delay "
@@ -119,7 +125,7 @@ class MembershipChanges:
             return True
         for name in membership.names:
             change: Change | None = change_due(name)
-            if change is None and name in membership.promoting and self._has_kept_up(name):
+            if change is None and name in membership.promoting and keeps_up(core, name):
                 change = Promote(name)
             if change is not None and self._try(change):
                 return True
@@ -133,23 +139,3 @@ class MembershipChanges:
             log.debug("membership_deferred node=%s change=%s reason=%s", self._core.name, change, error)
             return False
         return True
-
-    def _has_kept_up(self, name: str) -> bool:
-        """Returns whether the learner finished its latest catch-up round within an election timeout.
-
-        If so, it would not delay a commit for longer than that as a voter (thesis §4.2.1). A round is timed
-        until it was last seen unfinished, because the time between two calls may exceed an election timeout.
-        """
-        core = self._core
-        now = self._clock()
-        next_round = (core.commit_index, now, now)
-        index, since, until = self._rounds.get(name, next_round)
-        if core.match_index[name] < index:
-            self._rounds[name] = (index, since, now)
-            return False
-        self._rounds[name] = next_round
-        return index > 1 and until - since <= core.timing.election_timeout_s_min and name in core.reachable
-
-    def forget_former_learners(self) -> None:
-        learners = self._core.membership.learners
-        self._rounds = {name: each for name, each in self._rounds.items() if name in learners}

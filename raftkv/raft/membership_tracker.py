@@ -8,11 +8,17 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from raftkv.model import Membership
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.pysyncobj_adapter import Log, PySyncObjAdapter
+
+
+class Configuration(NamedTuple):
+    log_index: int
+    membership: Membership
 
 
 class MembershipTracker(PySyncObjAdapter):
@@ -27,7 +33,7 @@ class MembershipTracker(PySyncObjAdapter):
         self, name: str, instance: str, log: Log, configurations: Sequence[tuple[int, Membership]]
     ) -> None:
         self.instance = instance
-        self.configurations = list(configurations)
+        self.configurations = [Configuration(*each) for each in configurations]  # never empty
         self.peers: tuple[str, ...] = ()  # all other members, voters and learners
         self.voters: frozenset[str] = frozenset()
         self.disks: dict[str, str] = {}  # the instance of each member
@@ -38,11 +44,11 @@ class MembershipTracker(PySyncObjAdapter):
     @property
     def membership(self) -> Membership:
         """The membership in effect."""
-        return self.configurations[-1][1]
+        return self.configurations[-1].membership
 
     @property
     def membership_index(self) -> int:
-        return self.configurations[-1][0]
+        return self.configurations[-1].log_index
 
     def membership_at(self, index: int) -> Membership:
         """Returns the membership that was in effect at `index`, which must not precede `last_applied`."""
@@ -53,7 +59,7 @@ class MembershipTracker(PySyncObjAdapter):
 
     @property
     def committed_membership(self) -> Membership:
-        return self.membership_at(max(self.commit_index, self.configurations[0][0]))
+        return self.membership_at(max(self.commit_index, self.configurations[0].log_index))
 
     @property
     def is_voter(self) -> bool:
@@ -71,30 +77,24 @@ class MembershipTracker(PySyncObjAdapter):
     def _append_entry(self, payload: bytes, index: int, term: int) -> None:
         self.log.add(payload, index, term)
         if payload[:1] == MEMBERSHIP:
-            self._set_configurations([*self.configurations, (index, decode_membership(payload))])
+            self._set_configurations([*self.configurations, Configuration(index, decode_membership(payload))])
 
     def _truncate_log(self, index: int) -> None:
         assert index > self.commit_index, f"entry {index} is committed and conflicts"
         self.log.deleteEntriesFrom(index - self.first_index)
         if self.membership_index >= index:
-            self._set_configurations(
-                [configuration for configuration in self.configurations if configuration[0] < index]
-            )
+            self._set_configurations([each for each in self.configurations if each.log_index < index])
 
     def _restore_membership(self, index: int, membership: Membership) -> None:
         """Starts over from a snapshot's membership, keeping the later ones that are still in the log."""
-        later = [
-            configuration
-            for configuration in self.configurations
-            if index < configuration[0] <= self.last_index
-        ]
-        self._set_configurations([(index, membership), *later])
+        later = [each for each in self.configurations if index < each.log_index <= self.last_index]
+        self._set_configurations([Configuration(index, membership), *later])
 
     def _forget_memberships_before(self, index: int) -> None:
-        covered = [configuration for configuration in self.configurations if configuration[0] <= index]
+        covered = [each for each in self.configurations if each.log_index <= index]
         self.configurations = covered[-1:] + self.configurations[len(covered) :]
 
-    def _set_configurations(self, configurations: list[tuple[int, Membership]]) -> None:
+    def _set_configurations(self, configurations: list[Configuration]) -> None:
         self.configurations = configurations
         self._read_membership()
         self._membership_changed()

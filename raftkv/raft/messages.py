@@ -133,7 +133,7 @@ class SnapshotOffer(_Message, frozen=True, tag="so"):
 
 
 class SnapshotFetch(_Message, frozen=True, tag="sf"):
-    """Requests the next part of `chunk`, starting at `offset`."""
+    """Requests the part of `chunk` that starts at `offset`; see `part_stream.py`."""
 
     snapshot: str
     chunk: Number
@@ -194,6 +194,7 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
     applied_index: Number = 0
     stores: Number = 0  # for this and the next, see `fitness.Condition`
     space_bytes: int | None = None
+    symptoms: tuple[str, ...] = ()  # see `fitness.symptoms`
 
 
 class Marks(_Message, frozen=True, tag="mk"):

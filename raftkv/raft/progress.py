@@ -1,60 +1,113 @@
 """What a leader tracks for each peer beyond PySyncObj's `next_index` and `match_index`: flow control and
-liveness. It is valid for one term."""
+liveness. It is valid for one term.
+
+A message with entries is first *in transit*. Once the peer echoes a later message, it is *received*, and only
+waits for the peer's disk. An acknowledgement ends either stage. The link limits the first stage, and only
+memory the second. A follower applies committed entries without waiting for its disk, so even with a slow one
+it serves its clients promptly, as long as it is sent the entries.
+"""
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, field
 
-# The limits on unacknowledged messages to one peer. They fill a 10 ms round trip at 400 MB/s, and are small
-# enough that a stopped follower costs little memory. Messages that the peer has received count as one.
-IN_FLIGHT_BYTES_MAX = 4 << 20
-IN_FLIGHT_MESSAGES_MAX = 64
+import msgspec
+
+from raftkv.raft.link_window import LinkWindow
+
+WINDOW_BYTES_MIN = 64 << 10  # takes half a second at 1 Mbit/s
+IN_FLIGHT_MESSAGES_MAX = 64  # in transit; beyond this, entries wait and then share a message
+
+
+class _Sent(msgspec.Struct, frozen=True, gc=False):
+    last_index: int
+    size_bytes: int
+    sequence: int
+    sent_at: float
+    queue_bytes: int  # what was in transit once it was sent, including itself
 
 
 @dataclass(slots=True)
 class Progress:
+    window: LinkWindow
+    # When the peer last showed that it follows this leader. It starts as the time of the election.
     last_response: float
-    probe_sequence: int  # rejections of earlier messages are obsolete
-    probing: bool = False  # replication was restarted, and nothing has been acknowledged since
-    echoed: int = 0  # the highest sequence number that the peer has accepted
-    promise_ms: int = 0  # from its latest echo
-    in_flight: deque[tuple[int, int, int]] = field(default_factory=deque)  # (last index, bytes, sequence)
-    in_flight_bytes: int = 0
-    window_open: bool = True  # the peer may be sent more entries
+    # The first sequence number since replication was restarted. Rejections of earlier ones are obsolete.
+    probe_sequence: int
+    # Replication was restarted, and nothing has been acknowledged since.
+    probing: bool = False
+    # The highest sequence number that the peer has accepted. It never decreases, nor exceeds the leader's.
+    echoed: int = 0
+    # For this long after its latest echo, the peer votes for nobody else.
+    promise_ms: int = 0
+    # Whether the peer may be sent more entries. It is always true if none are unacknowledged.
+    window_open: bool = True
+    # How long the peer needs to get what is committed. It is infinite until the peer has got that once.
+    lag_s: float = math.inf
+
+    # The unacknowledged messages, oldest first. All received ones precede all that are in transit.
+    _received: deque[_Sent] = field(default_factory=deque)
+    _in_transit: deque[_Sent] = field(default_factory=deque)
+    # The size of the entries in both queues, and in the second alone.
+    _unacknowledged_bytes: int = 0
+    _in_transit_bytes: int = 0
+    # The commit index at the time `_round_began_at`, which the peer has yet to reach.
+    _round_index: int = 0
+    _round_began_at: float = -math.inf
 
     def restart(self, sequence: int) -> None:
-        """Forgets the messages in flight, which were lost or rejected. The next one has `sequence`."""
+        """Forgets the unacknowledged messages, which were lost or rejected. The next one has `sequence`."""
         self.probe_sequence = sequence
         self.probing = self.window_open = True
-        self.in_flight.clear()
-        self.in_flight_bytes = 0
+        self._received.clear()
+        self._in_transit.clear()
+        self._unacknowledged_bytes = self._in_transit_bytes = 0
 
-    def sent(self, last_index: int, size_bytes: int, sequence: int) -> None:
-        self.in_flight.append((last_index, size_bytes, sequence))
-        self.in_flight_bytes += size_bytes
+    def sent(self, last_index: int, size_bytes: int, sequence: int, now: float) -> None:
+        self._unacknowledged_bytes += size_bytes
+        self._in_transit_bytes += size_bytes
+        self._in_transit.append(_Sent(last_index, size_bytes, sequence, now, self._in_transit_bytes))
         self._update_window()
 
-    def acknowledged(self, index: int) -> None:
-        self.probing = False
-        while self.in_flight and self.in_flight[0][0] <= index:
-            self.in_flight_bytes -= self.in_flight.popleft()[1]
+    def on_echo(self, sequence: int, promise_ms: int, now: float) -> None:
+        self.echoed = max(self.echoed, sequence)
+        self.promise_ms = promise_ms
+        self.last_response = now
+        while self._in_transit and self._in_transit[0].sequence < self.echoed:
+            self._received.append(self._arrived(now))
         if not self.window_open:
             self._update_window()
 
-    def merge_received(self) -> None:
-        """Counts the messages before the latest echo as one, because they wait only for the peer's disk.
+    def acknowledged(self, index: int, now: float) -> None:
+        self.probing = False
+        while self._received and self._received[0].last_index <= index:
+            self._unacknowledged_bytes -= self._received.popleft().size_bytes
+        while self._in_transit and self._in_transit[0].last_index <= index:
+            self._unacknowledged_bytes -= self._arrived(now).size_bytes
+        if not self.window_open:
+            self._update_window()
 
-        A follower applies committed entries without waiting for its disk. So even with a slow one it serves
-        its clients promptly, as long as it is sent the entries."""
-        in_flight = self.in_flight
-        while len(in_flight) > 1 and in_flight[1][2] < self.echoed:
-            size_bytes = in_flight.popleft()[1]
-            last_index, more_bytes, sequence = in_flight[0]
-            in_flight[0] = (last_index, size_bytes + more_bytes, sequence)
-        self._update_window()
+    def measure_lag(self, match_index: int, commit_index: int, now: float) -> None:
+        """Times rounds of replication (thesis §4.2.1). A number of entries would say little, because a
+        distant peer of a busy leader always lacks many."""
+        round_s = now - self._round_began_at
+        if match_index >= self._round_index:
+            self.lag_s, self._round_index, self._round_began_at = round_s, commit_index, now
+        else:
+            self.lag_s = max(self.lag_s, round_s)
+
+    def _arrived(self, now: float) -> _Sent:
+        message = self._in_transit.popleft()
+        self._in_transit_bytes -= message.size_bytes
+        if message.queue_bytes >= WINDOW_BYTES_MIN:  # Less says nothing about the bandwidth.
+            self.window.delivered(message.queue_bytes, now - message.sent_at)
+        return message
 
     def _update_window(self) -> None:
         self.window_open = (
-            len(self.in_flight) < IN_FLIGHT_MESSAGES_MAX and self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+            len(self._in_transit) < IN_FLIGHT_MESSAGES_MAX
+            and self._in_transit_bytes < self.window.bytes
+            and self._unacknowledged_bytes < self.window.bytes_max
         )

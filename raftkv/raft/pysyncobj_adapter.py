@@ -50,6 +50,10 @@ class Log(Protocol):
     def position(self) -> int:
         """The position of the latest change. The change is durable once a sync has reached it."""
 
+    @property
+    def durable_position(self) -> int:
+        """The position that the latest finished sync has reached."""
+
     def bytes_behind(self, index: int) -> int:
         """Returns the size of the payloads after the entry at `index`."""
 
@@ -77,14 +81,14 @@ class RaftState:
         "leader", "noop_index",
     )  # fmt: skip
 
-    term: int
-    voted_for: str | None
-    commit_index: int
-    last_applied: int
-    next_index: dict[str, int]
-    match_index: dict[str, int]
-    leader: str | None
-    noop_index: int  # of the entry with which this member began its latest term as leader
+    term: int  # It never decreases, and no entry in the log has a higher one.
+    voted_for: str | None  # In `term`. Once set, it changes only together with the term.
+    commit_index: int  # It never decreases while the process runs, and never exceeds the last index.
+    last_applied: int  # At most `commit_index`.
+    next_index: dict[str, int]  # On a leader, the first entry that each peer has not been sent.
+    match_index: dict[str, int]  # On a leader, what each peer has acknowledged in this term. Below the above.
+    leader: str | None  # The leader of `term`, unless it is unknown or this member has given up on it.
+    noop_index: int  # Of the entry with which this member began its latest term as leader.
 
 
 def _skip(*_: object) -> None:
@@ -106,8 +110,8 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         "_SyncObj__onTickCallbacks", "_SyncObj__onTickCallbacksLock", "_SyncObj__otherNodes",
         "_SyncObj__raftElectionDeadline", "_SyncObj__raftState", "_SyncObj__readonlyNodes",
         "_SyncObj__selfNode", "_SyncObj__serializer", "_SyncObj__startTime", "_SyncObj__transferInProgress",
-        "_SyncObj__transport", "_journal", "_poller", "_response", "is_leader", "log", "name", "role",
-        "visible_index",
+        "_SyncObj__transport", "_journal", "_message_bytes_max", "_poller", "_response", "is_leader", "log",
+        "name", "role", "visible_index",
     )  # fmt: skip
 
     _SyncObj__raftCurrentTerm = vars(RaftState)["term"]
@@ -128,6 +132,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self.role: Role = "follower"
         self.is_leader = False
         self.visible_index = _WHOLE_LOG
+        self._message_bytes_max = APPEND_BYTES_MAX
         self._journal = _Journal(log, self._append_entry, self._truncate_log)
         self._response: dict[str, Any] | None = None
         settings = SyncObjConf(autoTick=False, onStateChanged=self._state_changed)
@@ -144,7 +149,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     # --- what PySyncObj decides ---------------------------------------------------------------------------
 
     def pysyncobj_start_election(self) -> None:
-        """Enters the next term, votes for itself and requests votes. A sole voter takes office at once."""
+        """Enters the next term, and votes for itself. A sole voter takes office at once."""
         self._SyncObj__raftElectionDeadline = -inf
         self.pysyncobj_tick()
 
@@ -205,11 +210,12 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         response = self._response
         return (False, 0) if response is None else (response["success"], response["next_node_idx"] - 1)
 
-    def pysyncobj_send_entries(self, peer: str) -> None:
+    def pysyncobj_send_entries(self, peer: str, message_bytes_max: int) -> None:
         """Sends `peer` the log from its `next_index` on, or one empty message if it has been sent all of it.
 
         The log must still hold the entry before `next_index`.
         """
+        self._message_bytes_max = message_bytes_max
         self._SyncObj__connectedNodes.add(peer)  # to PySyncObj, only a peer that may be sent to is connected
         self._SyncObj__sendAppendEntries()
         self._SyncObj__connectedNodes.clear()
@@ -233,14 +239,8 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     # --- what it calls back -------------------------------------------------------------------------------
 
     @abstractmethod
-    def _restart_election_timer(self) -> None: ...
-
-    @abstractmethod
     def _role_changed(self, previous: Role) -> None:
         """Called in the middle of PySyncObj's methods, when `term` and `leader` may not be final yet."""
-
-    @abstractmethod
-    def _send_vote_request(self, peer: str, term: int, last_log_index: int, last_log_term: int) -> None: ...
 
     @abstractmethod
     def _send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
@@ -310,7 +310,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self._apply_entry(command)  # the original unpickles it
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        self._restart_election_timer()
         return inf
 
     def _SyncObj__connectedToAnyone(self) -> bool:
@@ -326,7 +325,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         if start < 0:
             return []
         if batch_bytes is not None:
-            return entries[start : _end_of_batch(entries, start)]
+            return entries[start : _end_of_batch(entries, start, self._message_bytes_max)]
         if count is not None and index + count <= self.visible_index:
             return entries[start : start + count]
         return entries[start : self.visible_index + 1 - first_index]
@@ -344,19 +343,15 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         if kind == "append_entries":
             if not self._send_append(peer, message["prevLogIdx"], message["prevLogTerm"], message["entries"]):
                 self._SyncObj__connectedNodes.clear()
-        elif kind == "request_vote":
-            self._send_vote_request(
-                peer, message["term"], message["last_log_index"], message["last_log_term"]
-            )
-        else:
+        elif kind != "request_vote":  # The core sends its own, which it can repeat on a new connection.
             self._response = message
 
 
-def _end_of_batch(entries: list[LogEntry], start: int) -> int:
+def _end_of_batch(entries: list[LogEntry], start: int, bytes_max: int) -> int:
     end, size = start + 1, len(entries[start][0])
     while end < len(entries):
         size += len(entries[end][0])
-        if size > APPEND_BYTES_MAX:
+        if size > bytes_max or size > APPEND_BYTES_MAX:
             break
         end += 1
     return end

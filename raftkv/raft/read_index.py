@@ -5,9 +5,13 @@ Once a majority has echoed that number in the same term, no other member can hav
 The read then waits until this node has applied the noted index. One round serves every read that arrived
 before it started.
 
-A follower requests the index from its leader, with one request at a time for all its reads. If the two are a
-majority, as with three voters, that request replaces the round, because it proves that the follower knew no
-other leader after its reads arrived. While the leader has a lease (`read_lease.py`), no round is needed.
+Reads that arrive during a round wait for its end, but at most for a heartbeat interval, so over a slow link
+several rounds overlap. A round is never given up for being late. Its confirmation also serves all earlier
+rounds, since their reads arrived before it started. That makes up for lost messages.
+
+A follower's round is a request for the index to its leader. If the two are a majority, as with three voters,
+the leader needs no round of its own, because the request proves that the follower knew no other leader after
+its reads arrived. Nor does it need one while it has a lease (`read_lease.py`).
 
 Invariants:
 - The commit index is read after the last read of the round has arrived, and before any echo of the round.
@@ -21,7 +25,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from raftkv.errors import NoLeader, NotReady, Overloaded, RaftkvError
 from raftkv.raft.core import Core
@@ -32,23 +36,31 @@ from raftkv.raft.read_lease import ReadLease
 READS_MAX = 100_000
 
 EXPIRE_S = 0.05  # how late a caller may learn that its deadline has passed
+BACKOFF_MAX = 2  # A request is tiny, so the pause between two repeats grows only this much.
 
 Done = Callable[[RaftkvError | None], None]
-# (deadline on the engine's clock, timeout, callback). A tuple is measurably cheaper than an object.
-PendingRead = tuple[float, float, Done]
 IndexDone = Callable[[int], None]
+
+
+class _Read:
+    __slots__ = ("deadline", "done", "timeout_s")
+
+    def __init__(self, deadline: float, timeout_s: float, done: Done) -> None:
+        self.deadline = deadline  # on the engine's clock
+        self.timeout_s = timeout_s
+        self.done = done
 
 
 @dataclass(slots=True)
 class _Round:
-    """Reads that share one confirmation. On a follower, `sequence` is the ID of its request."""
+    """Reads that share one confirmation. All of them arrived before `started`."""
 
-    index: int
-    sequence: int
+    index: int  # What must be applied before they are served. A follower learns it from the confirmation.
+    sequence: int  # What a majority must echo or, on a follower, the ID of its request.
     term: int
     started: float
-    reads: list[PendingRead] = field(default_factory=list)
-    follower_requests: list[IndexDone] = field(default_factory=list)  # they need only the index
+    reads: list[_Read]
+    follower_requests: list[IndexDone]  # They need only the index.
 
 
 class ReadIndex:
@@ -58,13 +70,13 @@ class ReadIndex:
         self._core = core
         self._clock = clock
         self._lease = ReadLease(core, clock)
-        self._new: list[PendingRead] = []
+        self._new: list[_Read] = []
         self._follower_requests: list[IndexDone] = []
-        self._round: _Round | None = None
-        self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()
+        self._rounds: deque[_Round] = deque()  # Unconfirmed, oldest first, and of the current role and term.
+        self._confirmed: deque[_Round] = deque()  # They wait until their index is applied.
         # IDs start at random, so that a response to a request from before a restart does not match.
         self._request_id = rng.getrandbits(48)
-        self._waiting = 0
+        self._waiting = 0  # The number of reads in `_new`, `_rounds` and `_confirmed`.
         self.rounds = 0  # confirmation rounds, or requests to the leader, since startup
         self._next_expiry_at = float("-inf")
 
@@ -78,7 +90,7 @@ class ReadIndex:
         if self._waiting >= READS_MAX:
             raise Overloaded(f"{READS_MAX} reads are already waiting for confirmation")
         self._waiting += 1
-        self._new.append((self._clock() + timeout_s, timeout_s, done))
+        self._new.append(_Read(self._clock() + timeout_s, timeout_s, done))
 
     def confirmed_now(self) -> bool:
         """Returns whether a read of this node's state is linearizable at this moment."""
@@ -94,15 +106,16 @@ class ReadIndex:
         core = self._core
         if not core.expects_leader:
             reads, self._new = self._new, []
-            self._fail(reads, NoLeader(core.why_no_leader()))
-        current = [] if self._round is None else [self._round.reads]
-        for reads in [self._new, *current, *(confirmed for _, confirmed in self._confirmed)]:
-            late = [read for read in reads if read[0] <= now]
+            self._finish(reads, NoLeader(core.why_no_leader()))
+        for reads in [self._new, *[each.reads for each in (*self._rounds, *self._confirmed)]]:
+            late = [read for read in reads if read.deadline <= now]
             if late:
-                reads[:] = [read for read in reads if read[0] > now]
+                reads[:] = [read for read in reads if read.deadline > now]
                 self._waiting -= len(late)
-                for _, timeout_s, done in late:
-                    done(self._timed_out(timeout_s))
+                for read in late:
+                    read.done(self._timed_out(read.timeout_s))
+        while self._rounds and not (self._rounds[0].reads or self._rounds[0].follower_requests):
+            self._rounds.popleft()
 
     def _timed_out(self, timeout_s: float) -> RaftkvError:
         if self._core.leader is None:
@@ -128,18 +141,19 @@ class ReadIndex:
 
     def on_reply(self, peer: str, message: ReadIndexReply) -> None:
         """Handles the leader's response. A request ID is used in one term only."""
-        current = self._round
-        if current is None or current.sequence != message.request or peer != self._core.leader:
+        rounds = self._rounds
+        if not rounds or peer != self._core.leader or message.request > self._request_id:
             return
-        if message.term != current.term or message.index < 0:
-            return  # It no longer leads. The reads start over with the next leader, or after a timeout.
-        self._round = None
-        self._confirmed.append((message.index, current.reads))
+        if message.term != rounds[0].term or message.index < 0:
+            return  # It no longer leads. The reads start over with the next leader.
+        while rounds and rounds[0].sequence <= message.request:
+            rounds[0].index = message.index
+            self._confirm(rounds.popleft())
 
     def role_changed(self) -> None:
         """Restarts the pending reads, because a round of another role or term proves nothing."""
-        current, self._round = self._round, None
-        if current is not None:
+        while self._rounds:
+            current = self._rounds.pop()
             self._new[:0] = current.reads
             self._follower_requests[:0] = current.follower_requests
         if not self._core.is_leader:
@@ -149,7 +163,7 @@ class ReadIndex:
 
     def advance(self) -> None:
         """Moves every read as far as it can go. Call it after each input of the engine."""
-        if not (self._new or self._follower_requests or self._round or self._confirmed):
+        if not (self._new or self._follower_requests or self._rounds or self._confirmed):
             return
         if self._core.is_leader:
             self._confirm_round()
@@ -164,57 +178,55 @@ class ReadIndex:
         if not (self._new or self._follower_requests):
             return
         if self._lease.holds():
-            self._confirm(core.commit_index, self._new, self._follower_requests)
-            self._new, self._follower_requests = [], []
+            self._confirm(self._new_round(core.commit_index, core.sequence))
             return
-        if self._round is not None:
+        if self._has_started_within(core.timing.heartbeat_s):
             return
         if core.last_applied < core.noop_index:
             return
         core.request_echoes()
         self.rounds += 1
-        self._round = _Round(
-            core.commit_index, core.sequence, core.term, self._clock(), self._new, self._follower_requests
-        )
-        self._new, self._follower_requests = [], []
+        self._rounds.append(self._new_round(core.commit_index, core.sequence))
 
     def _confirm_round(self) -> None:
-        current = self._round
-        if current is None or self._core.confirmed_sequence() < current.sequence:
-            return
-        self._round = None
-        self._confirm(current.index, current.reads, current.follower_requests)
-
-    def _confirm(self, index: int, reads: list[PendingRead], follower_requests: list[IndexDone]) -> None:
-        for respond in follower_requests:
-            respond(index)
-        self._confirmed.append((index, reads))
+        rounds = self._rounds
+        while rounds and rounds[0].sequence <= self._core.confirmed_sequence():
+            self._confirm(rounds.popleft())
 
     def _request_index(self) -> None:
+        """Without new reads, it asks again in case a message was lost, and waits longer each time."""
         core = self._core
-        current = self._round
-        if current is not None:
-            # After a timeout, assume that a message was lost, and send a new request.
-            if self._clock() - current.started < core.timing.election_timeout_s_min:
-                return
-            self._new[:0] = current.reads
-            self._round = None
         if self._new:
+            pause_s = core.timing.heartbeat_s
+        elif self._rounds:
+            pause_s = core.timing.election_timeout_s_min * min(len(self._rounds), BACKOFF_MAX)
+        else:
+            return
+        if not self._has_started_within(pause_s):
             self._request_id += 1
             self.rounds += 1
-            self._round = _Round(0, self._request_id, core.term, self._clock(), self._new)
-            self._new = []
+            self._rounds.append(self._new_round(0, self._request_id))
             assert core.leader is not None
             core.send(core.leader, ReadIndexRequest(core.term, self._request_id), 0)
 
-    def _complete_applied(self) -> None:
-        while self._confirmed and self._confirmed[0][0] <= self._core.last_applied:
-            _, reads = self._confirmed.popleft()
-            self._waiting -= len(reads)
-            for _, _, done in reads:
-                done(None)
+    def _has_started_within(self, seconds: float) -> bool:
+        return bool(self._rounds) and self._clock() - self._rounds[-1].started < seconds
 
-    def _fail(self, reads: list[PendingRead], error: RaftkvError) -> None:
+    def _new_round(self, index: int, sequence: int) -> _Round:
+        started = _Round(index, sequence, self._core.term, self._clock(), self._new, self._follower_requests)
+        self._new, self._follower_requests = [], []
+        return started
+
+    def _confirm(self, confirmed: _Round) -> None:
+        for respond in confirmed.follower_requests:
+            respond(confirmed.index)
+        self._confirmed.append(confirmed)
+
+    def _complete_applied(self) -> None:
+        while self._confirmed and self._confirmed[0].index <= self._core.last_applied:
+            self._finish(self._confirmed.popleft().reads, None)
+
+    def _finish(self, reads: list[_Read], error: RaftkvError | None) -> None:
         self._waiting -= len(reads)
-        for _, _, done in reads:
-            done(error)
+        for read in reads:
+            read.done(error)

@@ -1,7 +1,8 @@
 """Leadership transfer (thesis §3.10).
 
-The leader appends no new writes until its successor has caught up and campaigned, or for at most one election
-timeout. They wait in `forwarding.py`, like those of a follower.
+The leader appends no new writes until its successor has caught up and campaigned. They wait in
+`forwarding.py`, like those of a follower. The leader gives up after an election timeout, or after
+`Timing.lag_s_max` if the successor keeps up and may only be waiting for its disk.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from raftkv.raft.core import Core
 from raftkv.raft.fitness import severity
-from raftkv.raft.membership_changes import CAUGHT_UP_ENTRIES
+from raftkv.raft.membership_changes import is_caught_up
 from raftkv.raft.messages import TimeoutNow
 
 
@@ -25,7 +26,7 @@ class Transfer:
         self.to: str | None = None
         self._core = core
         self._clock = clock
-        self._deadline = 0.0
+        self._began_at = 0.0
         self._sent_in_term = 0
 
     def begin(self, to: str | None) -> bool:
@@ -38,7 +39,7 @@ class Transfer:
         if not core.is_leader or not voters:
             return False
         self.to = max(voters, key=self._merit)
-        self._deadline = self._clock() + core.timing.election_timeout_s_max
+        self._began_at = self._clock()
         self._sent_in_term = 0
         return True
 
@@ -48,13 +49,17 @@ class Transfer:
         return peer in core.reachable, self.is_caught_up(peer), -unfitness, core.match_index[peer]
 
     def is_caught_up(self, peer: str) -> bool:
-        return self._core.commit_index - self._core.match_index.get(peer, 0) <= CAUGHT_UP_ENTRIES
+        return is_caught_up(self._core, peer)
 
     def cancel(self) -> None:
         self.to = None
 
     def expire(self) -> None:
-        if self.to is not None and self._clock() >= self._deadline:
+        if self.to is None:
+            return
+        timing = self._core.timing
+        is_near = self.to in self._core.reachable and self.is_caught_up(self.to)
+        if self._clock() - self._began_at >= (timing.lag_s_max if is_near else timing.election_timeout_s_max):
             self.to = None
 
     def send_timeout_now(self) -> None:

@@ -27,7 +27,7 @@ from raftkv.values.status import values_status
 from raftkv.wire.problems import PROBLEM, problem
 from raftkv.wire.responses import Response, encode_json, json_response
 
-READY_TIMEOUT_S = 1.0  # how long probes wait by default
+READY_TIMEOUT_S = 1.0  # how long probes wait by default while there is no leader
 
 try:
     VERSION = version("raftkv")
@@ -96,13 +96,29 @@ async def livez(request: Request) -> Response:
 async def readyz(request: Request) -> Response:
     if "linearizable_read" in request.query.get("exclude", ()) and not request.service.retiring:
         return await startupz(request)
-    timeout_s = request.query.get("timeout", READY_TIMEOUT_S)
     try:
-        await request.service.check_ready(deadline=deadline_in(timeout_s))
+        await _check_ready(request)
     except RaftkvError as error:
         check = "first_token" if request.service.lacks_token else "linearizable_read"
         return _unhealthy(request, error, check)
     return _healthy(request, [("linearizable_read", "it succeeded"), ("draining", "no")])
+
+
+async def _check_ready(request: Request) -> None:
+    """A node that hears its leader is slow at worst, so by default its read gets as long as a client's."""
+    service = request.service
+    if "timeout" in request.query:
+        return await service.check_ready(deadline=deadline_in(request.query["timeout"]))
+    check = asyncio.create_task(service.check_ready(deadline=deadline_in(request.limits.timeout_seconds)))
+    try:
+        await asyncio.wait((check,), timeout=READY_TIMEOUT_S)
+        while not check.done():
+            if service.leadership.leader is None:
+                raise NotReady(service.consensus.status().ready_reason or "no leader is known here")
+            await asyncio.wait((check,), timeout=READY_TIMEOUT_S / 10)
+        return check.result()
+    finally:
+        check.cancel()
 
 
 async def startupz(request: Request) -> Response:

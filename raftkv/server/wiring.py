@@ -29,7 +29,7 @@ from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
 from raftkv.peers.transport import Limits as TransportLimits
 from raftkv.raft.compaction import CompactionLimits
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from raftkv.rest.node import VERSION
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity
@@ -75,6 +75,8 @@ def node_settings(config: Config) -> NodeSettings:
             handshake_seconds_max=config.limits.raft_handshake_seconds_max,
             # Two election timeouts: a connection that is silent for this long is considered dead.
             peer_timeout_ms=2 * config.election_timeout_ms_max,
+            # Unlike its kernel, a busy process responds late, so short timeouts don't apply to pings.
+            ping_seconds=max(TransportLimits().ping_seconds, config.election_timeout_ms_max / 2000),
         ),
         history=_history_window(config.limits),
         lasting_history=_history_window(with_lasting_history(config.limits, resources.memory_limit())),

@@ -248,7 +248,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "candidate-before-sync",
         "a candidate requests votes before its own is on disk [7]",
-        (core.Core, "_send_vote_request", "guards.after_sync(self)", "0"),
+        (core.Core, "_request_vote", "guards.after_sync(self)", "0"),
     ),
     _mutant(
         "gate-counts-indexes",
@@ -256,7 +256,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             durability_gate.DurabilityGate,
             "release",
-            "self._waiting[0][0] <= self._wal.durable_position",
+            "self._waiting[0].position <= self._wal.durable_position",
             "True",
         ),
     ),
@@ -555,7 +555,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             read_index.ReadIndex,
             "_complete_applied",
-            "and self._confirmed[0][0] <= self._core.last_applied",
+            "and self._confirmed[0].index <= self._core.last_applied",
             "",
         ),
         seed=58,

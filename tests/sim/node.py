@@ -38,7 +38,7 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import Applied, Member, Membership
 from raftkv.node.startup import configurations_of, found, open_state
-from raftkv.raft import catch_up, compaction, messages, progress, proposals, pysyncobj_adapter
+from raftkv.raft import compaction, messages, part_stream, progress, proposals, pysyncobj_adapter
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.core import Timing
 from raftkv.raft.engine import Engine
@@ -605,7 +605,7 @@ def small_limits(rng: random.Random) -> Iterator[None]:
         (progress, "IN_FLIGHT_MESSAGES_MAX", (1, 2, 8, progress.IN_FLIGHT_MESSAGES_MAX)),
         (proposals, "BATCH_COMMANDS_MAX", (1, 3, proposals.BATCH_COMMANDS_MAX)),
         (compaction, "PAGE_RECORDS", (1, 3, compaction.PAGE_RECORDS)),
-        (catch_up, "PART_BYTES_MAX", (100, 1000, catch_up.PART_BYTES_MAX)),
+        (part_stream, "PART_BYTES_MAX", (100, 1000, part_stream.PART_BYTES_MAX)),
         (snapshot_store, "CHUNK_RAW_BYTES", (200, 2000, CHUNK_RAW_BYTES)),
     )
     with contextlib.ExitStack() as stack:

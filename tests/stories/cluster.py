@@ -349,10 +349,10 @@ class Cluster:
     def timeout(self, name: str, seconds: float) -> None:
         self.nodes[name].timeout.seconds = seconds
 
-    def campaign(self, name: str) -> None:
+    def campaign(self, *names: str) -> None:
         """Starts an election as if the leader had handed over."""
-        engine = self._engine(name)
-        engine.handle(engine.core.campaign)
+        for engine in map(self._engine, names):
+            engine.handle(engine.core.campaign)
 
     def transfer(self, name: str) -> None:
         assert self._leader().transfer_leadership(name)

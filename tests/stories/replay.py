@@ -57,6 +57,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     rf"slow {NODE} {TIME}": lambda cluster, name, time: cluster.slow(name, seconds(time)),
     rf"timeout {NODE} {TIME}": lambda cluster, name, time: cluster.timeout(name, seconds(time)),
     rf"campaign {NODE}": Cluster.campaign,
+    rf"campaign {NODE} and {NODE}": Cluster.campaign,
     rf"transfer to {NODE}": Cluster.transfer,
     rf"add {NODE}": Cluster.add,
     rf"remove {NODE}": Cluster.remove,

@@ -255,7 +255,7 @@ def test_a_vote_waits_for_the_disk(trio: Trio) -> None:
     trio.wait(3)
     assert any(node.engine.core.term for node in trio.nodes.values())
     assert not [message for *_, message in trio.seen if isinstance(message, RequestVote)]
-    candidate = next(node for node in trio.nodes.values() if node.engine.core.term)
+    candidate = next(node for node in trio.nodes.values() if node.engine.core.voted_for)
     candidate.held_lanes = set()
     trio.settle()
     assert [message for *_, message in trio.seen if isinstance(message, RequestVote)]

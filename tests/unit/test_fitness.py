@@ -91,11 +91,11 @@ def test_writes_go_on_between_handovers_that_fail() -> None:
     afflict(cluster.leader, NO_ROOM)
     cluster.wait(PATIENCE_S + 0.5)
     assert engine.leadership_moves
-    cluster.wait(1.5)
+    cluster.wait(cluster.timing.lag_s_max + 0.5)
     outcome = cluster.leader.put(b"a")
     cluster.settle()
     applied(outcome)
-    cluster.wait(PATIENCE_S - 1.3)
+    cluster.wait(PATIENCE_S)
     assert engine.leadership_moves
 
 

@@ -168,8 +168,7 @@ def test_a_new_disk_does_not_inherit_the_voter_status_of_the_old_one() -> None:
     """A re-added node replays a log in which an earlier disk with its name was a voter."""
     ours = Bench("n3")
     others = tuple((name, instance_of(name) if name != "n3" else "e" * 32) for name in THREE.names)
-    ours.core.configurations = [(1, replace(THREE, instances=others))]
-    ours.core._read_membership()
+    ours.core._restore_membership(1, replace(THREE, instances=others))
     assert not ours.core.is_voter
     ours.wait(5.0)
     assert ours.core.role == "follower"
@@ -397,7 +396,7 @@ def test_a_learner_is_promoted_although_it_is_checked_less_often_than_elections(
 
 def test_a_learner_that_was_slow_is_promoted_only_after_another_round(leader: Node) -> None:
     learner = rejoin_as_learner(leader)
-    maintain_and_wait(leader)
+    leader.bench.wait(1.2 * leader.bench.timing.lag_s_max)
     leader.engine.maintain_members(lambda _: None)
     learner.held_lanes = set()
     leader.bench.settle()

@@ -277,7 +277,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 read_index.ReadIndex,
                 "_confirm_round",
-                "or self._core.confirmed_sequence() < current.sequence",
+                "and rounds[0].sequence <= self._core.confirmed_sequence()",
                 "",
             ),
         ),
@@ -342,7 +342,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 fitness_monitor.FitnessMonitor,
                 "_is_fitter",
-                "severity(reasons) < severity(self._reasons)",
+                "severity(reasons | (suspected & self._reasons)) < severity(self._reasons)",
                 "bool(self._reasons)",
             ),
         ),

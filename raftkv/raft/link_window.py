@@ -1,0 +1,43 @@
+"""How many bytes of bulk data may be on their way to or from one member. Pure.
+
+Too few leave a long link idle. Too many only wait in buffers, and every heartbeat and read waits behind them.
+So the window is what the link carries in two round trips plus `queue_s`. Each delivery measures that rate. On
+an idle link a delivery takes one round trip, so the window at least doubles until the link is full.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+# Data in flight takes memory at both ends, so only distance justifies more of it than a LAN needs.
+LAN_BYTES_MAX = 4 << 20
+DISTANT_BYTES_PER_S = 125_000_000  # 1 Gbit/s
+DISTANT_BYTES_MAX = 32 << 20
+ROUND_TRIP_S_MAX = 0.3  # No two regions are much further apart, so a longer one comes from a queue.
+
+
+class LinkWindow:
+    """`round_trip_s` returns the link's recent round-trip time, which includes the time in its queues."""
+
+    __slots__ = ("_bytes_min", "_idle_round_trip_s", "_queue_s", "_round_trip_s", "bytes", "bytes_max")
+
+    def __init__(self, bytes_min: int, queue_s: float, round_trip_s: Callable[[], float]) -> None:
+        self.bytes = bytes_min  # The limit on what is in transit.
+        self.bytes_max = LAN_BYTES_MAX  # The limit on that and what waits for the receiver's disk, together.
+        self._bytes_min = bytes_min
+        self._queue_s = queue_s
+        self._round_trip_s = round_trip_s
+        self._idle_round_trip_s = 0.0
+
+    def delivered(self, size_bytes: int, seconds: float) -> None:
+        """A message has arrived after `seconds`. `size_bytes` includes what was in transit ahead of it."""
+        # A longer round trip is believed only while the window is at its smallest. Otherwise the window's own
+        # queue would justify a larger window, again and again.
+        believed_s = ROUND_TRIP_S_MAX if self.bytes <= self._bytes_min else self._idle_round_trip_s
+        round_trip_s = self._idle_round_trip_s = min(self._round_trip_s(), believed_s)
+        target_s = 2 * round_trip_s + self._queue_s
+        self.bytes_max = min(LAN_BYTES_MAX + int(round_trip_s * DISTANT_BYTES_PER_S), DISTANT_BYTES_MAX)
+        carried_bytes = int(size_bytes * target_s / seconds) if seconds > 0 else self.bytes_max
+        # A prompt delivery of few bytes does not show that the link could not have carried more.
+        floor_bytes = self.bytes if seconds <= target_s else self._bytes_min
+        self.bytes = min(max(carried_bytes, floor_bytes), self.bytes_max)
