@@ -11,6 +11,7 @@ With --program, all of `raftkv serve` and its clients do (tests/sim/program).
     scripts/simulate.py --large-state             make the state far larger than the log in memory
     scripts/simulate.py --program                 run the whole program, including HTTP and clients
     scripts/simulate.py --program --stores        move, lose, fill and damage the store and its mirror
+    scripts/simulate.py --program --slow          keep links, disks and name lookups slow for the whole run
     scripts/simulate.py --backups                 lose the disks, and restore from the store
     scripts/simulate.py --stock                   run unmodified PySyncObj, which must show violations
     scripts/simulate.py --mutant all              plant each known bug in turn, and expect a violation
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 import argparse
 import collections
+import functools
 import itertools
 import logging
 import multiprocessing
@@ -69,12 +71,16 @@ def _program_kind(options: argparse.Namespace) -> str:
     """Returns which kind of whole-program run the options ask for, or ""."""
     if not options.program:
         return ""
+    if options.slow:
+        return "slow-read-lease" if options.read_lease else "slow"
     return "stores" if options.stores else "program"
 
 
 def _mutants(kind: str) -> Sequence[Mutant]:
     if kind == "stores":
         from tests.sim.program.store_mutants import MUTANTS
+    elif kind.startswith("slow"):
+        from tests.sim.program.slow_mutants import MUTANTS
     elif kind == "program":
         from tests.sim.program.mutants import MUTANTS
     else:
@@ -97,6 +103,7 @@ def _options() -> argparse.Namespace:
         "--values", action="store_true", help="with --program: only seeds with values in the store"
     )
     parser.add_argument("--stores", action="store_true", help="with --program: an operator of the stores")
+    parser.add_argument("--slow", action="store_true", help="with --program: slowness that never heals")
     parser.add_argument("--scenario", metavar="NAME", help="with --program: only seeds of this scenario")
     parser.add_argument("--members", action="store_true", help="add, promote, remove and wipe members")
     parser.add_argument("--read-lease", action="store_true", help="use leader leases for reads")
@@ -145,6 +152,10 @@ def _kind(name: str) -> Callable[[int, int, Callable[[str], None] | None], objec
             from tests.sim.program.store_world import run_stores
 
             return run_stores
+        case "slow" | "slow-read-lease":
+            from tests.sim.program.slow_world import run_slow
+
+            return functools.partial(run_slow, read_lease=name != "slow")
         case "program":
             from tests.sim.program.world import run_program
 

@@ -54,6 +54,8 @@ SIMULATIONS = (
     ("--members", "--nodes", "5"),
     ("--program", "--nodes", "5"),
     ("--program", "--stores"),
+    ("--program", "--slow"),
+    ("--program", "--slow", "--read-lease", "--nodes", "5"),
 )
 NEMESIS_MINUTES_MAX = 5.0
 FUZZ_INPUTS_PER_MINUTE = 60_000  # on a busy machine

@@ -19,6 +19,8 @@ The modules:
     values.py         runs with `--values-in-store`, and their oracles
     store_world.py    runs with a mirror and an operator of the stores (`--stores`), in store_operator.py;
                       places.py has their stores, recoverability.py their oracle, store_mutants.py their bugs
+    slow_world.py     runs whose slowness never heals (`--slow`), with the episodes and oracles of
+                      slow_operator.py; slow_mutants.py has their bugs
     clients.py        clients for specific faults and scenarios
     library.py        clients that use raftkv's Python client
     administrator.py  membership changes, snapshots and rolling restarts

@@ -10,6 +10,10 @@ Each end of a connection learns about the other only from what arrives:
 - When a path is cut in one or both directions, data and acknowledgements wait. An end that set
   TCP_USER_TIMEOUT gives up after that time, and any other waits forever.
 - When a middlebox drops a connection, its path is effectively cut for good.
+- Behind a proxy, connecting always succeeds and TCP_USER_TIMEOUT never fires. After an outage, the proxy's
+  next retransmission may take as long again, because its interval has been doubling.
+
+All connections on a path with a `Link` share its bandwidth and its queue.
 
 All randomness comes from one generator. Every arrival is hashed into `digest`, which identifies the run.
 """
@@ -26,6 +30,7 @@ import struct
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.disk import MemoryDisk
@@ -42,11 +47,21 @@ WINDOW_BYTES = 256 << 10  # In flight or unread. The sender buffers the rest.
 WRITE_BUFFER_BYTES = 64 << 10  # asyncio's default high-water mark.
 RETRANSMIT_S = (0.05, 0.8)  # From the healing of a path to the next retransmission.
 SYN_RETRANSMIT_S = 1.0  # The first SYN retransmission. The delay doubles each time.
+QUEUE_S = 0.1  # TCP keeps about this much waiting at a `Link`, and the rest at the sender.
 
 NORMAL_SPEED = (1.0, math.inf)  # (delay factor, bytes per second)
 
 FIN = object()
 RESET = object()
+
+
+@dataclass(slots=True)
+class Link:
+    """One direction of a path whose bandwidth is limited for good."""
+
+    bytes_per_s: float
+    free_at: float = 0.0  # When everything in its queue will have left.
+    carried_bytes: int = 0
 
 
 class Clock:
@@ -84,6 +99,8 @@ class Host:
         self.store_slowness = 1.0
         self.slowness = 1.0  # Multiplies the latency of its disks.
         self.sync_s = 0.0  # Added to each job of the journal.
+        self.lookup_s = 0.0  # Added to each lookup of a name.
+        self.has_proxy = False  # Its connections to other such hosts pass through it.
         self.reaches_store = True
         self.blocked_port = 0  # A firewall drops new connections to it.
         self.memory_available = 1 << 33
@@ -166,6 +183,7 @@ class Network:
         self.window_bytes = WINDOW_BYTES
         # Extra latency per path. It does not count as a fault.
         self.distance_s: dict[tuple[str, str], float] = {}
+        self.links: dict[tuple[str, str], Link] = {}
         self.observe: Callable[[End, bytes], None] | None = None
         self._rng = rng
         self._cuts: dict[tuple[str, str], int] = {}  # (source, target) -> number of faults that cut the path
@@ -207,7 +225,10 @@ class Network:
     def _retransmit_soon(self) -> None:
         for end in self._ends():
             if end.delayed and not end.is_unreachable:
-                self.scheduler.after(self._rng.uniform(*RETRANSMIT_S), None, end.retransmit)
+                wait_s = self._rng.uniform(*RETRANSMIT_S)
+                if end.is_proxied:
+                    wait_s += self._rng.uniform(0.5, 1.0) * (self.scheduler.now - end.delayed_since)
+                self.scheduler.after(wait_s, None, end.retransmit)
 
     def slow_down(self, paths: Iterable[tuple[str, str]], factor: float, bytes_per_second: float) -> None:
         self._slow |= dict.fromkeys(paths, (factor, bytes_per_second))
@@ -279,12 +300,27 @@ class Network:
     def transmit(self, source: End, segment: Any) -> None:
         """Sends the segment to the other end, after all earlier ones."""
         source._sent_at = self.scheduler.now
-        source.in_flight.append(segment)
-        self._schedule_delivery(source, segment)
+        link, pieces = self.links.get(source.path), [segment]
+        if link is not None and type(segment) is bytes:  # A long message arrives bit by bit.
+            size = int(link.bytes_per_s * QUEUE_S / 2)
+            pieces = [segment[at : at + size] for at in range(0, len(segment), size)]
+        for piece in pieces:
+            source.in_flight.append(piece)
+            self._schedule_delivery(source, piece)
+
+    def window_of(self, source: End) -> int:
+        link = self.links.get(source.path)
+        if link is None:
+            return self.window_bytes
+        return int(link.bytes_per_s * (2 * self.distance_s.get(source.path, 0.0) + QUEUE_S))
 
     def _schedule_delivery(self, source: End, segment: Any) -> None:
         now, target = self.scheduler.now, source.peer.host
-        at = max(now + self.delay_s(source.host, target), source.last_arrival + 1e-7)
+        leaves_at, link = now, self.links.get(source.path)
+        if link is not None and type(segment) is bytes:
+            leaves_at = link.free_at = max(now, link.free_at) + len(segment) / link.bytes_per_s
+            link.carried_bytes += len(segment)
+        at = max(leaves_at + self.delay_s(source.host, target), source.last_arrival + 1e-7)
         if self._slow and type(segment) is bytes:
             at += len(segment) / self._slow.get((source.host.name, target.name), NORMAL_SPEED)[1]
         source.last_arrival = at
@@ -322,11 +358,32 @@ class Network:
             return
         target = self.hosts[address[0]]
         is_cut = self.cut_since(process.host, target) is not None
-        if not target.up or is_cut or address[1] == target.blocked_port:
+        is_lost = not target.up or is_cut or address[1] == target.blocked_port
+        if process.host.has_proxy and target.has_proxy and (is_lost or address not in self.listeners):
+            self._connect_to_proxy(process, address, connected, is_lost=is_lost)
+        elif is_lost:
             self.scheduler.after(retransmit_s, None, self.dial, process, address, connected, 2 * retransmit_s)
         else:
             delay_s = self.delay_s(process.host, target)
             self.scheduler.after(delay_s, None, self._on_syn, process, address, connected)
+
+    def _connect_to_proxy(
+        self, process: Process, address: Address, connected: asyncio.Future[End], *, is_lost: bool
+    ) -> None:
+        """The proxy can't reach the target. It stays silent if its SYN is lost, and otherwise resets."""
+        end = self._new_connection(process, process, address)
+        end.peer.closed = True
+        end.peer.forgotten_at = self.scheduler.now if is_lost else None
+        self._connected(end, connected)
+
+    def _new_connection(self, dialer: Process, acceptor: Process, address: Address) -> End:
+        self._ports += 1
+        end, other = End(dialer, self._ports), End(acceptor, -self._ports)
+        end.peer, other.peer = other, end
+        end.names = ((dialer.host.address, self._ports), address)
+        other.names = (address, (dialer.host.address, self._ports))
+        self.connections[end] = None
+        return end
 
     def _on_syn(self, process: Process, address: Address, connected: asyncio.Future[End]) -> None:
         """Completes the handshake in the target's kernel, whether or not its process is running."""
@@ -337,13 +394,8 @@ class Network:
             refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             self.scheduler.after(back_s, None, process.wake, _settle, connected, refused)
             return
-        self._ports += 1
-        end, other = End(process, self._ports), End(listener.process, -self._ports)
-        end.peer, other.peer = other, end
-        end.names = ((process.host.address, self._ports), address)
-        other.names = (address, (process.host.address, self._ports))
-        self.connections[end] = None
-        listener.process.wake(listener.accept, other)
+        end = self._new_connection(process, listener.process, address)
+        listener.process.wake(listener.accept, end.peer)
         self.scheduler.after(back_s, None, self._connected, end, connected)
 
     def _connected(self, end: End, connected: asyncio.Future[End]) -> None:
@@ -381,6 +433,7 @@ class End(asyncio.Transport):
         "_writing_paused",
         "closed",
         "delayed",
+        "delayed_since",
         "forgotten_at",
         "generation",
         "held_bytes",
@@ -407,6 +460,7 @@ class End(asyncio.Transport):
         self.silent = False  # Its host lost power, so the peer was not notified.
         self.held_bytes = 0  # In flight to this end, or unread.
         self.delayed: list[Any] = []  # Held back by a cut.
+        self.delayed_since = 0.0
         self.last_arrival = 0.0  # When the last segment sent from this end arrives.
         self.in_flight: deque[Any] = deque()
         self.generation = 0  # Incremented when the segments in flight are rescheduled.
@@ -431,6 +485,14 @@ class End(asyncio.Transport):
     # --- the socket: the kernel's side, independent of the process -----------------------------------------
 
     @property
+    def path(self) -> tuple[str, str]:
+        return self.host.name, self.peer.host.name
+
+    @property
+    def is_proxied(self) -> bool:
+        return self.host.has_proxy and self.peer.host.has_proxy
+
+    @property
     def is_unreachable(self) -> bool:
         return not self.host.up or self.host.network.is_cut(self.peer.host, self.host)
 
@@ -439,6 +501,8 @@ class End(asyncio.Transport):
         if self.forgotten_at is not None:
             return
         if self.delayed or self.is_unreachable:
+            if not self.delayed:
+                self.delayed_since = network.scheduler.now
             self.delayed.append(segment)
             return
         network.record_arrival(self, segment)
@@ -474,7 +538,7 @@ class End(asyncio.Transport):
 
     def start_user_timeout(self) -> None:
         """Starts the TCP_USER_TIMEOUT timer, if that option is set."""
-        if self.timeout_s and not self.closed:
+        if self.timeout_s and not self.closed and not self.is_proxied:
             network = self.host.network
             seconds = self.timeout_s * network._rng.uniform(1.0, 1.5)
             network.scheduler.after(seconds, None, self._time_out, self._silent_since())
@@ -586,7 +650,7 @@ class End(asyncio.Transport):
         if self._closing or not data:
             return
         peer, network = self.peer, self.host.network
-        if self._unsent or peer.held_bytes + len(data) > network.window_bytes:
+        if self._unsent or peer.held_bytes + len(data) > network.window_of(self):
             self._unsent.append(bytes(data))
             self._write()
             return
@@ -600,7 +664,7 @@ class End(asyncio.Transport):
         """Sends as much buffered data as the window allows."""
         unsent, peer, network = self._unsent, self.peer, self.host.network
         while unsent:
-            room = network.window_bytes - peer.held_bytes
+            room = network.window_of(self) - peer.held_bytes
             if unsent[0] is FIN:
                 network.transmit(self, unsent.popleft())
             elif room <= 0:

@@ -311,6 +311,8 @@ class Process(asyncio.BaseEventLoop):
         seconds = min(self._rng.uniform(*JOB_MS.get(kind, JOB_MS[""])) * slowness / 1000, JOB_S_MAX)
         if lane == "raftkv-journal":
             seconds += self.host.sync_s
+        elif kind == "lookup":
+            seconds += self.host.lookup_s
         self.scheduler.after(seconds, None, self._end_job, lane)
 
     def _end_job(self, lane: str) -> None:

@@ -205,7 +205,7 @@ def _start_thread(thread: threading.Thread) -> None:
     if running is None:
         _real_start(thread)
     else:
-        running.start_job("", thread.run)
+        running.start_job(thread.name if thread.name.startswith("lookup ") else "", thread.run)
 
 
 class Executor(concurrent.futures.Executor):
