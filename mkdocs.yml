@@ -75,6 +75,7 @@ nav:
       - status.md
       - metrics.md
       - failover.md
+      - slow-networks.md
       - membership.md
       - upgrading.md
       - releases.md
