@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import sys
+from collections import Counter
 
 import pytest
 
@@ -17,7 +18,8 @@ from tests.campaigns.mutation.runner import Runner, Test, server_of
 
 # The tests that run the code in their own process.
 TESTS = (
-    *(f"tests/{folder}" for folder in ("unit", "contract", "etcd", "embedded", "golden")),
+    *(f"tests/{folder}" for folder in ("unit", "contract", "etcd", "embedded", "golden", "stories")),
+    *(f"tests/fault/test_{name}.py" for name in ("journal_crash_points", "journal_in_place", "kernel_sync")),
     *(f"tests/fault/test_{name}.py" for name in ("ceph", "log_archive_ceph", "s3")),
 )
 
@@ -27,6 +29,9 @@ class Campaign:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
+        self._prefixes = options.only or [""]
+        places = tuple(prefix.partition(":")[0] for prefix in self._prefixes)
+        self._paths = [path for path in source_files() if path.startswith(places)]
         self.score = 0.0
         self.summary = ""
 
@@ -35,7 +40,8 @@ class Campaign:
             raise session.Interrupted("some tests could not be collected")
         if self._options.no_servers:
             session.items = [item for item in session.items if not server_of(item)]
-        runner = Runner(session, source_files())
+        mutants = self._draw()
+        runner = Runner(session, self._paths)
         tests = []
         for file in sorted({item.path for item in session.items}):
             measured = runner.measure(file)
@@ -44,7 +50,6 @@ class Campaign:
                 flush=True,
             )
             tests += measured
-        mutants = self._draw()
         caught = sum(self._is_caught(mutant, tests, runner) for mutant in mutants)
         self.score = 100 * caught / len(mutants)
         self.summary = (
@@ -53,13 +58,10 @@ class Campaign:
         return True
 
     def _draw(self) -> list[Mutant]:
-        prefixes = self._options.only or [""]
-        paths = [
-            path for path in source_files() if any(path.startswith(p.partition(":")[0]) for p in prefixes)
-        ]
+        prefixes = self._prefixes
         mutants = [
             mutant
-            for path in paths
+            for path in self._paths
             for mutant in mutants_of(path)
             if any(mutant.name == p or (mutant.name.startswith(p) and not p[-1:].isdigit()) for p in prefixes)
         ]
@@ -85,8 +87,17 @@ class Campaign:
 
 
 def _within(cpu_seconds: float, tests: list[Test]) -> list[Test]:
-    """Returns the fastest tests that fit into the time, but at least one."""
-    tests = sorted(tests, key=lambda test: test.cpu_seconds)
+    """Returns the fastest tests that fit into the time, but at least one.
+
+    Hundreds of tests reach the core of Raft, and those of one file tend to miss the same bugs. So the files
+    share the time evenly."""
+    spent_on: Counter[str] = Counter()
+    turns = {}
+    for test in sorted(tests, key=lambda test: test.cpu_seconds):
+        file = test.name.partition("::")[0]
+        spent_on[file] += test.cpu_seconds
+        turns[test.name] = spent_on[file]
+    tests = sorted(tests, key=lambda test: turns[test.name])
     spent = itertools.accumulate((test.cpu_seconds for test in tests), initial=0.0)
     return [test for test, before in zip(tests, spent, strict=False) if before < cpu_seconds]
 
