@@ -150,7 +150,7 @@ async def test_a_relay_ends_at_the_deadline_however_long_the_timeout(
 
     async with FakeNode(use_up_the_time) as leader:
         follower.consensus.follow("n1", leader.url)
-        response = await follower.http("PUT", "/v1/kv/a?timeout=60", b"v")
+        response = await asyncio.wait_for(follower.http("PUT", "/v1/kv/a?timeout=60", b"v"), 30)
         assert (response.json["outcome"], len(leader.requests)) == ("unknown", 1)
 
 

@@ -24,7 +24,7 @@ from raftkv.errors import (
     Overloaded,
     RaftkvError,
 )
-from raftkv.journal.wal import Wal
+from raftkv.journal.wal import SEGMENT_BYTES_MAX, Wal
 from raftkv.kv.command import encode
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
@@ -70,7 +70,8 @@ class Node:
         self.later: deque[Callable[[], None]] = deque()
         self.fatals: list[Fatal] = []
         self.held_lanes: set[str] = set()
-        wal = Wal.open(MemoryDisk(random.Random(1)))
+        self.journal_disk = MemoryDisk(random.Random(1))
+        wal = Wal.open(self.journal_disk, bench.segment_bytes)
         founding = membership_of(bench.names)
         found(wal, founding)
         self.disk = MemoryDisk(random.Random(2))
@@ -153,6 +154,7 @@ class SharedStore:
 
 class Trio:
     names: tuple[str, ...] = NAMES
+    segment_bytes = SEGMENT_BYTES_MAX
 
     def __init__(
         self,

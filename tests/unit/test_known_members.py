@@ -8,7 +8,8 @@ import pytest
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import Hello, Refusal, Refused, check_admission
 from raftkv.peers.known_members import KnownMembers
-from raftkv.raft.membership import Add, Bind, Move, Redirect, Remove, changed
+from raftkv.raft.membership import Add, Bind, Introduce, Move, Raise, Redirect, Remove, Reserve, changed
+from raftkv.raft.protocol import WITH_PLACEHOLDERS
 
 MEMBERS = tuple(Member(f"n{i}", f"10.0.0.{i}:8401", f"http://10.0.0.{i}:8400") for i in (1, 2, 3))
 FOUNDING = Membership("c" * 32, MEMBERS, tuple((f"n{i}", str(i) * 32) for i in (1, 2, 3)))
@@ -186,3 +187,117 @@ def test_an_announced_move_is_not_undone_when_the_same_process_reconnects() -> N
     members.learn(members.effective)
     members.called(greeting)
     assert members.change_due("n2") is None
+
+
+OWN = Identity("n1", "1" * 32, FOUNDING.cluster)
+N4 = Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")
+
+
+def hello_of(member: Member, **fields) -> Hello:
+    usual = hello(member.name, member.name[1] * 32, FOUNDING.cluster)
+    return msgspec.structs.replace(usual, **{"me": member, "process": "first", **fields})
+
+
+def connect(members: KnownMembers, *hellos: Hello) -> None:
+    for each in hellos:
+        members.called(each)
+        members.linked(each)
+
+
+def test_members_that_take_each_others_addresses_move_in_one_change() -> None:
+    n1, n2, n3 = MEMBERS
+    moved = (
+        Member("n1", n2.peer, "http://new"),
+        Member("n2", "new:1", n3.client_url),
+        Member("n3", n1.peer, ""),
+    )
+    members = KnownMembers(moved, FOUNDING, joining=False, name="n1")
+    assert members.change_due("n1") == Move(moved[0])
+    connect(members, *map(hello_of, moved[1:]))
+    assert members.change_due("n1") == Move(moved[0], moved[1:])
+    assert changed(FOUNDING, members.change_due("n2"), term=1, index=2).members == moved
+
+
+@pytest.mark.parametrize("flaw", [None, "only calls", "only responds", "another responds", "another disk"])
+def test_a_member_moves_only_if_it_both_calls_and_responds_from_its_own_disk(flaw: str | None) -> None:
+    members, moved = known(), Member("n2", "new:1", "http://new")
+    greeting = hello_of(moved, instance=("9" if flaw == "another disk" else "2") * 32)
+    connect(members, hello_of(MEMBERS[2]))
+    if flaw != "only responds":
+        members.called(greeting)
+    if flaw != "only calls":
+        members.linked(hello_of(MEMBERS[1]) if flaw == "another responds" else greeting)
+    assert members.change_due("n2") == (None if flaw else Move(moved))
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_a_redirected_member_awaits_its_move_until_it_restarts(name: str) -> None:
+    members = KnownMembers(MEMBERS, FOUNDING, joining=False, name="n1")
+    connect(members, *map(hello_of, MEMBERS[1:]))
+    assert (members.change_due(name), members.awaiting_move()) == (None, set())
+    members.effective = changed(FOUNDING, Redirect(name, "new:1"), term=1, index=2)
+    assert (members.change_due(name), members.awaiting_move()) == (None, {name})
+    connect(members, hello_of(MEMBERS[1], process="second"))
+    assert members.awaiting_move() == {name} - {"n2"}
+
+
+@pytest.mark.parametrize("joining", [True, False])
+def test_only_a_node_that_waits_to_join_replaces_a_placeholder(joining: bool) -> None:
+    members = known()
+    current = changed(FOUNDING, Raise(WITH_PLACEHOLDERS), term=1, index=2)
+    members.effective = changed(current, Reserve("public:1"), term=1, index=3)
+    [placeholder] = members.effective.learners
+    assert members.change_due(placeholder) is members.change_due("unknown") is None
+    members.refused(placeholder, Refused(hello_of(N4, joining=joining), Refusal("wrong_target", ""), True))
+    introduction = Introduce(placeholder, Member("n4", "public:1", N4.client_url))
+    assert members.change_due(placeholder) == (introduction if joining else None)
+
+
+def test_a_departing_member_stays_connected_but_its_process_is_not_bound_again() -> None:
+    members, greeting = known(), hello_of(MEMBERS[1])
+    connect(members, greeting)
+    members.keep_departing({"n2": greeting.instance})
+    members.learn(removed := changed(FOUNDING, Remove("n2"), term=1, index=2))
+    assert (members.member("n2"), check_admission(greeting, members.admission_state(OWN))) == (
+        MEMBERS[1],
+        None,
+    )
+    members.keep_departing({})
+    assert members.member("n2") is None
+    assert check_admission(greeting, members.admission_state(OWN)).code == "unknown_name"
+    members.effective = changed(removed, Add(MEMBERS[1]), term=1, index=3)
+    assert members.change_due("n2") is None
+    connect(members, hello_of(MEMBERS[1], process="second"))
+    assert members.change_due("n2") == Bind("n2", greeting.instance)
+
+
+def test_only_a_later_membership_of_the_same_cluster_is_news() -> None:
+    members, later = known(), changed(FOUNDING, Add(N4), term=1, index=2)
+    foreign = msgspec.structs.replace(later, cluster="f" * 32)
+    for membership in (None, FOUNDING, foreign, later):
+        greeting = hello_of(MEMBERS[1], membership=membership)
+        assert members.linked(greeting) == members.called(greeting) == (membership is later)
+    members.learn(later)
+    members.learn(FOUNDING)
+    assert members.committed == later
+
+
+def test_a_member_whose_addition_is_not_committed_is_admitted() -> None:
+    members = known()
+    members.effective = changed(FOUNDING, Add(N4), term=1, index=2)
+    assert check_admission(hello_of(N4), members.admission_state(OWN)) is None
+
+
+@pytest.mark.parametrize("event", ["connected", "joined"])
+def test_an_outdated_refusal_stops_no_node(event: str) -> None:
+    members = known()
+    for member in MEMBERS[1:]:
+        refusal = Refused(hello_of(member, membership=FOUNDING), Refusal("unknown_name", ""), True)
+        members.refused(member.name, refusal)
+    assert members.refused_by_majority(OWN) == ("unknown_name", FOUNDING)
+    if event == "connected":
+        members.linked(hello_of(MEMBERS[1]))
+    else:
+        members.joined(added := changed(FOUNDING, Add(N4), term=1, index=2))
+        assert members.committed == added
+    assert members.refused_by_majority(OWN) is None

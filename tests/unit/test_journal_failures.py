@@ -1,0 +1,160 @@
+"""A journal that fails says where and why, and then writes nothing more."""
+
+from __future__ import annotations
+
+import errno
+import random
+import re
+from itertools import count
+
+import pytest
+
+from raftkv.errors import DiskFull, JournalFailed
+from raftkv.journal import writer
+from raftkv.journal.disk import NoInodes
+from raftkv.journal.wal import INLINE_BYTES_MAX, Wal
+from raftkv.journal.writer import journal_failure
+from raftkv.node.startup import sync
+from tests.sim.disk import MemoryDisk, sync_at_once
+from tests.unit.core_bench import Clock
+
+ACTION = r"((making|deleting|rewriting) \d+\.journal|writing a frame|deleting superseded segments)"
+EXPLANATION = rf"{ACTION} in memory failed: .*Errno|no room left in memory: {ACTION} wanted \d+ bytes"
+
+
+@pytest.fixture
+def disk() -> MemoryDisk:
+    return MemoryDisk(random.Random(1))
+
+
+def commit(wal: Wal) -> None:
+    """Writes as the engine does: without a thread where it can."""
+    while (batch := wal.cut()) is not None:
+        outcome = []
+        if not wal.begin_write(batch, outcome.append):
+            wal.write(batch)
+        elif outcome != [None]:
+            raise outcome[0]
+        wal.synced(batch)
+
+
+def use_every_operation(disk: MemoryDisk) -> None:
+    wal = Wal.open(disk, 1024)
+    for index in (1, 2, 3):
+        wal.add(b"x" * 600, index, 1)
+        commit(wal)
+    wal.compact(3, 1)
+    commit(wal)
+    wal.close()
+    Wal.open(disk, 1024).close()
+    disk.capacity_bytes = disk.used_bytes
+    Wal.open(disk, 1024).close()
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
+@pytest.mark.parametrize("sync_later", [None, sync_at_once], ids=["thread", "kernel"])
+def test_every_failure_names_the_directory_the_action_and_the_cause(code: int, sync_later) -> None:
+    messages = []
+    for operation in count(1):
+        disk = MemoryDisk(random.Random(1))
+        disk.fail_at, disk.sync_later = {operation: code}, sync_later
+        try:
+            use_every_operation(disk)
+        except JournalFailed as error:
+            messages.append(str(error))
+        if disk.operations < operation:
+            break
+    assert [message for message in messages if not re.match(EXPLANATION, message)] == []
+    assert len(messages) == operation - 1 if code == errno.EIO else messages
+
+
+@pytest.mark.parametrize(
+    ("error", "kind", "words"),
+    [
+        (NoInodes(errno.ENOSPC, ""), DiskFull, "no inodes left in /data: writing"),
+        (OSError(errno.EDQUOT, "quota"), DiskFull, "wanted 7 bytes (quota)"),
+        (OSError(errno.ENOENT, ""), JournalFailed, "the journal in /data was deleted"),
+    ],
+)
+def test_each_cause_has_its_own_explanation(error: OSError, kind: type, words: str) -> None:
+    failure = journal_failure(error, "/data", "writing", 7)
+    assert (type(failure), words in str(failure)) == (kind, True)
+
+
+def test_a_journal_that_cannot_be_read_is_not_taken_for_empty(disk: MemoryDisk) -> None:
+    def unreadable() -> None:
+        raise OSError(errno.EIO, "bad sector")
+
+    disk.names = unreadable
+    with pytest.raises(JournalFailed, match=r"reading the journal in memory failed: .*bad sector"):
+        Wal.open(disk)
+    disk.lock()  # It was released.
+
+
+@pytest.mark.parametrize("cause", ["write", "sync", "new segment", "too large"])
+def test_nothing_is_written_after_a_failure(disk: MemoryDisk, monkeypatch, cause: str) -> None:
+    wal = Wal.open(disk, 1024)
+    wal.add(b"x" * (2000 if cause == "new segment" else 200), 1, 1)
+    batch = wal.cut()
+    disk.fail_at = {disk.operations + 1 + (cause == "sync"): errno.ENOSPC if cause == "write" else errno.EIO}
+    with monkeypatch.context() as patch:
+        if cause == "too large":
+            patch.setattr(writer, "GROUP_BYTES_MAX", 100)
+        with pytest.raises(JournalFailed, match=r"in memory|more than a frame can hold") as failure:
+            wal.write(batch)
+    operations = disk.operations
+    assert not wal.may_retry(failure.value)
+    with pytest.raises(JournalFailed, match="failed before"):
+        wal.write(batch)
+    assert (disk.operations, wal.durable_index) == (operations, 0)
+
+
+def test_only_a_small_plain_append_is_written_on_the_loop(disk: MemoryDisk) -> None:
+    def is_inline(size: int) -> bool:
+        wal.add(b"x" * size, next(indexes), 1)
+        batch = wal.cut()
+        if not (inline := wal.begin_write(batch, lambda _: None)):
+            wal.write(batch)
+        wal.synced(batch)
+        return inline
+
+    disk.sync_later = sync_at_once
+    wal, indexes = Wal.open(disk, INLINE_BYTES_MAX + 4096), count(1)
+    assert list(map(is_inline, (1, INLINE_BYTES_MAX, 8192, 1))) == [True, False, False, True]
+    wal.compact(4, 1)  # The next batch frees entries, and the one after it deletes a segment.
+    assert list(map(is_inline, (1, 1, 1))) == [False, False, True]
+    disk.power_cut()
+    assert [index for _, index, _ in Wal.open(disk, 4096).entries] == [4, 5, 6, 7]
+
+
+def test_each_group_commit_is_counted_and_timed(disk: MemoryDisk) -> None:
+    def take_two_seconds(sync, done) -> None:
+        clock.now += 2
+        sync_at_once(sync, done)
+
+    disk.sync_later = take_two_seconds
+    wal, reports = Wal.open(disk, 4096, clock=(clock := Clock())), []
+    wal.on_sync = lambda seconds, size: reports.append((seconds, size // 100))
+    wal.add(b"x" * 1000, 1, 1)
+    commit(wal)
+    assert (reports, wal.sync_count, wal.sync_seconds_last) == ([(2, 10)], 2, 2)
+
+
+@pytest.mark.parametrize(("free_kib", "segment_kib"), [(1024, 64), (128, 16), (4, 1)])
+def test_a_segment_takes_only_a_share_of_a_low_disk(
+    disk: MemoryDisk, free_kib: int, segment_kib: int
+) -> None:
+    disk.capacity_bytes = free_kib << 10
+    assert Wal.open(disk, 64 << 10).disk_bytes == disk.used_bytes == segment_kib << 10
+
+
+def test_a_probe_of_the_disk_keeps_the_vote(disk: MemoryDisk) -> None:
+    wal = Wal.open(disk, 4096)
+    wal.setCurrentTerm(3, "n2")
+    sync(wal)
+    wal.repeat_term()
+    assert wal.dirty
+    sync(wal)
+    disk.power_cut()
+    wal = Wal.open(disk, 4096)
+    assert (wal.getCurrentTerm(), wal.getVotedForNodeId()) == (3, "n2")

@@ -1,0 +1,76 @@
+"""A renewal is confirmed only if a leader has certainly counted it."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.errors import CommitTimeout, NoLeader, NoSuchLease, NotReady
+from raftkv.kv.operations.leases import LeasesRenewed
+from raftkv.model import Applied
+from raftkv.service import leases
+from raftkv.service.leases import Leases
+
+
+class Node:
+    """Stands in for consensus, writes and reads. The TTL of a lease equals its id."""
+
+    def __init__(self, level: int) -> None:
+        self.machine, self.leadership = SimpleNamespace(level=level), SimpleNamespace(term=1)
+        self.steps, self.error = [], None
+        self.during_barrier = lambda: None
+        self.leases = Leases(self, self, self)
+
+    def check_leads(self) -> None:
+        if self.error:
+            raise self.error
+
+    def keep_lease(self, lease: int) -> int:
+        self.steps.append("renew")
+        return lease
+
+    async def read_barrier(self, freshness, *, deadline) -> None:
+        self.steps.append(freshness.consistency)
+        self.during_barrier()
+
+    def write_own(self, command, done, deadline) -> None:
+        self.steps.append((command.ids, deadline))
+        done(self.error or [Applied(1, LeasesRenewed(command.ids))])
+
+
+async def test_renewals_share_a_command_only_up_to_its_size_and_with_the_same_deadline(monkeypatch) -> None:
+    monkeypatch.setattr(leases, "RENEWALS_PER_COMMAND", 2)
+    node, deadlines = Node(level=5), {1: 10, 2: 20, 3: 10, 4: 10}
+    ttls = await asyncio.gather(*(node.leases.renew(lease, deadline=at) for lease, at in deadlines.items()))
+    assert (ttls, node.steps) == ([1, 2, 3, 4], [((1, 3), 10), ((2,), 20), ((4,), 10)])
+    with pytest.raises(NoSuchLease):
+        await node.leases.renew(0, deadline=10)
+
+
+async def test_a_renewal_with_an_unknown_outcome_may_be_repeated() -> None:
+    node = Node(level=5)
+    node.error = CommitTimeout("")
+    with pytest.raises(NotReady):
+        await node.leases.renew(1, deadline=10)
+
+
+@pytest.mark.parametrize(("level_after", "last_step"), [(0, "renew"), (5, ((1,), 10))])
+async def test_a_renewal_in_memory_is_made_before_its_barrier_and_after_it(
+    level_after: int, last_step
+) -> None:
+    node = Node(level=0)
+    node.during_barrier = lambda: setattr(node.machine, "level", level_after)
+    assert await node.leases.renew(1, deadline=10) == 1
+    assert node.steps == ["renew", "linearizable", last_step]
+
+
+@pytest.mark.parametrize(
+    "change", [{"error": NoLeader("")}, {"leadership": SimpleNamespace(term=3)}], ids=["deposed", "reelected"]
+)
+async def test_a_renewal_in_memory_fails_if_another_member_may_have_led_meanwhile(change: dict) -> None:
+    node = Node(level=0)
+    node.during_barrier = lambda: vars(node).update(change)
+    with pytest.raises(NoLeader):
+        await node.leases.renew(1, deadline=10)

@@ -1,0 +1,69 @@
+"""Salvage takes a disk's whole log, by the same rules as a start, and changes nothing."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftkv.errors import BadRequest, JournalDamaged, JournalLocked
+from raftkv.journal.disk import OsDisk
+from raftkv.journal.wal import Wal
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Put
+from raftkv.node.salvage import read_salvaged
+from raftkv.node.startup import found, sync
+from raftkv.raft.entries import COMMANDS
+from raftkv.snapshot.directory import DirectoryStore
+from tests.unit.core_bench import membership_of
+from tests.unit.snapshot_samples import publish
+
+
+def open_journal(directory: Path) -> closing[Wal]:
+    return closing(Wal.open(OsDisk(directory / "journal"), 4096))
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    """Has entries 2 to 4 of term 1. Only the first is known to be committed."""
+    with open_journal(tmp_path) as wal:
+        found(wal, membership_of(("n1",)))
+        wal.setCurrentTerm(5, None)
+        for index in (2, 3, 4):
+            wal.add(encode_entry(0, [encode(Put(b"a", b"%d" % index))], COMMANDS), index, 1)
+        wal.setRaftCommitIndex(2)
+        sync(wal)
+    return tmp_path
+
+
+def test_uncommitted_entries_are_salvaged_and_the_journal_is_only_read(directory: Path) -> None:
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in (directory / "journal").iterdir()}
+
+    before, salvaged = files(), read_salvaged(directory)
+    assert (salvaged.last, salvaged.committed, salvaged.recovered.term) == ((1, 4), 2, 5)
+    assert (salvaged.recovered.machine.get(b"a").value, files()) == (b"4", before)
+
+
+@pytest.mark.parametrize(("term", "last", "value"), [(1, (1, 4), b"4"), (2, (2, 3), b"snapshot")])
+def test_entries_that_a_snapshot_has_superseded_are_not_salvaged(directory: Path, term, last, value) -> None:
+    machine = Machine()
+    machine.apply(3, 0, Put(b"a", b"snapshot"))
+    with closing(DirectoryStore.open(directory / "snapshots")) as store:
+        publish(store, machine, term=term, page_records=100)
+    salvaged = read_salvaged(directory)
+    assert (salvaged.last, salvaged.committed, salvaged.recovered.machine.get(b"a").value) == (last, 3, value)
+
+
+def test_a_disk_that_is_in_use_incomplete_or_foreign_is_refused(directory: Path) -> None:
+    with open_journal(directory) as wal:
+        with pytest.raises(JournalLocked):
+            read_salvaged(directory)
+        wal.compact(2, 1)
+        sync(wal)
+    with pytest.raises(JournalDamaged, match="entries between are missing"):
+        read_salvaged(directory)
+    with pytest.raises(BadRequest, match="holds no journal"):
+        read_salvaged(directory / "journal")
