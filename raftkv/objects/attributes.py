@@ -133,9 +133,12 @@ class Attributes:
                 yield name
 
     def leave_unsavable_local(self) -> list[str]:
-        """Makes the undecided attributes that can't be encoded local for good, and returns them."""
+        """Makes the attributes that can't be encoded local for good, and returns them, if the class chose
+        to set them before `super().__init__()`. A dataclass has no choice."""
+        fields = getattr(self._kind, "__dataclass_fields__", ())
+        early = self._dict["_SyncObjConsumer__properies"].difference(fields)
         state = self.by_name(self.state())
-        names = list(self.unsavable({name: state[name] for name in state.keys() & self._undecided.keys()}))
+        names = list(self.unsavable({name: state[name] for name in state.keys() & early}))
         self._local.update(names)
         self._adopted -= self._local
         self._used -= self._local

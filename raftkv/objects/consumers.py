@@ -21,7 +21,7 @@ import os
 import threading
 import types
 import weakref
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, wraps
 from typing import Any, Final, NoReturn, Protocol
@@ -34,7 +34,7 @@ from raftkv.objects.attributes import Attributes
 from raftkv.objects.checkpoints import Checkpoints
 from raftkv.objects.codec import Codec
 from raftkv.objects.hooks import Hooks, Method, Origins
-from raftkv.objects.log import Entry, ReplicaError
+from raftkv.objects.log import ReplicaError
 from raftkv.objects.results import Home, Result, is_program_exit
 from raftkv.system.clock import now_s
 from raftkv.system.threads import STALE_AFTER_FORK
@@ -123,15 +123,6 @@ class Sender(Protocol):
     def submit(self, encoded: bytes, call: Call, origin: str | None) -> None: ...
 
 
-@dataclasses.dataclass(slots=True)
-class Applied:
-    """What a call has returned or raised, and the origins of the calls that its hooks have made here."""
-
-    result: Any
-    error: Exception | None
-    origins: Sequence[str]
-
-
 class Consumers:
     """The objects of one replica, by name. `version` is the newest version of a method that its calls use."""
 
@@ -190,15 +181,18 @@ class Consumers:
         """Notes that the objects no longer follow the log, so that a forked process needs no warning."""
         _running.discard(self)
 
-    def apply(self, entry: Entry, number: int) -> Applied:
-        """Runs a call of an entry, under the rules of the entry's writer. An exception is an outcome like any
-        other, since every replica gets the same one. Raises ReplicaError if the call can't be run."""
-        call, version = self._decode(entry.calls[number]), entry.version
+    def apply(
+        self, encoded: bytes, version: int | None, origins: Origins | None = None
+    ) -> tuple[Any, Exception | None]:
+        """Runs a call from an entry with that version, and returns its result or its exception. An exception
+        is an outcome like any other, since every replica gets the same one. Without `origins`, all calls that
+        it makes are nested. Raises ReplicaError if the call can't be run."""
+        call = self._decode(encoded)
         name, method, args, kwargs = call
         consumer, function = self._consumer(name), self._method(name, method)
         self._applying_thread = threading.get_ident()
         self._applying_version = max(function.ver, self.version if version is None else version)
-        self._origins = Origins(entry.id, number) if entry.has_hooks else None
+        self._origins = origins
         result, error = None, None
         try:
             result = _body_of(function)(consumer, *args, **kwargs)
@@ -225,8 +219,8 @@ class Consumers:
             self._check_replayed_error(name, method, error)
         if inspect.iscoroutine(result):
             result.close()
-            result, error = None, TypeError(f"{name}.{method} returned a coroutine, which no replica runs")
-        return Applied(result, error, () if self._origins is None else self._origins.given)
+            return None, TypeError(f"{name}.{method} returned a coroutine, which no replica runs")
+        return result, error
 
     def copy_of(self, result: Any) -> Any:
         """A result may be part of the state, which its caller must neither change nor see change."""

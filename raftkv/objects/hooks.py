@@ -6,7 +6,7 @@ process can know which, and none needs to. Such a call goes through the log unde
 the same in every process that makes it, and the log takes each origin once.
 
 A method's own code is that of the replicated and registered classes, and whatever such code names in its
-source. This rule is part of the log's format, and must not be refined: a stored entry would replay a call on
+source. This rule is part of the log's format, and must not be widened: a stored entry would replay a call on
 the spot that is also in the log. It doesn't apply to entries without hooks, whose calls are all nested.
 """
 

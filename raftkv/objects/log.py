@@ -39,7 +39,7 @@ from raftkv.client import Append, Change, Client, Compare, Put
 from raftkv.client.responses import fields_of_key
 
 _ENTRY: Final = re.compile(r"log/(\d{12})/(.+)")
-_ORDER: Final = re.compile(r"log/(\d{12})")
+_IN_SEGMENT: Final = re.compile(r"log/(\d{12})([/+].+)?")
 _ORIGIN: Final = re.compile(r"log/\d{12}\+(.+)")
 _CHUNK: Final = re.compile(r"checkpoints/(\d{12})/(\d+)-of-(\d+)")
 _DISPUTE: Final = re.compile(r"checkpoints/(\d{12})/disputed")
@@ -189,9 +189,9 @@ class Log:
         deleted = self._values_of(change for change in changes if change.type == "delete")
         if "segment" in deleted:
             raise ReplicaError(f"the objects under {self.prefix!r} were deleted")
-        if any((match := _ORDER.match(key)) and int(match[1]) >= segment for key in deleted):
+        if any((match := _IN_SEGMENT.fullmatch(key)) and int(match[1]) >= segment for key in deleted):
             raise self._rewritten()
-        if not any(key == "segment" or _ORDER.match(key) for key in values):
+        if not any(key == "segment" or _IN_SEGMENT.fullmatch(key) for key in values):
             return None
         if "segment" in values or not segment:
             segment, length = segment + 1, 0

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from _thread import RLock
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftkv.objects.consumers import DISCARDED, QUEUE_FULL, UNKNOWN_OUTCOME, Applied, Call, CallFailed
+from raftkv.objects.consumers import DISCARDED, QUEUE_FULL, UNKNOWN_OUTCOME, Call, CallFailed
 from raftkv.objects.log import Entry, new_token
 
 ORIGIN_BYTES: Final = 300  # what an origin adds to the request of an append
@@ -28,6 +28,15 @@ class Outgoing:
     encoded: bytes
     call: Call
     origin: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Applied:
+    """What a call has returned or raised, and the origins of the calls that its hooks have made here."""
+
+    result: object
+    error: Exception | None
+    origins: Sequence[str]
 
 
 @dataclass(slots=True)

@@ -29,8 +29,9 @@ from raftkv.client.watching import Update, follow
 from raftkv.objects.checkpoints import Capture
 from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, Call, CallFailed, Consumers
+from raftkv.objects.hooks import Origins
 from raftkv.objects.log import APPEND_OPERATIONS, NO_HOOKS, QUIET_CHECKPOINT, Chunk, Entry, Log, ReplicaError
-from raftkv.objects.outbox import Batch, Outbox, Outgoing
+from raftkv.objects.outbox import Applied, Batch, Outbox, Outgoing
 from raftkv.objects.results import Home, Refresh, Result
 from raftkv.system.futures import Completion, raising_in_block
 
@@ -363,11 +364,13 @@ class Replica:
         self._segment_bytes += size
         self._log_bytes += size
         self._last_entry = entry.id
-        for number in range(len(entry.calls)):
-            applied = self._consumers.apply(entry, number)
+        version = entry.version
+        for number, encoded in enumerate(entry.calls):
+            origins = Origins(entry.id, number)
+            result, error = self._consumers.apply(encoded, version, origins if self._log_has_hooks else None)
             if (call := self._outbox.call_at(entry, number)) is not None:
-                if self._copies_results:
-                    applied.result = self._consumers.copy_of(applied.result)
+                result = self._consumers.copy_of(result) if self._copies_results else result
+                applied = Applied(result, error, origins.given)
                 self._outbox.call_applied(call, entry.origins.get(number), applied)
         self._outbox.entry_applied(entry)
 

@@ -11,7 +11,6 @@ from pysyncobj import SyncObjConsumer, replicated
 from raftkv.objects import ReplicaError
 from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import Consumers
-from raftkv.objects.log import Entry
 from raftkv.objects.results import Home
 
 
@@ -51,8 +50,8 @@ class Process:
         self.checkpoints = self._consumers.checkpoints
 
     def apply(self, method: str, *arguments: object, name: str = "it") -> None:
-        entry = Entry(1, "id.0", [self._codec.encode([name, f"{method}_v0", arguments, {}])])
-        assert self._consumers.apply(entry, 0).error is None
+        encoded = self._codec.encode([name, f"{method}_v0", arguments, {}])
+        assert self._consumers.apply(encoded, 0) == (None, None)
 
 
 def test_an_attribute_that_has_become_state_is_in_every_later_checkpoint() -> None:

@@ -14,7 +14,6 @@ from pysyncobj.batteries import ReplCounter
 from raftkv.objects import CallFailed, ReplicaError
 from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import Call, Consumers
-from raftkv.objects.log import Entry
 from raftkv.objects.results import Home, Result
 
 
@@ -70,10 +69,10 @@ class Adder(SyncObjConsumer):
 def test_a_wrong_call_is_skipped_unless_it_fitted_in_its_writer(caplog) -> None:
     consumers, call = Consumers({"it": Adder()}, Codec(), 0), ("it", "add_v0", (1,), {})
 
-    applied = consumers.apply(Entry(1, "id", [Codec().encode(call)]), 0)
-    assert caplog.messages == [f"call_skipped method=it.add_v0 reason={applied.error!r}"]
+    _, error = consumers.apply(Codec().encode(call), None)
+    assert caplog.messages == [f"call_skipped method=it.add_v0 reason={error!r}"]
     with pytest.raises(ReplicaError, match="don't fit its parameters"):
-        consumers.apply(Entry(1, "id.0", [Codec().encode(list(call))]), 0)
+        consumers.apply(Codec().encode(list(call)), 0)
 
 
 def test_objects_and_types_that_cannot_work_are_refused_at_once() -> None:

@@ -3,6 +3,7 @@
     history.py       the list of releases, and how to run one from git history
     own_tests/       runs a release's own tests against today's code
     file_script.py   imports and exports generated files, so that two releases can be compared
+    object_programs.py generates object programs for that purpose; `object_host.py` runs them
     surface.py       collects the public surface of a build, and compares two surfaces
     stored_data.py   makes a release store data with every feature that it has
     stored_values.py the same with values in the store; `replicated_objects.py`: with a `Replica`
