@@ -20,6 +20,7 @@ from raftkv.peers.forming import Action, Control, Formed, Forming, Persist, Send
 from raftkv.peers.frames import FORM, Sealer
 from raftkv.peers.handshake import AdmissionState, Dialer, Established, Hello, Refusal, Send
 from raftkv.peers.transport import RELEASE, Callbacks, Limits, Transport
+from raftkv.peers.tunnel import Segment
 from raftkv.raft.messages import Message
 
 SECRET = b"a secret of the cluster, 32 bytes"
@@ -65,6 +66,8 @@ class Node:
     admission_state: AdmissionState | None = None
     on_message: Callable[[str, Message], None] | None = None
     credentials: Credentials | None = None
+    legacy_secret: bytes | None = None
+    segments: list[tuple[str, Segment]] = field(default_factory=list)
     messages: list[tuple[str, Message]] = field(default_factory=list)
     controls: list[tuple[str, Control]] = field(default_factory=list)
     parts: set[str] = field(default_factory=set)  # peers whose long messages came in parts
@@ -87,10 +90,12 @@ class Node:
                 on_connected=lambda peer: self.links.append(f"+{peer.name}"),
                 on_disconnected=lambda peer: self.links.append(f"-{peer}"),
                 on_refused=lambda peer, refused: self.refusals.append((peer, refused.refusal)),
+                on_segment=lambda peer, segment: self.segments.append((peer.name, segment)),
                 on_gone=self.gone.add,
             ),
             limits=self.limits,
             credentials=self.credentials,
+            legacy_secret=self.legacy_secret,
         )
 
     def _admission_state(self) -> AdmissionState:

@@ -49,7 +49,8 @@ def test_planted_divergence_is_reported_once_and_persists(caplog: pytest.LogCapt
     assert divergence.leader == leader.name
     assert divergence.hash != divergence.leaders_hash
     assert diverged.engine.agreement.mismatches >= 2
-    assert [record.message.split()[0] for record in caplog.records] == ["state_diverged"]
+    alarms = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert [record.message.split()[0] for record in alarms] == ["state_diverged"]
     for node in trio.nodes.values():
         if node is not diverged:
             assert node.engine.agreement.divergence is None

@@ -205,3 +205,18 @@ def test_a_member_that_was_removed_and_added_again_may_have_a_membership_without
     settled = record_founding(tmp_path, created(tmp_path), FOUNDING)
     without = Membership(FOUNDING.cluster, (Member("n2", "h:3", "http://h:4"),), (("n2", "b" * 32),))
     assert reconcile(tmp_path, settled, without) == settled
+
+
+def test_a_repeated_restore_keeps_its_claimant_and_nothing_else(tmp_path: Path) -> None:
+    directory = tmp_path / "new" / "n1"
+    assert identity.unfinished_claimant(directory) is None
+    claimant = identity.begin_restore(directory, [directory])
+    (directory / "journal").mkdir()
+    identity.adopt(directory, "n1", FOUNDING)
+    assert (
+        identity.begin_restore(directory, [directory]) == identity.unfinished_claimant(directory) == claimant
+    )
+    assert os.listdir(directory) == [identity.UNFINISHED]
+    adopted = identity.adopt(directory, "n1", FOUNDING)
+    identity.end_restore(directory)
+    assert adopted == created(directory) == Stored(Identity("n1", INSTANCE, FOUNDING.cluster), FOUNDING)

@@ -20,7 +20,7 @@ from tests.campaigns.mutation.runner import Runner, Test, server_of
 TESTS = (
     *(f"tests/{folder}" for folder in ("unit", "contract", "etcd", "embedded", "golden", "stories")),
     *(f"tests/fault/test_{name}.py" for name in ("journal_crash_points", "journal_in_place", "kernel_sync")),
-    *(f"tests/fault/test_{name}.py" for name in ("ceph", "log_archive_ceph", "s3")),
+    *(f"tests/fault/test_{name}.py" for name in ("raft_port", "ceph", "log_archive_ceph", "s3")),
 )
 
 

@@ -1,0 +1,121 @@
+"""What ends a connection between members, and what a node learns from one."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.errors import ConfigError
+from raftkv.peers import inbound
+from raftkv.peers.frames import HEADER_BYTES
+from raftkv.peers.handshake import AdmissionState
+from raftkv.peers.pings import PING, PONG, RECEIPT
+from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
+from raftkv.peers.transport import Limits
+from raftkv.peers.tunnel import Segment
+from tests.unit.raft_port import SECRET, BarePeer, Node, connected, introduce
+from tests.waiting import until
+
+NEW_SECRET = b"sixteen bytes..."
+QUICK = Limits(reconnect_seconds_min=0.005, reconnect_seconds_max=0.02)
+
+
+async def test_a_link_carries_segments_and_is_measured_only_while_it_is_up() -> None:
+    async with Node("n1") as n1, Node("n2") as n2:
+        introduce(n1, n2)
+        transport, segments = n1.transport, [Segment(1, b"a"), Segment(2, closes=True)]
+        assert (list(transport.links()), transport.problem("n2")) == ([], "not connected yet")
+        for name in ("n2", "stranger"):
+            assert not transport.send_segment(name, segments[0])
+            assert (transport.round_trip_s(name), transport.backlog_bytes(name)) == (None, 0)
+            assert not transport.uses_old_secret(name)
+        await connected(n1, n2)
+        assert all(transport.send_segment("n2", segment) for segment in segments)
+        await until(lambda: len(n2.segments) == 2 and transport.round_trip_s("n2"))
+        assert n2.segments == [("n1", segment) for segment in segments]
+        assert [(name, seconds > 0, backlog) for name, seconds, backlog in transport.links()] == [
+            ("n2", True, 0)
+        ]
+
+
+async def test_an_earlier_releases_reading_of_the_secret_counts_only_until_it_is_dropped() -> None:
+    async with Node("n1", (NEW_SECRET,), QUICK, legacy_secret=SECRET) as n1, Node("n2") as n2:
+        introduce(n1, n2)
+        await connected(n1, n2)
+        n1.transport.set_secrets([NEW_SECRET])
+        assert n1.transport.send_segment("n2", Segment(1))
+        n1.transport.drop_legacy_secret()
+        assert not n1.transport.send_segment("n2", Segment(1))
+        await until(lambda: "-n1" in n2.links)
+
+
+@pytest.mark.parametrize("revoker", [0, 1], ids=["dialer", "acceptor"])
+async def test_a_secret_that_is_revoked_during_the_handshake_admits_nobody(revoker: int, caplog) -> None:
+    class Revoking(AdmissionState):
+        def hello(self, **fields):
+            (n1, n2)[revoker].transport.set_secrets([NEW_SECRET])
+            return super().hello(**fields)
+
+    async with Node("n1") as n1, Node("n2") as n2:
+        members = introduce(n1, n2, dial=False)
+        n2.admission_state = Revoking(n2.admission_state.identity, None, members)
+        n1.transport.set_members(members)
+        await until(lambda: "no longer accepted" in caplog.text)
+        assert not any(node.transport.uses_old_secret(peer) for node, peer in ((n1, "n2"), (n2, "n1")))
+
+
+async def test_nothing_is_sent_to_a_peer_that_would_no_longer_be_admitted() -> None:
+    async with Node("n1") as n1, Node("n2") as n2:
+        members = introduce(n1, n2)
+        await connected(n1, n2)
+        introduce(n1, dial=False)
+        n1.transport.set_members(members)
+        assert not n1.transport.send_segment("n2", Segment(1))
+        await until(lambda: "-n2" in n1.links)
+        assert "refuses" in n1.transport.problem("n2")
+
+
+async def test_each_ping_gets_a_pong_and_other_bytes_get_an_occasional_receipt(monkeypatch) -> None:
+    async def responses(data: bytes, count: int) -> list[bytes]:
+        peer.writer.write(data)
+        async with asyncio.timeout(60):
+            return [(await peer.reader.readexactly(HEADER_BYTES + 1))[-1:] for _ in range(count)]
+
+    now = 100.0
+    monkeypatch.setattr(inbound, "monotonic", lambda: now)
+    async with Node("n1") as n1, Node("n2") as n2:
+        introduce(n1, n2, dial=False)
+        with closing(await BarePeer.call(n1)) as peer:
+            await peer.shake_hands("n2", n1)
+            for _ in range(2):
+                assert await responses(peer.frame(PING) + peer.frame(PING), 2) == [PONG, PONG]
+            now += inbound.RECEIPT_S
+            assert await responses(peer.frame(PING)[:5], 1) == [RECEIPT]
+
+
+@pytest.mark.parametrize(("timeout_ms", "seconds"), [(500, 1), (3000, 3)])
+def test_the_kernel_probes_an_idle_connection(timeout_ms: int, seconds: int) -> None:
+    with socket.socket() as connection:
+        set_socket_options(asyncio.Transport({"socket": connection}), timeout_ms)
+        for name, value in (("TCP_KEEPIDLE", seconds), ("TCP_KEEPINTVL", 1), ("TCP_KEEPCNT", seconds)):
+            if hasattr(socket, name):
+                assert connection.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == value
+
+
+@pytest.mark.parametrize(("microseconds", "seconds"), [(2500, 0.0025), (0, None), (0xFFFFFFFF, None)])
+def test_the_kernels_round_trip_counts_only_once_it_is_measured(monkeypatch, microseconds, seconds) -> None:
+    monkeypatch.setattr(socket, "TCP_INFO", 11, raising=False)
+    options = {(socket.IPPROTO_TCP, 11): struct.pack("=148xI80x", microseconds)}
+    connection = SimpleNamespace(getsockopt=lambda level, name, size: options[level, name][:size])
+    assert round_trip_seconds(connection) == seconds
+
+
+def test_a_port_has_sixteen_bits() -> None:
+    assert [split_address(f"host:{port}") for port in (0, 65535)] == [("host", 0), ("host", 65535)]
+    with pytest.raises(ConfigError, match="'host:65536' is not HOST:PORT"):
+        split_address("host:65536")
