@@ -22,6 +22,9 @@ TESTS = (
     *(f"tests/fault/test_{name}.py" for name in ("journal_crash_points", "journal_in_place", "kernel_sync")),
     *(f"tests/fault/test_{name}.py" for name in ("raft_port", "ceph", "log_archive_ceph", "s3")),
 )
+# Much of this code runs only in other processes, where no mutant is planted. A mutant there that none of the
+# tests above reaches says nothing about the suite, so it is listed but not scored.
+TESTED_IN_PROCESSES = ("cluster/", "raftkv/node/")
 
 
 class Campaign:
@@ -50,11 +53,17 @@ class Campaign:
                 flush=True,
             )
             tests += measured
-        caught = sum(self._is_caught(mutant, tests, runner) for mutant in mutants)
-        self.score = 100 * caught / len(mutants)
-        self.summary = (
-            f"seed {self._options.seed}: {caught} of {len(mutants)} mutants caught, {self.score:.1f}%"
-        )
+        caught = tried = 0
+        for mutant in mutants:
+            lines = mutant.lines()
+            reaching = [test for test in tests if not test.lines.get(mutant.path, set()).isdisjoint(lines)]
+            if reaching or not mutant.path.startswith(TESTED_IN_PROCESSES):
+                tried += 1
+                caught += self._is_caught(mutant, reaching, runner)
+            else:
+                print(f"not reached {mutant.name} (line {lines[0]})", flush=True)
+        self.score = 100 * caught / max(1, tried)
+        self.summary = f"seed {self._options.seed}: {caught} of {tried} mutants caught, {self.score:.1f}%"
         return True
 
     def _draw(self) -> list[Mutant]:
@@ -70,9 +79,7 @@ class Campaign:
         print(f"drawing from {len(mutants)} mutants", flush=True)
         return sample(mutants, self._options.mutants, self._options.seed)
 
-    def _is_caught(self, mutant: Mutant, tests: list[Test], runner: Runner) -> bool:
-        lines = mutant.lines()
-        reaching = [test for test in tests if not test.lines.get(mutant.path, set()).isdisjoint(lines)]
+    def _is_caught(self, mutant: Mutant, reaching: list[Test], runner: Runner) -> bool:
         remaining = chosen = _within(self._options.seconds, reaching)
         while remaining and (failure := runner.first_failure(remaining, mutant.plant)):
             test, how = failure
@@ -81,7 +88,7 @@ class Campaign:
                 print(f"caught {mutant.name}: {test.name} {how}", flush=True)
                 return True
             remaining = remaining[remaining.index(test) + 1 :]
-        print(f"SURVIVED {mutant.name} (line {lines[0]}) {len(chosen)} of its {len(reaching)} tests")
+        print(f"SURVIVED {mutant.name} (line {mutant.lines()[0]}) {len(chosen)} of its {len(reaching)} tests")
         print(mutant.diff(), flush=True)
         return False
 
