@@ -50,7 +50,8 @@ async def test_a_slow_upload_renews_its_reservation_and_ends_with_it(monkeypatch
     async with reserve(service, 10, deadline=deadline_in(60)) as reservation:
         service.now_ms = 5000
         await reservation.cover(10, deadline_in(60))
-        assert service.machine.objects.get(reservation.object).time_ms == 5000 + RESERVATION_S * 1000
+        entry = service.machine.objects.get(reservation.object)
+        assert (entry.size, entry.time_ms) == (10, 5000 + RESERVATION_S * 1000)
     with pytest.raises(ReservationEnded):
         await reservation.cover(10, deadline_in(60))
 
