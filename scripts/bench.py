@@ -5,6 +5,7 @@
     scripts/bench.py --bars          only the cases that have a target ratio
     scripts/bench.py --quick         the same, with three rounds of two seconds per case
     scripts/bench.py --matrix        both builds and etcd: rates, CPU time, failover, memory; about 8 minutes
+    scripts/bench.py --jobs [KEYS]   heavy jobs on 500,000 keys, and how long others wait, against etcd
     scripts/bench.py --watch         watches, against etcd: about 15 minutes
     scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
     scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph
@@ -34,7 +35,7 @@ from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import flat_cost, matrix, results, values_in_store, watching
+from loadtest.bench import flat_cost, jobs, matrix, results, values_in_store, watching
 from loadtest.bench.campaign import run_round, sync_ms
 from loadtest.bench.probes import PROBES, probe
 from loadtest.bench.requests import Case
@@ -73,6 +74,14 @@ def parse_options() -> argparse.Namespace:
         metavar="TEXT",
         help="run the cases of matrix.py, or only those whose name contains TEXT",
     )
+    parser.add_argument(
+        "--jobs",
+        nargs="?",
+        type=int,
+        const=jobs.KEYS,
+        metavar="KEYS",
+        help="run heavy jobs; writes jobs.json",
+    )
     parser.add_argument("--watch", action="store_true", help="compare watches with etcd's; writes watch.json")
     parser.add_argument(
         "--flat-cost",
@@ -84,6 +93,8 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--values-in-store", type=float, metavar="GIB", help="store values in a real Ceph")
     parser.add_argument("--install", action="store_true", help=f"first apt-get install {' '.join(PACKAGES)}")
     options = parser.parse_args()
+    if options.jobs is not None and (options.jobs <= 0 or options.jobs % 100):
+        parser.error("--jobs takes a positive multiple of 100")
     options.bars = options.bars or options.quick
     short = options.quick or options.matrix is not None
     options.rounds = options.rounds or (3 if short else 5)
@@ -102,6 +113,8 @@ def main() -> int:
         return probe(options.probe, options.rounds, options.seconds, options.directory)
     if options.matrix is not None:
         return matrix.run(options.rounds, options.seconds, options.directory, options.matrix)
+    if options.jobs:
+        return jobs.run(options.jobs, options.directory)
     if options.flat_cost is not None:
         return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS, quick=options.quick)
     if options.values_in_store:

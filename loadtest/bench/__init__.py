@@ -10,6 +10,7 @@ ceiling.py           constant responses: the upper bound for one Python process
 probes.py            raftkv alone: overload, a slow follower, many keys, the cost of instrumentation
 uncounted.py         a node without metrics, for the probes; unrecorded.py has no history
 matrix.py            the compiled build against the interpreted one and etcd, on both APIs
+jobs.py              heavy jobs on a large store, and how long other clients wait, against etcd
 watching.py          watches against etcd's
 flat_cost.py         cost and memory as the data grows
 values_in_store.py   values in a real Ceph

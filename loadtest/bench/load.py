@@ -123,7 +123,9 @@ def build(name: str, programs: Path) -> None:
     """Builds go/<name> into `programs` unless it is up to date. Needs the network if it has a go.mod, and
     Debian's packages otherwise. Raises LoadFailed with the compiler's output."""
     source, target = HERE / "go" / name / "main.go", programs / name
-    if target.exists() and target.stat().st_mtime > source.stat().st_mtime:
+    if target.exists() and target.stat().st_mtime > max(
+        file.stat().st_mtime for file in source.parent.iterdir()
+    ):
         return
     go = go_tool()
     if go is None:

@@ -155,7 +155,7 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
         ((interpreted, release), _against_release(interpreted, release, seconds)),
     ):
         selected = [(name, sides) for name, sides in cases if only in name]
-        with _running(clusters if selected else (), directory):
+        with running(clusters if selected else (), directory):
             for name, sides in selected:
                 samples = list(zip(*([side.measure() for side in sides] for _ in range(rounds)), strict=True))
                 document[name] = {
@@ -172,7 +172,7 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
 
 
 @contextmanager
-def _running(clusters: Sequence[Cluster], directory: Path) -> Iterator[None]:
+def running(clusters: Sequence[Cluster], directory: Path) -> Iterator[None]:
     with ExitStack() as stack:
         for cluster in clusters:
             data = stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=directory))
@@ -182,7 +182,7 @@ def _running(clusters: Sequence[Cluster], directory: Path) -> Iterator[None]:
 
 
 def _fail_over(cluster: Cluster, directory: Path) -> failover.Failover:
-    with _running([cluster], directory):
+    with running([cluster], directory):
         return failover.measure(cluster)
 
 

@@ -14,6 +14,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import cast
 
 POLL_SECONDS = 0.05
 END_TIMEOUT_SECONDS = 10.0
@@ -49,6 +50,13 @@ class Children:
                 start_new_session=True,
                 preexec_fn=die_with_parent(os.getpid()),
             )
+
+    def restart(self, name: str) -> None:
+        """Kills a child that has no environment of its own, and starts it again."""
+        process = self._processes[name]
+        process.kill()
+        process.wait()
+        self.start(name, cast(Sequence[str], process.args))
 
     def log_path(self, name: str) -> Path:
         return self.directory / f"{name}.log"

@@ -178,6 +178,12 @@ class Raftkv(System):
     def addresses(self) -> list[str]:
         return [self._cluster.api_url(name).partition("://")[2] for name in self._cluster.names]
 
+    def restart(self, node: int) -> None:
+        """Kills the node at this position in `addresses`, and starts it again without waiting for it."""
+        name = self._cluster.names[node]
+        self._cluster.kill(name)
+        self._cluster.start(name)
+
     def stop(self) -> None:
         self._cluster.stop_all()
         self._cluster.close()
@@ -327,6 +333,7 @@ class Etcd(WithChildren):
     """The etcd server, shared by all of its client protocols."""
 
     operations = READS_AND_WRITES
+    extra_args: tuple[str, ...] = ()
     _tls: ssl.SSLContext | None = None
     _headers: Mapping[str, str] = {}
 
@@ -344,7 +351,7 @@ class Etcd(WithChildren):
     def start(self, directory: Path) -> None:
         self._children = Children(directory)
         self._ports = ports = free_ports(3)
-        names = [f"e{number + 1}" for number in range(3)]
+        self._names = names = [f"e{number + 1}" for number in range(3)]
         base = f"http{'' if self._tls is None else 's'}://127.0.0.1"
         peers = ",".join(f"{name}={base}:{port + 1}" for name, port in zip(names, ports, strict=True))
         for name, port in zip(names, ports, strict=True):
@@ -358,9 +365,14 @@ class Etcd(WithChildren):
                     *("--initial-cluster", peers, "--initial-cluster-state", "new"),
                     *("--log-level", "error"),
                     *self._tls_arguments(directory),
+                    *self.extra_args,
                 ],
             )
         self.find_leader()
+
+    def restart(self, node: int) -> None:
+        """See `Raftkv.restart`."""
+        self._children.restart(self._names[node])
 
     def _tls_arguments(self, directory: Path) -> Sequence[str]:
         return ()

@@ -131,6 +131,10 @@ func each(all []*client, work func(*client)) {
 
 func main() {
 	flag.Parse()
+	if *jobName != "" {
+		runJob()
+		return
+	}
 	value := make([]byte, *size)
 	rand.Read(value)
 	var all []*client

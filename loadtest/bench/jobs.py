@@ -1,0 +1,200 @@
+"""Measures heavy jobs on a large store, and what they cost other clients: `scripts/bench.py --jobs`.
+
+Each job runs once at the leader of three nodes, through etcd's Go client. Meanwhile another process sends 200
+small requests a second. The compiled build and etcd run one after the other, so that neither's background
+work slows the other down.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from loadtest.bench.load import LoadFailed
+from loadtest.bench.matrix import PROGRAM, Cluster, Compiled, running
+from loadtest.bench.processes import POLL_SECONDS, cpu_seconds, die_with_parent, memory_bytes
+from loadtest.bench.requests import encoded
+from loadtest.bench.results import markdown
+from loadtest.bench.systems import EtcdGateway, Refused, go_missing, http_request
+
+KEYS: Final = 500_000
+VALUE_BYTES: Final = 200
+AFTERMATH_S: Final = 0.5  # The small requests go on for this long, since a job may leave work behind.
+RESTART_S_MAX: Final = 600.0
+UNNOTICED_S: Final = 0.1  # A job or a wait that is this short meets its target, whatever etcd's is.
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The targets for its duration and for the others' longest wait are multiples of etcd's."""
+
+    about: str
+    duration_max: float = 1
+    wait_max: float = 1
+
+
+# In the order in which they run.
+JOBS: Final = {
+    "fill": Job("write all keys, 100 in each transaction"),
+    "count": Job("count the keys"),
+    "keys": Job("list all keys"),
+    "range": Job("list all keys with their values"),
+    "newest": Job("find the ten newest keys"),
+    "changed": Job("find the keys that changed since a revision"),
+    "compare": Job("compare all keys in a transaction", wait_max=0.1),
+    "write-and-read": Job("write a key and read a quarter of them in a transaction"),
+    "snapshot": Job("`etcdctl snapshot save`", duration_max=1.5),
+    "hash": Job("hash all keys"),
+    "keepalive": Job("renew a lease for every 50 keys, one in each call"),
+    "restart": Job("restart a follower after kill -9", duration_max=0.5),
+    "delete": Job("delete all keys", wait_max=0.1),
+    "compact": Job("compact the history"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """CPU time and memory are those of the node that did the job. `seconds` is None if the job failed."""
+
+    seconds: float | None
+    cpu_seconds: float
+    memory_bytes: int
+    longest_wait_s: float
+    failed_requests: int
+    elections: int
+
+
+class LargeEtcd(EtcdGateway):
+    extra_args = ("--quota-backend-bytes", str(8 << 30))
+
+
+def run(keys: int, directory: Path) -> int:
+    """Returns 1 if a target was missed, and 2 if nothing could be measured."""
+    programs = directory / "programs"
+    compiled, etcd = Compiled(programs), LargeEtcd(programs)
+    missing = etcd.missing() or go_missing(PROGRAM, programs)
+    if missing is not None:
+        print(missing, file=sys.stderr)
+        return 2
+    print(f"{keys:,} keys of {VALUE_BYTES} B; raftkv {compiled.version()}, {etcd.version()}")
+    ours, theirs = measure_all(compiled, keys, directory), measure_all(etcd, keys, directory)
+    document = {name: {"raftkv": asdict(ours[name]), "etcd": asdict(theirs[name])} for name in JOBS}
+    (directory / "jobs.json").write_text(json.dumps({"keys": keys, "jobs": document}, indent=1) + "\n")
+    print(table(ours, theirs))
+    return int(any(misses(job, ours[name], theirs[name]) for name, job in JOBS.items()))
+
+
+def measure_all(cluster: Cluster, keys: int, directory: Path) -> dict[str, Outcome]:
+    outcomes = {}
+    with running([cluster], directory):
+        for name in JOBS:
+            outcomes[name] = measure(cluster, name, keys)
+            print(f"{cluster.name} {name}: {_seconds(outcomes[name].seconds)}", file=sys.stderr)
+    return outcomes
+
+
+def measure(cluster: Cluster, name: str, keys: int) -> Outcome:
+    term = _term(cluster)
+    node = cluster.addresses.index(cluster.address)
+    with ExitStack() as stack:
+        job = None if name == "restart" else stack.enter_context(_started(cluster, name, keys))
+        probe = stack.enter_context(_started(cluster, "probe", keys))
+        seconds: float | None
+        if job is None:
+            node -= 1  # a follower
+            cpu_before, seconds = 0.0, _restart(cluster, node)
+        else:
+            cpu_before = cpu_seconds([cluster.pids[node]])
+            output, _ = job.communicate()
+            seconds = None if job.returncode else json.loads(output)["duration_us"] / 1e6
+        cpu = cpu_seconds([cluster.pids[node]]) - cpu_before
+        time.sleep(AFTERMATH_S)
+        small = json.loads(probe.communicate()[0])
+    (memory,) = memory_bytes([cluster.pids[node]])
+    return Outcome(seconds, cpu, memory, small["max_us"] / 1e6, small["errors"], _term(cluster) - term)
+
+
+def misses(job: Job, ours: Outcome, theirs: Outcome) -> list[str]:
+    """Returns the targets that raftkv has missed."""
+    allowed_s = (
+        float("inf") if theirs.seconds is None else max(theirs.seconds * job.duration_max, UNNOTICED_S)
+    )
+    missed = {
+        "duration": ours.seconds is None or ours.seconds > allowed_s,
+        "wait": ours.longest_wait_s > max(theirs.longest_wait_s * job.wait_max, UNNOTICED_S),
+        "failed requests": ours.failed_requests > 0,
+        "election": ours.elections > 0,
+    }
+    return [target for target, is_missed in missed.items() if is_missed]
+
+
+def table(ours: Mapping[str, Outcome], theirs: Mapping[str, Outcome]) -> str:
+    headings = ["job", "duration", "etcd", "others' longest wait", "etcd", "MiB", "etcd", "missed"]
+    rows = []
+    for name, job in JOBS.items():
+        both = ours[name], theirs[name]
+        rows.append(
+            [
+                job.about,
+                *(_seconds(each.seconds) for each in both),
+                *(_seconds(each.longest_wait_s) for each in both),
+                *(str(each.memory_bytes >> 20) for each in both),
+                ", ".join(misses(job, *both)),
+            ]
+        )
+    return markdown(headings, rows)
+
+
+def _seconds(seconds: float | None) -> str:
+    return "failed" if seconds is None else f"{seconds:.2f} s"
+
+
+@contextmanager
+def _started(cluster: Cluster, name: str, keys: int) -> Iterator[subprocess.Popen[bytes]]:
+    """Returns once the program is ready. Closing its input starts a job, and ends the probe."""
+    command = [
+        *(str(cluster.programs / PROGRAM), "-endpoint", cluster.address, "-job", name),
+        *("-keys", str(keys), "-value-bytes", str(VALUE_BYTES)),
+    ]
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, preexec_fn=die_with_parent(os.getpid())
+    ) as process:
+        try:
+            assert process.stdout is not None
+            if not process.stdout.readline():
+                raise LoadFailed(f"the job {name} could not be prepared on {cluster.name}")
+            yield process
+        finally:
+            process.kill()
+
+
+def _restart(cluster: Cluster, node: int) -> float:
+    """Returns the time from the kill until the node serves a linearizable read."""
+    began = time.monotonic()
+    cluster.restart(node)
+    while True:
+        try:
+            _post(cluster.addresses[node], "/v3/kv/range", key=encoded("/probe"))
+        except Refused:
+            if time.monotonic() - began > RESTART_S_MAX:
+                raise
+            time.sleep(POLL_SECONDS)
+        else:
+            return time.monotonic() - began
+
+
+def _term(cluster: Cluster) -> int:
+    cluster.find_leader()
+    return int(_post(cluster.address, "/v3/maintenance/status")["raftTerm"])
+
+
+def _post(address: str, target: str, **fields: str) -> Any:
+    return json.loads(http_request(address, "POST", target, json.dumps(fields), "application/json"))
