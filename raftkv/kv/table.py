@@ -246,6 +246,8 @@ class Table:
         blocks, lows = self._blocks, self._lows
         first = bisect_right(lows, start) - 1
         last = len(blocks) if end is None else bisect_left(lows, end) - 1
+        if first == last:
+            return len(_within(blocks[first], start, end))
         below_end = 0 if end is None else _count_below(end, blocks[last])
         return sum(map(len, blocks[first:last])) + below_end - _count_below(start, blocks[first])
 
@@ -448,7 +450,7 @@ class TableView:
 
 
 def _count_below(bound: bytes, block: Block) -> int:
-    return sum(map(bound.__gt__, block))
+    return len([key for key in block if key < bound])
 
 
 def _within(block: Block, start: bytes, upper: bytes | None) -> list[bytes]:

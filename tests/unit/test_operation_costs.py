@@ -5,6 +5,7 @@ Admission and the engine trust these, and a wrong one changes no result, so the 
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 
 import pytest
@@ -124,6 +125,17 @@ def test_an_operation_asks_for_exactly_the_permissions_that_it_needs(command, ex
 )
 def test_the_cost_of_an_operation_is_the_keys_that_it_visits(log: Log, command, visited, searched) -> None:
     assert (command.range_keys(log.machine), command.searched(log.machine)) == (visited, searched)
+
+
+def test_a_range_counts_exactly_the_earlier_writes_within_it() -> None:
+    rng, incoming = random.Random(1), Incoming(Log().machine)
+    for _ in range(300):
+        start, end, *keys = (b"%d" % rng.randrange(200) for _ in range(rng.randint(2, 5)))
+        for key in keys:
+            incoming.note(key, rng.randrange(100))
+        expected = sum(size for key, size in incoming.items() if start <= key < end)
+        assert incoming.first_of(start, end, 1, None) == expected
+    assert incoming.first_of(b"", None, 1, None) == sum(incoming.values())
 
 
 @pytest.mark.parametrize("kind", [Compact, TrimHistory])

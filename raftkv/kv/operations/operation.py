@@ -6,7 +6,9 @@ that it needs (`permit`), and how much it can grow the data (`growth`). `__init_
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Any, ClassVar, Final, Literal, Protocol, Self
 
 import msgspec
@@ -67,11 +69,12 @@ class Sizes(dict[Key, int | None]):
 class Incoming(dict[Key, int]):
     """The bytes that a transaction's operations may write to each key, whether or not they are applied."""
 
-    __slots__ = ("_range_keys", "machine")
+    __slots__ = ("_ordered", "_range_keys", "machine")
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self._range_keys = 0
+        self._ordered: list[Key] = []  # the keys that were noted before the last range
 
     def note(self, key: Key, size_bytes: int) -> None:
         self[key] = self.get(key, 0) + size_bytes
@@ -90,7 +93,7 @@ class Incoming(dict[Key, int]):
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
-        added = sum(size for key, size in self.items() if start <= key and (end is None or key < end))
+        added = 0 if keys_only else self._noted_within(start, end)
         if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
             cold = 0 if items.extra_bytes is None else sum(map(items.extra_bytes, records))
@@ -101,6 +104,14 @@ class Incoming(dict[Key, int]):
             start, items.end_of(start, end, limit), COUNTED_BYTES_MAX, keys_only=keys_only
         )
         return size if keys_only else size + added
+
+    def _noted_within(self, start: Key, end: Key | None) -> int:
+        """A transaction may have thousands of writes and ranges, so a range must not look at each write."""
+        ordered = self._ordered
+        for key in islice(reversed(self), len(self) - len(ordered)):
+            insort(ordered, key)
+        stop = None if end is None else bisect_left(ordered, end)
+        return sum(map(self.__getitem__, ordered[bisect_left(ordered, start) : stop]))
 
 
 class Settings(Protocol):
