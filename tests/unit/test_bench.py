@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from loadtest.bench import campaign, results, watching
+from loadtest.bench import campaign, jobs, results, watching
 from loadtest.bench.load import Load, parse
 from loadtest.bench.loadtest import DURATIONS
 from loadtest.bench.probes import LOADS, PROBES, Bound, Measurement, bounds_table, holds, in_flight, knee_of
@@ -268,3 +268,21 @@ def test_correct_responses_pass() -> None:
     system = FakeSystem(11, value(0, "tag", 128))
     assert campaign.check(system, PUT, "tag", make_load(), writes_before=10) == ""
     assert campaign.check(system, GET, "tag", make_load(), writes_before=10) == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "ours", "expected"),
+    [
+        ("keys", {}, []),
+        ("keys", {"seconds": 2.1}, ["duration"]),
+        ("keys", {"seconds": None}, ["duration"]),
+        ("snapshot", {"seconds": 2.9}, []),
+        ("restart", {"seconds": 1.1}, ["duration"]),
+        ("delete", {"longest_wait_s": 0.11}, ["wait"]),
+        ("delete", {"longest_wait_s": 0.1}, []),
+        ("keys", {"failed_requests": 1, "elections": 1}, ["failed requests", "election"]),
+    ],
+)
+def test_a_heavy_job_is_judged_against_etcd(name: str, ours: dict[str, Any], expected: list[str]) -> None:
+    theirs = jobs.Outcome(2.0, 1.0, 1 << 20, longest_wait_s=0.5, failed_requests=0, elections=0)
+    assert jobs.misses(jobs.JOBS[name], dataclasses.replace(theirs, **ours), theirs) == expected
