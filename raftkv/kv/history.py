@@ -196,6 +196,7 @@ class History:
         "level",
         "new",
         "overflow",
+        "unsaved_writes",
         "window",
     )
 
@@ -222,6 +223,7 @@ class History:
         self.announced: int | None = None  # watchers have been notified up to this revision
         self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
         self._overflow_floor = 0
+        self.unsaved_writes = 0  # the single keys that changed since a snapshot was last loaded or begun
         self._dropped: list[Segment] = []  # no longer needed, but not freed yet
 
     @property
@@ -325,6 +327,7 @@ class History:
     def settle(self, log_time_ms: int) -> None:
         """Ends a log entry: adds its changes, and drops those that have left the window."""
         new = self.new
+        self.unsaved_writes += len(new.singles)
         if new.runs:
             self._absorb_runs(log_time_ms)
         elif len(new.singles) == 1:  # as in every entry of a lone writer
@@ -579,7 +582,7 @@ class History:
         self._segments = [*other._segments[:-1], other._segments[-1].part(0)]
         self._cut, self._count = other._cut, other._count
         self._bytes, self._tail_bytes = other._bytes, other._tail_bytes
-        self.announced = other.announced
+        self.announced, self.unsaved_writes = other.announced, other.unsaved_writes
         self.overflow, self._overflow_floor = list(other.overflow), other._overflow_floor
 
     def clear(self) -> None:

@@ -25,6 +25,7 @@ from raftkv.raft.core import Core
 from raftkv.raft.ports import Ports
 from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
+from raftkv.snapshot.lull import Lull, replay_outlasts_load
 from raftkv.snapshot.store import SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
@@ -104,6 +105,7 @@ class Compaction:
         self._store = store
         self._ports = ports
         self._limits = limits
+        self._lull = Lull()
         self._image: Image | None = None
         self._writer: SnapshotWriter | None = None
         self._waiting: list[Done] = []  # for the next snapshot
@@ -239,8 +241,15 @@ class Compaction:
         return 1 - (1 - SHARE_MIN) * sum(voter < name for voter in voters) / len(voters)
 
     def _start_if_due(self) -> None:
-        if self._may_start() and self._reaches_limits(self._snapshot_end(), self._share * self._scale):
+        scale = 1.0 if self._should_shorten_restart() else self._scale
+        if self._may_start() and self._reaches_limits(self._snapshot_end(), self._share * scale):
             self.start()
+
+    def _should_shorten_restart(self) -> bool:
+        machine = self._machine()
+        writes, records = machine.open_history.unsaved_writes, machine.keys + machine.open_history.count
+        in_lull = self._lull.has_passed(self._clock(), writes)
+        return in_lull and replay_outlasts_load(writes, records, self.state_bytes)
 
     def start_if_idle(self) -> None:
         if self._may_start():
@@ -310,6 +319,7 @@ class Compaction:
         if self._scale > 1:  # the long journal takes the disk space of one snapshot
             self._retain(SNAPSHOTS_KEPT - 1)
         self._image = self._machine().image()
+        self._machine().open_history.unsaved_writes = 0
         self._writer = SnapshotWriter(
             self._store,
             cluster=core.membership.cluster,

@@ -15,6 +15,7 @@ doesn't exist.
     directory.py   the directory in which a node keeps its snapshots
     encrypted.py   encrypts the files of that directory
     loader.py      verifies a snapshot, and loads it into a state machine
+    lull.py        when an early snapshot is worth it, to shorten a restart
 
 `raft/compaction.py` decides when to take one, `raft/catch_up.py` sends it to followers that are far behind,
 and `backup/` copies it to a store outside the cluster.

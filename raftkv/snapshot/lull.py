@@ -1,0 +1,38 @@
+"""Decides when to take a snapshot only to shorten the next restart. PURE.
+
+The journal may grow as large as the state, which keeps writes cheap. But replaying many small writes takes
+much longer than loading their result, and a bulk import never makes a snapshot due, since the state grows
+with the journal. More frequent snapshots would slow a busy node down. So a node waits for a lull.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+LULL_S: Final = 5.0
+LULL_WRITES_PER_S: Final = 1_000  # a few percent of what a node can apply
+WRITES_MIN: Final = 100_000  # Replaying fewer takes about as long as starting the process.
+# Replaying one write takes about as long as loading this many records, or this many bytes.
+RECORDS_PER_WRITE: Final = 5
+BYTES_PER_WRITE: Final = 5_000
+
+
+def replay_outlasts_load(writes: int, records: int, state_bytes: int) -> bool:
+    """`writes` counts the keys that were written since the last snapshot."""
+    return writes >= max(WRITES_MIN, records // RECORDS_PER_WRITE + state_bytes // BYTES_PER_WRITE)
+
+
+class Lull:
+    """Measures the rate of writes, in periods of `LULL_S`."""
+
+    def __init__(self) -> None:
+        self._began_at = float("-inf")
+        self._writes_before = 0
+
+    def has_passed(self, now: float, writes: int) -> bool:
+        """Whether a period with few writes has just ended. `writes` is a counter, which may be reset."""
+        if now < self._began_at + LULL_S:
+            return False
+        added = writes - self._writes_before
+        self._began_at, self._writes_before = now, writes
+        return 0 <= added <= LULL_WRITES_PER_S * LULL_S
