@@ -61,6 +61,7 @@ _REMARKS: Final = {
     "enable-v2": "raftkv has only the v3 API",
     "force-new-cluster": "to continue with one member's data, run `raftkv cluster recover`",
     "initial-cluster-token": "the cluster's secret and id keep clusters apart",
+    "max-concurrent-streams": "each stream counts toward connections_max",
     "peer-skip-client-san-verification": "a member's certificate must have its name or its host",
     "self-signed-cert-validity": "raftkv does not generate its certificates",
     "tls-max-version": "raftkv also offers TLS 1.3",
@@ -277,7 +278,7 @@ class _Translator:
             self._settings["quota_bytes"] = QUOTA_BYTES
         for source, key in _RENAMED.items():
             if (value := self._take(source, "0")) != "0":  # 0 selects etcd's default
-                self._set(source, key, value)
+                self._set(source, key, self._capped(source, key, value))
         if "heartbeat_ms" in self._settings or "election-timeout" in self._etcd:
             timeout_ms = _number("election-timeout", self._take("election-timeout", "1000"))
             # etcd draws each timeout from between this one and twice as much.
@@ -292,6 +293,14 @@ class _Translator:
             self._set("log-level", "log_level", _LOG_LEVELS.get(level, level))
         if log_format := self._take("log-format"):
             self._set("log-format", "log_format", "text" if log_format == "console" else log_format)
+
+    def _capped(self, source: str, key: str, value: str) -> str:
+        """Lowers a number to raftkv's maximum. Leaving it out would lower it further, to the default."""
+        maximum = SETTING_BY_NAME[key].kind.schema.get("maximum")
+        if maximum is None or not value.isdecimal() or int(value) <= maximum:
+            return value
+        self.result.warnings.append(f"{source} is {value}, but {key} may be only {maximum}")
+        return str(maximum)
 
     def _request_size(self, size: int) -> None:
         value_bytes = min(size, _maximum("value_bytes_max"))

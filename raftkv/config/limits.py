@@ -52,7 +52,11 @@ class Limits:
     batch_line_bytes_max: int = _limit(4 << 20, 1024, 64 << 20, "bytes", "Maximum size of a line in a batch.")
     batch_in_flight_max: int = _limit(256, 1, 10_000, "count", "Maximum lines in flight for one batch.")
     transaction_operations_max: int = _limit(
-        128, 1, 1024, "count", "Maximum comparisons and operations in a transaction, counting both branches."
+        128,
+        1,
+        1_000_000,
+        "count",
+        "Maximum comparisons and operations in a transaction, counting both branches.",
     )
     transaction_keys_max: int = _limit(
         30_000_000, 1_000, 1 << 40, "count", "Maximum keys that the ranges of one transaction cover in total."

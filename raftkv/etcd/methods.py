@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from raftkv.api.request import Lookup, Request, Write
+from raftkv.api.request import Plan, Request
 from raftkv.api.routes import Access, Effect
 from raftkv.etcd import auth, cluster, keys, leases, locks, members, ranges, snapshots, transactions
 from raftkv.etcd import messages_pb2 as pb
@@ -35,7 +35,7 @@ WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
 
 UnaryHandler = Callable[[Request, Any], Awaitable[Message | bytes | LargeMessage]]
-Planner = Callable[[Request, Any], Write | Lookup | None]
+Planner = Callable[[Request, Any], Plan | None]
 Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 
 
@@ -43,7 +43,7 @@ Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 class Method:
     """`json` has the method's paths in the gateway, below `/v3`. `effect` and `access` are as for a `Route`.
 
-    `plan` decodes a request that is a single write or lookup, and returns None for any other. Those go to
+    `plan` decodes at least the requests that are a single write or lookup. If it returns None, they go to
     `handler`, or to `responses` if the method has a stream of at least one response. With `streams`, the gRPC
     method takes a stream of requests, and responds to each.
     """
@@ -88,7 +88,7 @@ _ROWS: Final[dict[str, tuple[_Row, ...]]] = {
         ("RangeStream", "", None, "read", "operations"),
         ("Put", "/kv/put", keys.put_keeping, "write", "operations"),
         ("DeleteRange", "/kv/deleterange", keys.delete_range, "write", "operations"),
-        ("Txn", "/kv/txn", transactions.transact, "write", "operations"),
+        ("Txn", "/kv/txn", None, "write", "operations"),
         ("Compact", "/kv/compaction", keys.compact, "write", "cluster"),
     ),
     LEASE: (

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
-from raftkv.api.request import Request, Write
+from raftkv.api.request import Plan, Request, Write
 from raftkv.api.writes import read_only, write
-from raftkv.errors import BadRequest
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.etcd import keys
-from raftkv.etcd.conversions import unsigned
+from raftkv.etcd.conversions import check_readable, unsigned
 from raftkv.etcd.encoding import field, varint
 from raftkv.etcd.errors import DUPLICATE_KEY, KEY_NOT_FOUND, TOO_MANY_OPERATIONS, Refused
 from raftkv.etcd.messages_pb2 import Compare, RangeRequest, RequestOp, ResponseHeader, TxnRequest
@@ -31,6 +33,10 @@ from raftkv.service.writes import response_too_large
 from raftkv.wire.responses import Response
 
 Past = dict[bytes, GotRange]  # what was read at an earlier revision, by its encoded request
+
+# etcd limits only each path through nested transactions, so a few levels could hold a million operations.
+# This many leave room for 64 nested transactions, each with 64 compares and 64 operations.
+NESTED_OPERATIONS_MAX: Final = 10_000
 
 # Our name for each target, which is also the name of the field that holds the value to compare with.
 TARGETS: Final[dict[int, RangeTarget]] = {
@@ -54,14 +60,22 @@ _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
 _HEADER, _REVISION = b"\x0a", b"\x18"  # the first field of every response, and a field of that header
 
 
-def plan(request: Request, message: TxnRequest) -> Write | None:
-    """Plans a transaction that needs no read first, and whose response is small."""
-    translation = _Translation(request, keys.find_nothing)
-    command = translation.transaction(message)
-    if translation.keeps or translation.past_reads or translation.large:
-        return None
-    if command.only_reads and _is_serializable(message):
-        return None
+def operations_total_max(limits: Limits) -> int:
+    """Returns the limit on all compares and operations of a request. A transaction has three lists."""
+    return max(3 * limits.transaction_operations_max, NESTED_OPERATIONS_MAX)
+
+
+def plan(request: Request, message: TxnRequest) -> Plan:
+    """A transaction that needs no read first, and whose response is small, is a plain write."""
+    translation = _Translation(request, message, keys.find_nothing)
+    command = translation.command
+    if (
+        translation.keeping_puts
+        or translation.past_reads
+        or translation.long_ranges
+        or (command.only_reads and _is_serializable(message))
+    ):
+        return partial(_transact, request, message, translation)
     return Write(command, partial(_encode, message), len(request.value))
 
 
@@ -71,24 +85,47 @@ def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> R
     )
 
 
-async def transact(request: Request, message: TxnRequest) -> bytes:
-    translation = _Translation(request, keys.find_nothing)
-    command = translation.transaction(message)
+async def _transact(request: Request, message: TxnRequest, translation: _Translation) -> Response:
     stale = _is_serializable(message)
-    past = await _read_past(request, translation.past_reads, stale=stale)
+    errors: dict[bool, RaftkvError] = {}
+    if translation.past_reads:
+        request.permit(translation.command)
+        if not stale:
+            request.check_writable()
+            await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+        errors = _empty_unreadable_branches(request, message)
+        if errors:
+            translation = _Translation(request, message, keys.find_nothing)
+    past = await _read_past(request, translation.past_reads)
     size_bytes = message.ByteSize()
     if stale:
-        result = await read_only(request, command, keys.STALE)
-    elif translation.keeps:
+        result = await read_only(request, translation.command, keys.STALE)
+    elif translation.keeping_puts:
         result = await keys.write_keeping(
-            request, lambda find: _Translation(request, find).transaction(message), size_bytes=size_bytes
+            request, lambda find: _Translation(request, message, find).command, size_bytes=size_bytes
         )
     else:
-        result = await write(request, command, size_bytes=size_bytes)
+        result = await write(request, translation.command, size_bytes=size_bytes)
     assert isinstance(result, TransactionDone)
+    if result.succeeded in errors:
+        raise errors[result.succeeded]
     encode = partial(_response, header_field(request.service, result.revision), message, result, past)
     count = keys.items_in(result) + sum(map(keys.items_in, past.values()))
-    return await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode()
+    return Response(200, await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode(), MESSAGE)
+
+
+def _empty_unreadable_branches(request: Request, message: TxnRequest) -> dict[bool, RaftkvError]:
+    """Empties each branch that reads a compacted or future revision, and returns its error by the value of
+    `succeeded`. As in etcd, the error counts only if the compares choose that branch."""
+    errors: dict[bool, RaftkvError] = {}
+    for succeeded, branch in ((True, message.success), (False, message.failure)):
+        try:
+            for step in branch:
+                check_readable(request.service.machine, step.request_range.revision)
+        except (Compacted, Refused) as error:
+            errors[succeeded] = error.bare()
+            del branch[:]
+    return errors
 
 
 def _is_serializable(message: TxnRequest) -> bool:
@@ -98,14 +135,9 @@ def _is_serializable(message: TxnRequest) -> bool:
     return bool(steps) and all(step.request_range.serializable for step in steps)
 
 
-async def _read_past(request: Request, reads: Sequence[RangeRequest], *, stale: bool) -> Past:
+async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
     """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
     so they need not be read together with the writes."""
-    for read in reads:
-        request.permit(get_range(read))
-    if reads and not stale:
-        request.check_writable()
-        await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     past: Past = {}
     size_bytes, bytes_max = 0, request.service.writes.etcd_response_bytes_max
     for read in reads:
@@ -122,44 +154,49 @@ async def _read_past(request: Request, reads: Sequence[RangeRequest], *, stale: 
 
 
 class _Translation:
-    """Checks and translates one request in a single pass, since each access to a protobuf field is slow.
+    """A request as a command, with those of its operations that a plain write can't serve. All are found in
+    a single pass, since each access to a protobuf field is slow."""
 
-    Afterwards, `keeps` tells whether a put keeps a key's value or lease, `large` whether the response may
-    have many keys, and `past_reads` has the ranges that name a revision.
-    """
+    __slots__ = (
+        "_by_key",
+        "_find",
+        "_limits",
+        "_longest_branch",
+        "_operations",
+        "command",
+        "keeping_puts",
+        "long_ranges",
+        "past_reads",
+    )
 
-    __slots__ = ("_by_key", "_find", "_limits", "_may_collide", "_uncounted", "keeps", "large", "past_reads")
-
-    def __init__(self, request: Request, find: keys.Find) -> None:
-        self.keeps = self.large = False
-        self.past_reads: list[RangeRequest] = []
+    def __init__(self, request: Request, message: TxnRequest, find: keys.Find) -> None:
+        """Raises Refused, BadRequest, KeyTooLarge or ValueTooLarge."""
+        self.keeping_puts = 0  # puts that keep a key's value or lease, which must be read first
+        self.long_ranges = 0  # operations whose response may have many keys
+        self.past_reads: list[RangeRequest] = []  # ranges that name a revision
         self._limits = request.pipeline.limits
         self._find = find
-        self._uncounted: TxnRequest | None = None  # the whole request, until a nested one makes us count it
-        self._may_collide = False  # whether some branch has two operations, which might write one key
+        self._operations = 0  # so far, including compares
+        self._longest_branch = 0
         # Operations on one key are cheaper than the equivalent ranges. But the fingerprint under an
         # idempotency key must stay the one that earlier releases made, and they always used ranges.
         self._by_key = "Idempotency-Key" not in request.head.headers
-
-    def transaction(self, message: TxnRequest) -> RangeTransaction:
-        """Raises Refused, BadRequest, KeyTooLarge or ValueTooLarge."""
-        self._uncounted = message
-        command = self._transaction(message, self._limits.transaction_operations_max)
-        if self._may_collide:
+        self.command = self._transaction(message, self._limits.transaction_operations_max)
+        if self._longest_branch > 1:  # It takes two operations to write a key twice.
             _branch_writes(message.success)
             _branch_writes(message.failure)
-        return command
 
     def _transaction(self, message: TxnRequest, length_max: int) -> RangeTransaction:
         """`length_max` is the length that each list may have. Nested transactions get what the longest
         leaves."""
         compare, success, failure = message.compare, message.success, message.failure
-        operations_max = max(len(success), len(failure))
-        length_max -= max(len(compare), operations_max)
-        if length_max < 0:
+        compares, successes, failures = len(compare), len(success), len(failure)
+        longest_branch = max(successes, failures)
+        length_max -= max(compares, longest_branch)
+        self._operations += compares + successes + failures
+        if length_max < 0 or self._operations > operations_total_max(self._limits):
             raise Refused(TOO_MANY_OPERATIONS)
-        if operations_max > 1:
-            self._may_collide = True
+        self._longest_branch = max(self._longest_branch, longest_branch)
         by_key: list[operations.Compare] = []
         by_range: list[RangeCompare] = []
         for entry in compare[:]:  # iterating the container itself ends with a slow exception
@@ -190,18 +227,17 @@ class _Translation:
         match message.WhichOneof("request"):
             case "request_put":
                 put = keys.put_command(message.request_put, self._limits, self._find)
-                self.keeps |= put.condition is not None
+                if put.condition is not None:
+                    self.keeping_puts += 1
                 return put
             case "request_range":
                 return self._range(message.request_range)
             case "request_delete_range":
                 delete = keys.delete_of(message.request_delete_range)
-                self.large |= type(delete) is RangeTransaction
+                if type(delete) is RangeTransaction:
+                    self.long_ranges += 1
                 return delete
             case "request_txn":
-                if self._uncounted is not None:
-                    _check_count(self._uncounted, 3 * self._limits.transaction_operations_max)
-                    self._uncounted = None
                 return self._transaction(message.request_txn, length_max)
             case _:  # etcd has the same error for an empty operation
                 raise Refused(KEY_NOT_FOUND)
@@ -212,7 +248,8 @@ class _Translation:
             return Get(key)
         read = get_range(message)
         count = GetRange(read.start, read.end, limit=0, bytes_max=1)
-        self.large |= bool(message.range_end) and not 0 < message.limit <= KEYS_PER_STEP
+        if message.range_end and not 0 < message.limit <= KEYS_PER_STEP:
+            self.long_ranges += 1
         if message.revision > 0:
             self.past_reads.append(message)
             return count
@@ -223,44 +260,46 @@ class _Translation:
         return RangeTransaction((), (read, count), ())
 
 
-def _check_count(message: TxnRequest, remaining: int) -> None:
-    """Nested transactions must not multiply the work that one request can cause. Raises Refused."""
-    waiting = [message]
-    while waiting:
-        txn = waiting.pop()
-        remaining -= len(txn.compare) + len(txn.success) + len(txn.failure)
-        if remaining < 0:
-            raise Refused(TOO_MANY_OPERATIONS)
-        waiting += [step.request_txn for step in (*txn.success, *txn.failure) if step.HasField("request_txn")]
+class _Written:
+    """What a branch writes. `deleted` has the start and the end of each deleted range in turn. It is sorted
+    and the ranges are disjoint, so a key is deleted if an odd number of these bounds is at or below it."""
 
+    __slots__ = ("deleted", "puts")
 
-class _Written(NamedTuple):
-    """What a branch writes."""
+    def __init__(self) -> None:
+        self.puts: set[Key] = set()
+        self.deleted: list[Key] = []
 
-    puts: set[Key]
-    deletes: list[tuple[Key, Key | None]]
+    def add_delete(self, start: Key, end: Key | None) -> None:
+        """Like etcd, this ignores a delete that has no end."""
+        if end is not None and start < end:
+            first, last = bisect_left(self.deleted, start), bisect_right(self.deleted, end)
+            self.deleted[first:last] = ([] if first % 2 else [start]) + ([] if last % 2 else [end])
 
-    def add_puts(self, puts: set[Key]) -> None:
-        """Rejects duplicate keys. Like etcd, it ignores overlaps with a delete that has no end."""
-        ranges = [(start, end) for start, end in self.deletes if end is not None]
-        if not self.puts.isdisjoint(puts) or any(start <= key < end for key in puts for start, end in ranges):
+    def add_put(self, key: Key) -> None:
+        if key in self.puts or bisect_right(self.deleted, key) % 2:
             raise Refused(DUPLICATE_KEY)
-        self.puts.update(puts)
+        self.puts.add(key)
 
 
 def _branch_writes(branch: Sequence[RequestOp]) -> _Written:
     """Raises Refused if a key is put twice, or both put and deleted."""
-    deletes = [step.request_delete_range for step in branch if step.HasField("request_delete_range")]
-    written = _Written(set(), [bounds(step.key, step.range_end) for step in deletes])
+    written = _Written()
+    for step in branch:
+        if step.HasField("request_delete_range"):
+            written.add_delete(*bounds(step.request_delete_range.key, step.request_delete_range.range_end))
     for step in branch:
         if step.HasField("request_txn"):
             on_success = _branch_writes(step.request_txn.success)
             on_failure = _branch_writes(step.request_txn.failure)
-            written.add_puts(on_success.puts | on_failure.puts)  # only one of the two branches runs
-            written.deletes.extend(on_success.deletes + on_failure.deletes)
+            for key in on_success.puts | on_failure.puts:  # only one of the two branches runs
+                written.add_put(key)
+            deleted = on_success.deleted + on_failure.deleted
+            for at in range(0, len(deleted), 2):
+                written.add_delete(deleted[at], deleted[at + 1])
     for step in branch:
         if step.HasField("request_put"):
-            written.add_puts({step.request_put.key})
+            written.add_put(step.request_put.key)
     return written
 
 

@@ -170,9 +170,10 @@ async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) 
     """A few bytes can encode millions of operations, and the node inspects each of them."""
     limit = 3 * Limits().transaction_operations_max
     caller = Caller(node.api.port)
-    within = etcd.RequestOp(request_txn=etcd.TxnRequest(success=[etcd.RequestOp()] * 50))
+    read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a"))
+    within = etcd.RequestOp(request_txn=etcd.TxnRequest(success=[read] * 64, failure=[read] * 64))
     for request in (
-        etcd.TxnRequest(success=[within] * 50),
+        etcd.TxnRequest(success=[within] * 64, failure=[within] * 64),
         etcd.TxnRequest(success=[etcd.RequestOp()] * limit),
     ):
         response = await caller.call(TXN, request, etcd.TxnResponse)
@@ -183,9 +184,10 @@ async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) 
 @pytest.mark.parametrize(
     ("path", "body"),
     [
-        ("/v3/kv/txn", b'{"success":[' + b"{}," * 10_000 + b"{}]}"),
+        ("/v3/kv/txn", b'{"success":[' + b"{}," * 100_000 + b"{}]}"),
         ("/v3/auth/authenticate", b'{"name":"' + b"x" * 5_000 + b'"}'),  # needs no token
     ],
+    ids=["parts", "bytes"],
 )
 async def test_an_expensive_body_is_rejected_before_decoding(node: Node, path: str, body: bytes) -> None:
     """The JSON parser would block the loop for 10 s on 4 MiB."""

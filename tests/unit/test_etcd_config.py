@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 
 from cluster.cli import cli
 from raftkv.config.load import load
+from raftkv.config.settings import SETTING_BY_NAME
 
 SETTINGS = {
     "name": "b",
@@ -160,8 +161,24 @@ def test_flags_in_a_variable_may_be_switches() -> None:
     assert (result.exit_code, "client-crl-file" in result.stderr) == (1, True)
 
 
+@pytest.mark.parametrize(
+    ("flag", "key"),
+    [
+        ("max-txn-ops", "transaction_operations_max"),
+        ("max-request-bytes", "value_bytes_max"),
+        ("quota-backend-bytes", "quota_bytes"),
+        ("snapshot-count", "snapshot_entries_max"),
+    ],
+)
+def test_a_raised_limit_is_kept_or_lowered_to_the_maximum_with_a_warning(flag: str, key: str) -> None:
+    assert translated("--", f"--{flag}=100000")[key] == 100_000
+    huge = f"--{flag}={2**63 - 1}"
+    assert translated("--", huge)[key] == SETTING_BY_NAME[key].kind.schema["maximum"]
+    assert f"warning: {flag} is" in run("--", huge).stderr
+
+
 def test_what_is_left_out_is_named() -> None:
-    result = run("--", *FLAGS, "--wal-dir=/wal", "--max-txn-ops=5000", "--cors=*")
+    result = run("--", *FLAGS, "--wal-dir=/wal", "--max-txn-ops=many", "--cors=*")
     named = [line.split(": ")[1] for line in result.stderr.splitlines() if line.startswith("left out")]
     assert (result.exit_code, named) == (0, ["cors", "initial-corrupt-check", "max-txn-ops", "wal-dir"])
 
