@@ -1,12 +1,16 @@
 """One client's HTTP/2 connection: reads its frames, and hands each request to its stream.
 
+`http2_states.py` has its states.
+
 **Limits on a client.** Every connection shares the event loop with Raft's heartbeats.
 
 - One loop iteration handles at most `FRAMES_PER_TURN` frames. Backpressure holds back the rest.
 - Control frames, such as PING, SETTINGS and RST_STREAM, spend credit, and the connection ends when none is
   left. A client gets `CONTROL_FRAMES_PER_SECOND`, and more for each response and each DATA frame that it is
   sent: grpc-go estimates bandwidth with a PING after every message, and resets streams that it is done with.
-- A reset stream counts as open until its task has ended.
+- Streams take slots from the node's budget of connections, and one that gets none is refused. No lower limit
+  is announced, because a client at that limit silently queues its calls behind watches that never end.
+- A reset stream keeps its slot until its task has ended.
 - While the client reads no responses, nothing is read from it.
 - Header blocks, frames, bodies and responses must each complete within a timeout.
 """
@@ -19,12 +23,14 @@ from collections import deque
 from collections.abc import Coroutine
 from functools import partial
 from time import monotonic
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from raftkv.access.certificates import Certificate
 from raftkv.budget import Part
 from raftkv.http import connection
 from raftkv.http.http2_requests import RequestStream
+from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, READY, TAKING, WAITING, State
+from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import unsent_mark
 from raftkv.wire.body import EVICTION_GRACE_S
 from raftkv.wire.http2 import frames
@@ -43,9 +49,11 @@ from raftkv.wire.http2.frames import (
     Broken,
     unpadded,
 )
-from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, RequestHeaders, check_fields
+from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, RequestHeaders, check_fields, encoded
 from raftkv.wire.http2.streams import (
+    GRPC_HEADERS,
     GRPC_INTERNAL,
+    GRPC_UNAVAILABLE,
     GRPC_UNIMPLEMENTED,
     ROOM_BYTES,
     Grpc,
@@ -57,6 +65,7 @@ from raftkv.wire.pause_detector import reset as reset_transport
 from raftkv.wire.problems import StreamEnded
 
 log = logging.getLogger("raftkv.http")
+_refusals: Final = ThrottledLog(log)
 
 FRAMES_PER_TURN: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
 HEADER_BYTES_PER_FRAME: Final = 128  # this many header bytes cost as much as one frame
@@ -66,7 +75,9 @@ CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are 
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
 RAPID_RESET_S: Final = 0.1
 PING_DELAY_S: Final = 0.01
-STREAMS_MAX: Final = 1000  # open at once; Kubernetes has a watch for each kind of object
+FREE_CALLS_MAX: Final = (
+    1000  # Unary calls are small and short, so the connection's own slot covers this many.
+)
 CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # the receive window of the connection
 FIRST_WINDOW: Final = 65_535  # the protocol's default window
 ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive late
@@ -78,32 +89,36 @@ class Server(connection.Server, Protocol):
     grpc: Grpc
 
 
+class _UnfinishedBlock(NamedTuple):
+    """A header block that continues in further frames."""
+
+    stream: int
+    ends_stream: bool
+    since: float
+    parts: list[bytes]
+
+
 class Http2Connection(Link):
     __slots__ = (  # see docs/profile.md
         "_block",
         "_block_bytes_max",
-        "_block_since",
-        "_block_stream",
         "_blocks",
-        "_closed",
         "_cut",
         "_ended",
-        "_has_backlog",
-        "_has_preface",
-        "_leaving",
+        "_goaway_sent",
         "_newest",
         "_ops",
         "_out",
         "_owed",
         "_period",
         "_ping_acks",
-        "_ping_timer_runs",
+        "_ping_timer",
         "_room",
         "_slot",
         "_slots",
         "_stalled",
+        "_state",
         "_streams",
-        "_taking",
         "_tasks",
         "_transport",
         "_unparsed",
@@ -123,6 +138,7 @@ class Http2Connection(Link):
     def __init__(self, server: Server, *, ops: bool = False) -> None:
         limits = server.limits
         self.server = server
+        self._state = OPENING
         self.window = self.first_window = FIRST_WINDOW  # send windows, in bytes
         self.paused = False  # the transport's write buffer is full
         self.active_at = monotonic()  # when bytes were last received or sent
@@ -138,27 +154,25 @@ class Http2Connection(Link):
         self._newest = 0  # the last stream that the client has opened
         self._ended: deque[int] = deque(maxlen=ENDED_MAX)  # streams that both sides have ended
         self._cut: deque[int] = deque(maxlen=ENDED_MAX)  # streams that this side has reset
-        self._tasks = 0
+        self._tasks = 0  # A task may outlive its stream, so these are not all in `_streams`.
         self._waiting: dict[Stream, None] = {}  # streams that are blocked on the connection
         self._block_bytes_max = limits.request_line_bytes_max + limits.header_bytes_max
         self._blocks = HeaderBlocks(2 * self._block_bytes_max)
-        self._block: list[bytes] = []  # the parts of an unfinished header block
-        self._block_stream: tuple[int, bool] | None = None  # its stream ID and END_STREAM flag
-        self._block_since = 0.0
-        self._has_preface = False  # the client's preface has arrived
-        self._unparsed = b""  # received bytes that have not been parsed yet
+        self._block: _UnfinishedBlock | None = None  # while it is set, only CONTINUATION frames may arrive
+        self._unparsed = b""  # received bytes that are not parsed yet: less than a frame, unless WAITING
         self._unparsed_since = self.active_at
-        self._has_backlog = False  # `_unparsed` may contain complete frames
         self._room = CLIENT_ROOM_BYTES  # the remaining receive window
-        self._owed = 0
+        self._owed = 0  # consumed bytes that no WINDOW_UPDATE has reported yet
         self.control_credit = CONTROL_FRAMES_PER_SECOND
         self._out: list[bytes | memoryview] = []
         self._ping_acks = b""
-        self._ping_timer_runs = False
-        self._taking = False  # frames are being parsed; responses are flushed afterwards
-        self._leaving = False  # GOAWAY has been sent
-        self._closed = False
+        self._ping_timer: object = None  # set whenever `_ping_acks` has any
+        self._goaway_sent = False  # if so, new streams are ignored
         self._stalled: tuple[float, object] | None = None  # when the stall began, and its `unsent_mark`
+
+    def _enter(self, state: State) -> None:
+        assert state in MAY_FOLLOW[self._state], f"{self._state.name} -> {state.name}"
+        self._state = state
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -168,7 +182,7 @@ class Http2Connection(Link):
         self.certificate = connection.certificate_of(transport)
         self._slot = self._slots.take(self.who, self)
         settings = {
-            frames.STREAMS_MAX: STREAMS_MAX,
+            frames.STREAMS_MAX: frames.STREAM_MAX,
             frames.INITIAL_WINDOW: ROOM_BYTES,
             frames.HEADERS_SIZE_MAX: self._block_bytes_max,
         }
@@ -188,7 +202,7 @@ class Http2Connection(Link):
         return False
 
     def _end(self) -> None:
-        self._closed = True
+        self._enter(CLOSED)
         self._unparsed = b""
         for stream in list(self._streams.values()):
             stream.lose()
@@ -197,28 +211,29 @@ class Http2Connection(Link):
 
     def leave(self) -> None:
         """Sends GOAWAY. Open streams continue."""
-        if not self._leaving:
-            self._leaving = True
+        if not self._goaway_sent:
+            self._goaway_sent = True
             self.send(frames.goaway(self._newest, NO_ERROR, ""))
 
     def close_if_idle(self) -> None:
-        if self._is_idle and not self._closed:
+        if self._has_no_requests and self._state is not CLOSED:
             self.leave()
             self._close()
 
     @property
-    def _is_idle(self) -> bool:
+    def _has_no_requests(self) -> bool:
         return not self._streams and not self._tasks
 
     @property
     def is_idle(self) -> bool:
+        """Whether the connection is waiting for a request, or for the client to read."""
         if self._stalled is not None:
             return monotonic() - self._stalled[0] > EVICTION_GRACE_S
-        return self._is_idle
+        return self._has_no_requests
 
     def evict(self) -> bool:
         """Evicts the connection in favor of another client."""
-        if self._is_idle and self._stalled is None:
+        if self._has_no_requests and self._stalled is None:
             self.close_if_idle()
             asyncio.get_running_loop().call_later(connection.EVICTION_S, self._transport.abort)
         else:
@@ -261,12 +276,12 @@ class Http2Connection(Link):
                 self._stalled = now, unsent
             elif now - since > limits.write_stall_seconds_max:
                 self.abort()
-        elif self._closed:
+        elif self._state is CLOSED:
             return
         elif self._is_overdue(now):
             self._fail(Broken(ENHANCE_YOUR_CALM, "a frame or a header block took too long"))
-        elif self._is_idle:
-            if self._leaving:
+        elif self._has_no_requests:
+            if self._goaway_sent:
                 self._close()
             elif silent_s > limits.idle_seconds_max:
                 self.leave()  # the next check closes it: the client may just have sent a request
@@ -283,11 +298,11 @@ class Http2Connection(Link):
     def _is_overdue(self, now: float) -> bool:
         """Returns whether an incomplete header block or frame has timed out."""
         limits = self.server.limits
-        if self._block_stream is not None and now - self._block_since > limits.header_seconds_max:
+        if self._block is not None and now - self._block.since > limits.header_seconds_max:
             return True
         # The frame may belong to a body, which is allowed to arrive slowly.
         frame_s = limits.header_seconds_max + PAYLOAD_BYTES_MAX / limits.body_bytes_per_second_min
-        return bool(self._unparsed) and not self._has_backlog and now - self._unparsed_since > frame_s
+        return bool(self._unparsed) and self._state is not WAITING and now - self._unparsed_since > frame_s
 
     def data_received(self, data: bytes) -> None:
         now = monotonic()
@@ -297,20 +312,20 @@ class Http2Connection(Link):
             return
         self.active_at = now
         server.bytes_received += len(data)
-        if self._closed:
+        if self._state is CLOSED:
             return
         data = self._unparsed + data if self._unparsed else data
-        if self._has_backlog:
-            self._unparsed = data
-        elif self._has_preface:
+        if self._state is READY:
             self._take(data)
+        elif self._state is WAITING:
+            self._unparsed = data
         else:
             self._begin(data)
 
     def _begin(self, data: bytes) -> None:
         """Consumes the client's preface."""
         if data.startswith(PREFACE):
-            self._has_preface, self._unparsed = True, b""
+            self._unparsed = b""
             self._take(data[len(PREFACE) :])
         elif PREFACE.startswith(data):
             self._unparsed = data
@@ -320,7 +335,7 @@ class Http2Connection(Link):
     def _take(self, data: bytes) -> None:
         """Handles the complete frames in `data`, and buffers the rest."""
         at, end, budget = 0, len(data), FRAMES_PER_TURN
-        self._taking = True
+        self._enter(TAKING)
         try:
             while end - at >= HEAD_BYTES and budget > 0:
                 size, kind, flags, number = frames.read_head(data, at)
@@ -337,14 +352,13 @@ class Http2Connection(Link):
                 self._take_frame(kind, flags, number, payload)
         except Broken as error:
             self._fail(error)
-        self._taking = False
-        if self._closed:
+        if self._state is CLOSED:
             return
         if at or not self._unparsed:
             self._unparsed_since = self.active_at
         self._unparsed = data[at:]
-        self._has_backlog = budget <= 0
-        if self._has_backlog:
+        self._enter(READY if budget > 0 else WAITING)
+        if self._state is WAITING:
             self._transport.pause_reading()
             asyncio.get_running_loop().call_soon(self._resume)
         self.flush()
@@ -352,16 +366,14 @@ class Http2Connection(Link):
     def _resume(self) -> None:
         """Handles the buffered frames, unless they predate a process pause."""
         self.server.pauses.period()
-        if self._has_backlog and not self.paused and not self._closed:
+        if self._state is WAITING and not self.paused:
             self._transport.resume_reading()
             unparsed, self._unparsed = self._unparsed, b""
             self._take(unparsed)
 
     def _take_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         """Raises Broken on a connection error. A stream error only resets its stream."""
-        if self._block_stream is not None and (
-            kind != frames.CONTINUATION or number != self._block_stream[0]
-        ):
+        if self._block is not None and (kind != frames.CONTINUATION or number != self._block.stream):
             raise Broken(PROTOCOL_ERROR, "a header block is interrupted")
         try:
             if kind == frames.DATA:
@@ -424,23 +436,22 @@ class Http2Connection(Link):
         if flags & frames.END_HEADERS:
             self._on_block(number, payload, ends=ends)
         else:
-            self._block_stream = number, ends
-            self._block_since = self.active_at
-            self._add_to_block(payload)
+            self._block = _UnfinishedBlock(number, ends, self.active_at, [])
+            self._add_to_block(self._block, payload)
 
     def _on_continuation(self, flags: int, payload: bytes) -> None:
-        if self._block_stream is None:
+        block = self._block
+        if block is None:
             raise Broken(PROTOCOL_ERROR, "a CONTINUATION frame has no preceding HEADERS frame")
         self._spend_credit()
-        self._add_to_block(payload)
+        self._add_to_block(block, payload)
         if flags & frames.END_HEADERS:
-            (number, ends), self._block_stream = self._block_stream, None
-            block, self._block = b"".join(self._block), []
-            self._on_block(number, block, ends=ends)
+            self._block = None
+            self._on_block(block.stream, b"".join(block.parts), ends=block.ends_stream)
 
-    def _add_to_block(self, payload: bytes) -> None:
-        self._block.append(payload)
-        if sum(map(len, self._block)) > self._block_bytes_max:
+    def _add_to_block(self, block: _UnfinishedBlock, payload: bytes) -> None:
+        block.parts.append(payload)
+        if sum(map(len, block.parts)) > self._block_bytes_max:
             raise Broken(ENHANCE_YOUR_CALM, f"a header block has more than {self._block_bytes_max} bytes")
 
     def _on_block(self, number: int, block: bytes, *, ends: bool) -> None:
@@ -450,12 +461,13 @@ class Http2Connection(Link):
             return
         self._newest = number
         request = self._blocks.request(block, number)
-        if self._leaving:
+        if self._goaway_sent:
             self._cut.append(number)  # GOAWAY told the client that this stream is not processed
             return
-        if len(self._streams) >= STREAMS_MAX or self._tasks >= STREAMS_MAX:
-            raise Broken(REFUSED_STREAM, f"{STREAMS_MAX} streams are open already", number)
-        self._open(number, request, ends=ends)
+        # Streams whose response has ended hold no slot, but are kept until the client ends them too.
+        is_full = len(self._streams) >= self._slots.capacity + FREE_CALLS_MAX
+        if is_full or not self._open(number, request, ends=ends):
+            self._refuse(number, request)
 
     def _on_trailers(self, number: int, block: bytes, *, ends: bool) -> None:
         stream = self._streams.get(number)
@@ -540,12 +552,11 @@ class Http2Connection(Link):
         """The acknowledgement is sent with the next response, or after `PING_DELAY_S`. grpc-go pings after
         every response, so sending each at once would double the writes here and the reads at the client."""
         self._ping_acks += frames.frame(frames.PING, frames.ACK, 0, payload)
-        if not self._ping_timer_runs:
-            self._ping_timer_runs = True
-            asyncio.get_running_loop().call_later(PING_DELAY_S, self._send_ping_acks)
+        if self._ping_timer is None:
+            self._ping_timer = asyncio.get_running_loop().call_later(PING_DELAY_S, self._send_ping_acks)
 
     def _send_ping_acks(self) -> None:
-        self._ping_timer_runs = False
+        self._ping_timer = None
         if self._ping_acks:
             self.send(b"")
 
@@ -590,37 +601,57 @@ class Http2Connection(Link):
         if self.control_credit < 0:
             raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
 
-    def _open(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
+    def _open(self, number: int, request: RequestHeaders, *, ends: bool) -> bool:
+        """Returns False if the stream gets no slot."""
         server = self.server
         stream: Stream
         if request.grpc and not self._ops:
             unary = server.grpc.unary.get(request.path.decode("latin-1"))
             if unary is not None:
                 self._streams[number] = stream = UnaryStream(self, number, request, unary, server)
+                if len(self._streams) - self._tasks > FREE_CALLS_MAX:
+                    stream.slot = self._slots.take(self.who, stream)
+                    if stream.slot is None:
+                        return False
                 if ends:
                     stream.receive(b"", ends=True)
-                return
+                return True
             self._streams[number] = stream = Stream(self, number, request)
             stream.client_ended = ends
-            self._start(stream, self._serve(stream))
+            has_started = self._start(stream, self._serve(stream))
             stream.on_lost = stream.task.cancel if stream.task is not None else None
-            return
+            return has_started
         stream = RequestStream(self, number, request, server)
         self._streams[number] = stream
         stream.client_ended = ends
         work = stream.start(ops=self._ops, ends=ends)
-        if work is not None:
-            self._start(stream, work)
+        return work is None or self._start(stream, work)
 
-    def _start(self, stream: Stream, work: Coroutine[Any, Any, None]) -> None:
-        """Each task uses a connection slot, as it would with HTTP/1.1."""
+    def _refuse(self, number: int, request: RequestHeaders) -> None:
+        """Refuses a stream for lack of slots. That costs no credit: the client could not know the limit, and
+        must not lose its other streams."""
+        capacity, flag = self._slots.capacity, self.server.limits.flag("connections_max")
+        _refusals.note(self.who, "stream_refused client=%s limit=%d flag=%s", self.who, capacity, flag)
+        self.control_credit += CREDIT_PER_RESPONSE
+        stream = self._streams.get(number)
+        if stream is not None:
+            stream.lose()
+        if request.grpc:  # A reset alone could not name the cause.
+            message = f"raftkv: {capacity} connections and streams are open already ({flag})"
+            block = encoded((*GRPC_HEADERS, *GRPC_UNAVAILABLE, ("grpc-message", message)))
+            self.send(frames.header_frames(number, block, ends=True))
+        self.reset(number, NO_ERROR if request.grpc else REFUSED_STREAM)
+
+    def _start(self, stream: Stream, work: Coroutine[Any, Any, None]) -> bool:
+        """Each task uses a connection slot, as it would with HTTP/1.1. Returns False if there is none."""
         slot = stream.slot = self._slots.take(self.who, stream)
         if slot is None:
             work.close()
-            raise Broken(REFUSED_STREAM, "too many connections and streams are open", stream.number)
+            return False
         self._tasks += 1
         stream.task = self.server.pipeline.spawn(work)
         stream.task.add_done_callback(partial(self._on_task_done, stream, slot))
+        return True
 
     def _on_task_done(self, stream: Stream, slot: Part, task: asyncio.Task[None]) -> None:
         stream.task = None
@@ -644,9 +675,9 @@ class Http2Connection(Link):
         stream.end(GRPC_INTERNAL)  # unless the handler has ended it
 
     def send(self, *frames: bytes | memoryview) -> None:
-        if self._closed:
+        if self._state is CLOSED:
             return
-        if not self._out and not self._taking:
+        if not self._out and self._state is not TAKING:
             self.server.flush_soon(self)
         self._out += frames
 
@@ -654,7 +685,7 @@ class Http2Connection(Link):
         """Writes the queued frames. If the server is closing, GOAWAY follows the last response, because
         some clients, such as the Python package `h2`, accept none after it. The connection stays open for
         now: a request that is on its way would cause a reset, which could overtake the GOAWAY."""
-        if self.server.closing and self._newest > 0 and self._is_idle:
+        if self.server.closing and self._newest > 0 and self._has_no_requests:
             self.leave()
         if self._out:
             if self._ping_acks:
@@ -700,7 +731,7 @@ class Http2Connection(Link):
             self._waiting.pop(stream, None)
         if stream.client_ended:
             self._forget(stream.number)
-            if not (self._streams or self._taking or stream.lost or self.server.closing):
+            if not (self._streams or self._state is TAKING or stream.lost or self.server.closing):
                 self.flush()  # no other response could join it
         else:
             stream.moved_at = monotonic()  # the rest of its body may still arrive
@@ -724,7 +755,7 @@ class Http2Connection(Link):
 
     def resume_writing(self) -> None:
         self.paused = False
-        if self._closed:
+        if self._state is CLOSED:
             return  # `check_timeouts` monitors the rest of the shutdown
         self._stalled = None
         self._transport.resume_reading()

@@ -16,7 +16,7 @@ from h2.settings import SettingCodes
 from hpack import Encoder
 
 from raftkv.config.limits import Limits
-from raftkv.http.http2_connection import STREAMS_MAX, Http2Connection
+from raftkv.http.http2_connection import FREE_CALLS_MAX, Http2Connection
 from raftkv.net.tls.credentials import Security
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.streams import Grpc, Stream
@@ -265,16 +265,23 @@ async def test_a_header_bomb_ends_the_connection(client: Client) -> None:
     assert await client.closed() in (ENHANCE_YOUR_CALM, None)
 
 
+@pytest.mark.parametrize("limits", [Limits(connections_max=10)])
 async def test_excess_streams_are_refused_individually(node: Node, client: Client) -> None:
-    node.api.grpc = Grpc({"/t/Never": lambda stream, body: None})
-    numbers = range(1, 2 * STREAMS_MAX + 11, 2)
+    """There are more refusals than the client has credit for control frames."""
+    calls = []
+    node.api.grpc = Grpc({"/t/Never": lambda stream, body: calls.append(stream)})
+    numbers = range(1, 5 * FREE_CALLS_MAX, 2)
     client.writer.write(b"".join(frames.header_frames(number, BLOCK, ends=True) for number in numbers))
-    refused = b"".join(frames.reset(number, frames.REFUSED_STREAM) for number in numbers[STREAMS_MAX:])
     seen = b""
     async with asyncio.timeout(60):
-        while refused not in seen:
+        while frames.reset(numbers[-1], frames.NO_ERROR) not in seen:
             seen += await client.reader.read(1 << 16)
-    assert node.api.requests_in_flight == STREAMS_MAX
+            assert not client.reader.at_eof()
+    assert node.api.requests_in_flight == len(calls) == FREE_CALLS_MAX + 9
+    assert seen.count(b"--connections-max") == len(numbers) - len(calls)
+    for stream in calls:
+        stream.respond(b"")
+    assert node.api.slots.taken == 1
 
 
 PAST_ALL_TIMEOUTS_S = 1000.0
@@ -300,7 +307,7 @@ async def server_connection(node: Node) -> Http2Connection:
 async def test_incomplete_input_times_out(node: Node, client: Client, started: bytes) -> None:
     server_side = await server_connection(node)
     client.writer.write(started)
-    await until(lambda: bool(server_side._unparsed or server_side._block_stream))
+    await until(lambda: bool(server_side._unparsed or server_side._block))
     server_side.check_timeouts(monotonic() + 5)
     assert not server_side._closed
     server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)

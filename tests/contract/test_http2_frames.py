@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
-from raftkv.http.http2_connection import CLIENT_ROOM_BYTES, STREAMS_MAX, Http2Connection
+from raftkv.http.http2_connection import CLIENT_ROOM_BYTES, FREE_CALLS_MAX, Http2Connection
+from raftkv.http.http2_states import WAITING
 from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
 from raftkv.wire.http2 import frames
@@ -151,15 +152,15 @@ def test_a_connection_continues_or_closes_on_any_frames(
             if isinstance(step, bytes):
                 for offset in range(0, len(step), size):
                     if (
-                        server_side._has_backlog
+                        server_side._state is WAITING
                     ):  # it has paused reading, so a real transport would deliver nothing
                         await asyncio.sleep(0)
-                    if not harness.wire.is_closing() and not server_side._has_backlog:
+                    if not harness.wire.is_closing() and server_side._state is not WAITING:
                         server_side.data_received(step[offset : offset + size])
             else:
                 await inject(harness, server_side, step)
             assert len(server_side._unparsed) <= HEAD_BYTES + frames.PAYLOAD_BYTES_MAX + size
-            assert len(server_side._streams) <= STREAMS_MAX
+            assert len(server_side._streams) <= Limits().connections_max + FREE_CALLS_MAX
             unread = sum(sum(map(len, stream._incoming)) for stream in server_side._streams.values())
             assert unread <= CLIENT_ROOM_BYTES
         await harness.end()

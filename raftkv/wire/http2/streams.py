@@ -47,6 +47,7 @@ GRPC_HEADERS: Final[Headers] = ((":status", "200"), ("content-type", "applicatio
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
 GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
 GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
+GRPC_UNAVAILABLE: Final[Headers] = (("grpc-status", "14"),)
 
 # The two HEADERS frames of a successful response, which differ only in their stream.
 _OK_HEAD_BLOCK, _OK_TAIL_BLOCK = encoded(GRPC_HEADERS), encoded(GRPC_OK)
@@ -150,7 +151,7 @@ class Stream:
         self.task: asyncio.Task[None] | None = None  # serves the request
         self.moved_at = 0.0  # when part of `_unsent` was last sent
         self.who = link.who  # the client that is charged: see `raftkv/budget.py`
-        self.slot: Part | None = None  # the connection slot of its task
+        self.slot: Part | None = None  # its own connection slot, if it needs one
         self.holds = 0  # bytes held to produce the rest of the response
         self._memory: Part | None = None
         self._headers_sent = False
@@ -434,6 +435,8 @@ class UnaryStream(Stream):
     def _on_end(self) -> None:
         self._incoming.clear()  # these bytes were already returned to the window
         self._server.requests_in_flight -= 1
+        if self.slot is not None:
+            self.slot.release()
         super()._on_end()
 
     def check_timeouts(self, now: float, limits: Limits) -> None:
