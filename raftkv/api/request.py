@@ -204,7 +204,7 @@ class Restarting(Protocol):
     """A connection that starts reads without a task, although their response may have to be streamed."""
 
     def restart_in_task(self, request: Request) -> None:
-        """Discards the request, which is next in line, and serves it again from the beginning."""
+        """Serves the request, which is next in line, again from the beginning."""
         ...
 
 

@@ -19,7 +19,6 @@ import asyncio
 import re
 from collections import deque
 from functools import partial
-from math import inf
 from time import monotonic, time
 from typing import Final, cast
 
@@ -83,7 +82,6 @@ class Connection(ClientSocket):
         "_period",
         "_pipeline",
         "_planned",
-        "_restarted_due",
         "_task",
         "_unparsed_since",
         "pending",
@@ -106,14 +104,13 @@ class Connection(ClientSocket):
         self._unparsed_since = 0.0
         self._has_request = False  # a request has arrived
         self._flushing = False
-        self._restarted_due = inf  # A request that is parsed a second time keeps its deadline.
         self._needed_bytes = 0  # how long `_unparsed` must be before it is parsed again
         self._client_ended = False  # the client has half-closed the connection
         self._body: Body | None = None  # of the request that a task serves
         self._task: asyncio.Task[None] | None = None
 
     def _enter(self, state: State) -> None:
-        assert state in MAY_FOLLOW[self.state], f"{self.state} -> {state}"
+        assert state in MAY_FOLLOW[self.state], f"{self.state.name} -> {state.name}"
         self.state = state
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -275,7 +272,7 @@ class Connection(ClientSocket):
     def _take(self, data: bytes) -> None:
         """Starts the requests that may run concurrently, and buffers the rest."""
         at, end = 0, len(data)
-        self.state = TAKING
+        self._enter(TAKING)
         while at < end and self.state is TAKING:
             if self._stalled is not None or len(self.pending) >= PENDING_MAX:
                 self._enter(WAITING)
@@ -287,7 +284,7 @@ class Connection(ClientSocket):
         if at:
             self._has_request = True
         if self.state is TAKING:
-            self.state = READY
+            self._enter(READY)
         if at < end or self._unparsed or self._memory is not None:
             self._buffer_rest(data, at)
         if self.pending and self.pending[0].response is not None:
@@ -445,7 +442,6 @@ class Connection(ClientSocket):
         endpoint, query = pipeline.router.unmatched(line[1]), pipeline.router.no_query
         request = Request(pipeline, self, endpoint, head, line[2], query, request_id, self._active_at)
         request.ending = head.ending
-        request.due, self._restarted_due = self._restarted_due, inf
         self.pending.append(request)
         server.requests_in_flight += 1
         return request
@@ -477,28 +473,11 @@ class Connection(ClientSocket):
             self._transport.resume_reading()
 
     def restart_in_task(self, request: Request) -> None:
-        """Turns a read of a large value, and the reads pipelined behind it, back into unparsed bytes. Only a
-        task can stream the value."""
-        self._loop.call_soon(self._restart, request)  # The caller may be parsing or flushing.
-
-    def _restart(self, request: Request) -> None:
-        if not self.is_next(request):
-            return  # The connection is closed.
-        _, *others = requests = list(self.pending)
-        self.pending.clear()
-        self._restarted_due = request.due
-        self.server.requests_in_flight -= len(requests)
-        if self.state is CLOSING:  # The last request is malformed, and the connection ends before it.
-            others.pop()
-            self._client_ended = True
-        # A request with a chunked body always gets a task.
-        first = _serialized(request) + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
-        self._unparsed = b"".join(
-            (first, *(_serialized(later) + b"\r\n" for later in others), self._unparsed)
-        )
-        if self.state in (READY, CLOSING):
-            self._enter(WAITING)
-        self._resume()
+        """Only a task can stream a large value. The reads that are pipelined behind this one keep their
+        places, and are looked up when their responses are next."""
+        if self.is_next(request):  # or else the connection is closed
+            request.extra = ""
+            self._task = self._pipeline.spawn(self._respond(request, None, request.body, chunked=True))
 
     def _skip(self) -> None:
         """Continues with the next request once the unread body has been discarded."""
@@ -608,7 +587,8 @@ class Connection(ClientSocket):
         if self.state is not SKIPPING:
             self._close()
 
-    async def _respond(self, request: Request, method: bytes, body: Body, *, chunked: bool) -> None:
+    async def _respond(self, request: Request, method: bytes | None, body: Body, *, chunked: bool) -> None:
+        """`method` is None if the request has been routed already."""
         try:
             response = await self._pipeline.serve(request, method, ops=self._ops)
             if body.failed or body.is_awaited:
@@ -624,12 +604,15 @@ class Connection(ClientSocket):
             body.release()
             # An error's traceback refers to the request. If the request kept its error as well, both would
             # stay in memory until the next garbage collection.
-            request.stream = request.head.refusal = self._task = None
+            request.stream = request.head.refusal = None
+            if self._task is asyncio.current_task():  # The response may have started the next task.
+                self._task = None
 
     async def _stream(self, request: Request, response: Streamed, *, chunked: bool) -> None:
         """Streams a body. With `then`, that protocol takes the connection over afterwards."""
         chunked = chunked and not response.has_content_length
-        if response.then is not None or not (chunked or response.has_content_length) or self._ends():
+        is_last = len(self.pending) == 1 and self._ends()
+        if response.then is not None or not (chunked or response.has_content_length) or is_last:
             request.ending = CLOSES
         self._stream_bytes = response.holds
         try:
@@ -643,11 +626,16 @@ class Connection(ClientSocket):
         self.server.requests_in_flight -= 1
         if response.then is not None and request.method != "HEAD":
             self._leave_to(response.then(chunked))
-        elif request.ending is CLOSES or self._ends():
+        elif request.ending is CLOSES or (not self.pending and self._ends()):
             self._finish()
-        else:
+        elif self.state is TASK:
             self._end_task()
             self._loop.call_soon(self._resume)
+        else:  # See `restart_in_task`. The transfer does not count against the reads that have waited for it.
+            self._active_at = monotonic()
+            for later in self.pending:
+                later.restart_deadline(later.timeout_s)
+            self.flush()
 
     async def _send_chunks(self, request: Request, response: Streamed, *, chunked: bool) -> None:
         self._write(self._stream_head(request, response.head, chunked=chunked))
@@ -695,13 +683,6 @@ class Connection(ClientSocket):
     def resume_body(self) -> None:
         if self.state is TASK and not self._unparsed:
             self._transport.resume_reading()
-
-
-def _serialized(request: Request) -> bytes:
-    """Returns the request line and the headers that matter, without the empty line."""
-    headers = {"Host": request.head.host, **request.headers}
-    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode("latin-1", "replace")
-    return b"%b %b HTTP/1.1\r\n%b" % (request.method.encode(), request.target, lines)
 
 
 def _framed(chunk: bytes) -> tuple[bytes, ...]:

@@ -14,30 +14,30 @@ CLOSED      not received: it is closed or has another protocol
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import IntEnum, auto
 
 
-class State(Enum):
-    READY = "ready"
-    TAKING = "taking"
-    WAITING = "waiting"
-    THROTTLED = "throttled"
-    TASK = "task"
-    SKIPPING = "skipping"
-    CLOSING = "closing"
-    CLOSED = "closed"
+class State(IntEnum):  # A plain Enum is hashed in Python, and each request looks up two transitions.
+    READY = auto()
+    TAKING = auto()
+    WAITING = auto()
+    THROTTLED = auto()
+    TASK = auto()
+    SKIPPING = auto()
+    CLOSING = auto()
+    CLOSED = auto()
 
 
 READY, TAKING, WAITING, THROTTLED = State.READY, State.TAKING, State.WAITING, State.THROTTLED
 TASK, SKIPPING, CLOSING, CLOSED = State.TASK, State.SKIPPING, State.CLOSING, State.CLOSED
 
 MAY_FOLLOW: dict[State, frozenset[State]] = {
-    READY: frozenset({TAKING, WAITING, THROTTLED, CLOSING, CLOSED}),
+    READY: frozenset({TAKING, THROTTLED, CLOSING, CLOSED}),
     TAKING: frozenset({READY, WAITING, THROTTLED, TASK, CLOSING, CLOSED}),
     WAITING: frozenset({TAKING, THROTTLED, CLOSED}),
     THROTTLED: frozenset({WAITING, CLOSED}),
     TASK: frozenset({WAITING, SKIPPING, CLOSED}),
     SKIPPING: frozenset({WAITING, CLOSED}),
-    CLOSING: frozenset({WAITING, CLOSED}),
+    CLOSING: frozenset({CLOSED}),
     CLOSED: frozenset(),
 }
