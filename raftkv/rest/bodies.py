@@ -43,6 +43,7 @@ Text = str | UnsetType
 Number = int | UnsetType
 Ttl = str | int | float | UnsetType  # a string with a unit, or seconds
 
+_NULL: Final = msgspec.Raw(b"null")
 TRANSACTION_DEPTH_MAX = 8  # of nested transactions
 
 # The operations that requests can name, in their single-key and range forms.
@@ -135,6 +136,8 @@ def _value(
     limits: Limits,
 ) -> tuple[bytes, str]:
     """Returns `(value, content type)`. A `json` member is stored verbatim, by default as JSON."""
+    if document == _NULL and (value is not UNSET or encoded is not UNSET):
+        document = UNSET  # Generated clients send null for a member that was not given.
     if (value is UNSET) + (encoded is UNSET) + (document is UNSET) != 2:
         what = "missing" if value is encoded is document else "given twice"
         raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")

@@ -16,17 +16,28 @@ _REFERENCE: Final = "#/components/schemas/"
 
 
 def _refine(part: Any) -> Any:
-    """Adds what client generators need and msgspec omits: the width of integers and the type of enums."""
+    """Adds what client generators need and msgspec omits: the width of integers and the type of enums.
+    Defaults become words, since generators turn those of objects and unions into invalid code."""
     if isinstance(part, list):
         return [_refine(member) for member in part]
     if not isinstance(part, dict):
         return part
-    refined = {name: member if name == "examples" else _refine(member) for name, member in part.items()}
+    refined = {name: _refine_member(name, member) for name, member in part.items()}
     if part.get("type") == "integer":
         refined["format"] = "int64"
     if "enum" in part:
         refined["type"] = "string"
+    default = refined.pop("default", None)
+    if default and not isinstance(default, dict):
+        sentence = f"The default is `{msgspec.json.encode(default).decode()}`."
+        refined["description"] = f"{part.get('description', '')} {sentence}".lstrip()
     return refined
+
+
+def _refine_member(name: str, member: Any) -> Any:
+    if name == "properties":  # Its keys are the names of fields, and one of those is "default".
+        return {field: _refine(schema) for field, schema in member.items()}
+    return member if name == "examples" else _refine(member)
 
 
 def _schema(kind: Any) -> Json:

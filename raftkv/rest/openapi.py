@@ -1,6 +1,9 @@
 """Generates the OpenAPI 3.1 document. PURE.
 
 It uses the server's own tables of routes, problems and limits, so the two can't drift apart.
+
+Clients are generated from it, which constrains its form. Defaults are only described in words: generated
+clients would send them with every request, although some depend on a node's settings or exclude each other.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from raftkv.api.parameters import CONSISTENCY
 from raftkv.api.routes import BY_QUERY, EVERYWHERE, ROUTES, STORE_TEMPLATE, Access, Route
 from raftkv.errors import Outcome
 from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
+from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest.examples import EVENT, LINES, PROBLEM_DETAILS, REQUESTS
 from raftkv.rest.json_schema import COMPONENTS, REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
 from raftkv.wire.parsing import IN_BASE64
@@ -21,6 +25,8 @@ from raftkv.wire.responses import EVENTS, JSON, NDJSON
 
 TEXT = {"type": "string"}
 BASE64 = {**TEXT, "contentEncoding": "base64"}
+BINARY = {**TEXT, "format": "binary"}
+ANY_TYPE = "*/*"
 
 COMMON_HEADERS = {
     "Cache-Control": "no-cache: revalidate before each use.",
@@ -140,6 +146,9 @@ def _merge(path_item: dict[str, Any], method: str, second: dict[str, Any]) -> No
         if (parameter["in"], parameter["name"]) not in declared
     ]
     for status, response in second["responses"].items():
+        for media in response.get("content", {}).values():
+            if media["schema"] is BINARY:  # or a generated client would return a list as a file too
+                media["schema"] = TEXT
         if status not in first["responses"]:
             first["responses"][status] = response
         elif status == "200":
@@ -151,8 +160,8 @@ def _merge(path_item: dict[str, Any], method: str, second: dict[str, Any]) -> No
 
 
 def _either(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
-    """Returns content that matches either of two schemas."""
-    merged = {**first, **second}
+    """Returns content that matches either of two schemas. Generators take the type of `second`."""
+    merged = {**second, **first}
     for kind in first.keys() & second.keys():
         merged[kind] = {"schema": {"anyOf": [second[kind]["schema"], first[kind]["schema"]]}}
         merged[kind]["examples"] = {
@@ -180,7 +189,7 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
     if route.access == "open":
         spec["security"] = []
     if route.body is not None:
-        content: dict[str, Any] = {"schema": {}}
+        content: dict[str, Any] = {"schema": BINARY}
         if route.name in REQUESTS:
             _, content["example"] = REQUESTS[route.name]
             if route.body == JSON:
@@ -188,8 +197,16 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
             elif route.body == NDJSON:  # JSON Schema has no lines, so `x-line` says what each line is
                 content["schema"] = {**TEXT, "contentMediaType": NDJSON}
                 content["x-line"] = REQUEST_SCHEMAS[route.name]
-        spec["requestBody"] = {"required": True, "content": {route.body: content}}
+        spec["requestBody"] = {
+            "required": route.name != "change_key",  # some of its operations take no value
+            "content": dict.fromkeys(_media_types(route.body), content),
+        }
     return spec
+
+
+def _media_types(*kinds: str) -> tuple[str, ...]:
+    """Generators take the first type, and pass bytes on unchanged only if it is a concrete one."""
+    return (DEFAULT_CONTENT_TYPE, *kinds) if ANY_TYPE in kinds else kinds
 
 
 def _path_parameters(route: Route) -> list[dict[str, Any]]:
@@ -202,7 +219,8 @@ def _path_parameters(route: Route) -> list[dict[str, Any]]:
 
 def _query_parameters(parameter: Parameter) -> Iterator[dict[str, Any]]:
     """Yields the parameter, and for a key or prefix also its base64 variant."""
-    described = [(parameter.name, parameter.help, _schema(parameter))]
+    default = "" if parameter.default is None else f" The default is `{parameter.default}`."
+    described = [(parameter.name, parameter.help + default, _schema(parameter))]
     for name, plain in IN_BASE64.items():
         if plain == parameter.name:
             described.append((name, f"`{plain}` in base64, if it is not UTF-8.", BASE64))
@@ -216,11 +234,9 @@ def _schema(parameter: Parameter) -> dict[str, Any]:
             schema: dict[str, Any] = {"type": "integer", "format": "int64", "minimum": parameter.minimum}
             if parameter.maximum != INTEGER_MAX:
                 schema["maximum"] = parameter.maximum
-            if parameter.default is not None:
-                schema["default"] = int(parameter.default)
             return schema
         case "boolean":
-            return {"type": "boolean", "default": False}
+            return {"type": "boolean"}
         case "choice":
             schema = {"type": "string", "enum": list(parameter.choices)}
         case "ttl":
@@ -231,8 +247,6 @@ def _schema(parameter: Parameter) -> dict[str, Any]:
             schema = {"type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s)?$"}
         case _:
             schema = {"type": "string"}
-    if parameter.default is not None:
-        schema["default"] = parameter.default
     return schema
 
 
@@ -249,7 +263,7 @@ def _header_parameter(name: str) -> dict[str, Any]:
 def _respond(route: Route, status: int, text: str) -> dict[str, Any]:
     response: dict[str, Any] = {"description": text, "headers": _headers(headers_of(route, status))}
     if status not in (304, 307):
-        response["content"] = {kind: _content(route, kind) for kind in route.produces}
+        response["content"] = {kind: _content(route, kind) for kind in _media_types(*route.produces)}
     return response
 
 
@@ -261,7 +275,9 @@ def _content(route: Route, kind: str) -> dict[str, Any]:
         return {"schema": {**TEXT, "contentMediaType": NDJSON}, "example": LINES[route.name]}
     if kind == EVENTS:
         return {"schema": {**TEXT, "contentMediaType": EVENTS}, "example": EVENT}
-    return {}
+    if kind == JSON:
+        return {"schema": {"type": "object"}}
+    return {"schema": TEXT if kind.startswith("text/") else BINARY}
 
 
 def headers_of(route: Route, status: int) -> tuple[str, ...]:

@@ -264,9 +264,8 @@ def _operation(
     if common:
         parts.append(f"[Common parameters](#common-parameters): {', '.join(common)}.")
     if "requestBody" in operation:
-        for kind, content in operation["requestBody"]["content"].items():
-            parts.append(f"Body, `{kind}`:")
-            parts.append(_block(kind, content.get("example", "")))
+        *_, (kind, content) = operation["requestBody"]["content"].items()  # the most general type
+        parts += [f"Body, `{kind}`:", _block(kind, content.get("example", ""))]
     rows, problems = [], []
     for status, response in operation["responses"].items():
         codes = response.get("x-codes", ())
@@ -291,8 +290,6 @@ def _parameter(each: Mapping[str, Any]) -> tuple[str, str, str]:
     schema, notes = each["schema"], []
     if "enum" in schema:
         notes.append("one of " + ", ".join(f"`{value}`" for value in schema["enum"]))
-    if "default" in schema and schema["type"] != "boolean":
-        notes.append(f"default `{schema['default']}`")
     if each["required"]:
         notes.append("required")
     text = each["description"] + (f" ({'; '.join(notes)})" if notes else "")
