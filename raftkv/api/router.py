@@ -88,7 +88,9 @@ class Router:
         parsed = self._queries.get((endpoint, raw))
         if parsed is None:
             assert endpoint.route is not None
-            parsed = Query(parse_query(raw, endpoint.route.by_name, self._limits), self._limits)
+            allowed = endpoint.route.by_name
+            known = raw if endpoint.render is None else _only(allowed, raw)  # etcd ignores other parameters
+            parsed = Query(parse_query(known, allowed, self._limits), self._limits)
             if len(raw) <= QUERY_BYTES_MAX:
                 if len(self._queries) >= QUERIES_MAX:
                     self._queries.clear()
@@ -155,6 +157,11 @@ def match(
         method = "GET"
     other = others.get(path)
     if other is not None and (not ops or (other.method, other.access) == ("GET", "open")):  # its probes
+        if (method, other.method) == ("GET", "POST"):  # which is how a WebSocket begins
+            raise MethodNotAllowed(
+                f"{other.template} does not take GET, and unlike in etcd it is no WebSocket; allowed: POST",
+                allow=("POST",),
+            )
         return Match(_choose(method, {other.method: other}, other.template), None)
     template = _LITERAL.get(path)
     if template is not None:
@@ -171,6 +178,10 @@ def match(
         f"no route matches {quoted(path)}; keys are at /v1/kv/KEY, and /openapi.json and /docs list the "
         "other routes"
     )
+
+
+def _only(names: Collection[str], query: bytes) -> bytes:
+    return b"&".join(pair for pair in query.split(b"&") if pair.partition(b"=")[0].decode("latin-1") in names)
 
 
 def _choose(method: str, routes: Mapping[str, Route], template: str) -> Route:

@@ -23,7 +23,8 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     conversions.py   the parts of a response: headers, items and IDs
     encoding.py      stored records as protobuf, for lists and watches; `responses.py`: whole responses
     errors.py        maps raftkv's errors to etcd's codes and strings
-    gateway.py       the JSON gateway; `grpc.py`: the gRPC transport, with `grpc_streams.py`
+    gateway.py       the JSON gateway, with `json_requests.py`
+    grpc.py          the gRPC transport, with `grpc_streams.py`
     messages.proto   the messages, from which `scripts/messages` generates `messages_pb2.py`
 
 **Concepts.**

@@ -13,41 +13,48 @@ from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
-from google.protobuf.json_format import MessageToDict, Parse, ParseError
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from raftkv.api.parameters import TIMEOUT
 from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
-from raftkv.errors import BadRequest, Forbidden, RaftkvError
-from raftkv.etcd import calls, locks
+from raftkv.budget import Part
+from raftkv.errors import BadRequest, Forbidden, NoLeader, RaftkvError
+from raftkv.etcd import calls, json_requests, leases, locks
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.cluster import SERIES, VERSION
 from raftkv.etcd.conversions import serialized
 from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, grpc_status
-from raftkv.etcd.leader_wait import wait_until_current
+from raftkv.etcd.leader_wait import wait_until_current, wants_leader
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE
-from raftkv.etcd.watching import WatchStream
+from raftkv.etcd.transactions import operations_total_max
+from raftkv.etcd.watching import WATCHES_PER_SLOT, WatchStream
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
+from raftkv.wire import grpc
 from raftkv.wire.parsing import body_too_large
 from raftkv.wire.problems import PROBLEM
 from raftkv.wire.responses import JSON, Response, encode_json, json_response
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
 ANONYMOUS_BODY_BYTES_MAX: Final = 4 << 10  # the body limit without a token
-# Braces and commas per operation of a transaction; a `RangeRequest` has the most. Parsing a part takes 3 µs.
+# Braces and commas per operation of a transaction; a `RangeRequest` has the most.
 PARTS_PER_OPERATION: Final = 16
+SECONDS_PER_PART: Final = 3e-6  # to parse it
+INLINE_PARTS_MAX: Final = 4_000  # a body with more is parsed in a thread
+STREAM_REQUESTS_MAX: Final = 4_000  # in one body; they are handled in one step
 INLINE_BYTES_MAX: Final = 16 << 10  # larger messages become JSON in a thread; this size takes up to 5 ms
 
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
     for method in methods():
         yield _route(method.path, MESSAGE, method), _message_handler(method)
+        in_json = keep_alive if method.streams else partial(_respond_in_json, method)
         for path in method.json:
             for version in VERSIONS:
-                yield _route(version + path, JSON, method), partial(_respond_in_json, method)
+                yield _route(version + path, JSON, method), in_json
     for path in (WATCH, OBSERVE):
         yield _route(path, MESSAGE), opened
     for version in VERSIONS:
@@ -86,15 +93,40 @@ def _route(path: str, produces: str, method: Method | None = None) -> Route:
 
 
 async def _respond_in_json(method: Method, request: Request) -> Response | Streamed:
-    plan = calls.plan_call(method, request, await _read_json(request, method.request))
-    response = await request.pipeline.execute(request, plan)
+    _apply_metadata(request)
+    (message,) = await _read_json(request, method.request)
+    response = await request.pipeline.execute(request, calls.plan_call(method, request, message))
     if isinstance(response, Streamed):
-        return Streamed(
-            Response(200, content_type=JSON), _range_in_json(response.chunks), holds=response.holds
-        )
+        chunks = cast(AsyncGenerator[bytes, None], response.chunks)
+        body = _range_in_json(chunks) if method.responses is None else _lines(method.response, chunks)
+        return Streamed(Response(200, content_type=JSON), body, holds=response.holds)
     if response.status != 200:
         return response
-    return Response(200, await _in_json(method.response, response.body, wrapped=method.streams), JSON)
+    return Response(200, await _in_json(method.response, response.body), JSON)
+
+
+async def keep_alive(request: Request) -> Response:
+    """Renews the leases of all requests in the body, and responds with a line for each."""
+    _apply_metadata(request)
+    responses = await leases.keep_alive_batch(request, await _read_stream(request, pb.LeaseKeepAliveRequest))
+
+    def convert() -> bytes:
+        return b"".join([encode_json({"result": _as_json(response)}) + b"\n" for response in responses])
+
+    return Response(200, convert() if len(responses) == 1 else await asyncio.to_thread(convert), JSON)
+
+
+def _apply_metadata(request: Request) -> None:
+    """Applies the headers that stand for gRPC's metadata. `collect_headers` has already taken the token."""
+    if timeout_s := grpc.timeout_s(request.headers.get("Grpc-Timeout", "")):
+        request.timeout_s = min(timeout_s, float(request.limits.timeout_seconds_max))
+        request.due = request.began + request.timeout_s
+    if _wants_leader(request) and not request.service.consensus.expects_leader:
+        raise NoLeader("the call requires a leader, and this node knows none")
+
+
+def _wants_leader(request: Request) -> bool:
+    return wants_leader(request.headers.get("Grpc-Metadata-Hasleader"))
 
 
 async def request_body(request: Request) -> bytes:
@@ -113,17 +145,26 @@ def _anonymous_body_too_large(size: int | None) -> RaftkvError:
     return BadRequest(f"body: too long; the limit is {ANONYMOUS_BODY_BYTES_MAX} bytes without a token")
 
 
-async def _read_json(request: Request, kind: type[Message]) -> Any:
-    """Parses the body as JSON whatever its Content-Type, since etcd's clients send all kinds."""
+async def _read_json(request: Request, kind: type[Message], count_max: int = 1) -> list[Any]:
+    """Returns the first requests in the body. Its Content-Type is ignored, since clients send all kinds."""
     body = await request_body(request)
-    # A transaction has three lists.
-    parts_max = 3 * request.limits.transaction_operations_max * PARTS_PER_OPERATION
-    if sum(map(body.count, (b"{", b"[", b","))) > parts_max:
+    decode = partial(json_requests.decode, body, kind, count_max)
+    parts = sum(map(body.count, (b"{", b"[", b",")))
+    if parts <= INLINE_PARTS_MAX:
+        return decode()
+    parts_max = operations_total_max(request.limits) * PARTS_PER_OPERATION
+    if parts > parts_max:
         raise BadRequest(f"body: too many parts; the limit is {parts_max} braces and commas")
-    try:
-        return Parse(body or b"{}", kind(), ignore_unknown_fields=True)
-    except (ParseError, UnicodeDecodeError) as error:
-        raise BadRequest(f"body: {error}; expected a {kind.DESCRIPTOR.name} in JSON") from error
+    await request.turn()
+    request.pipeline.turns.keep(parts * SECONDS_PER_PART)  # the thread competes with the event loop
+    return await asyncio.to_thread(decode)
+
+
+async def _read_stream(request: Request, kind: type[Message]) -> list[Any]:
+    messages = await _read_json(request, kind, STREAM_REQUESTS_MAX + 1)
+    if len(messages) > STREAM_REQUESTS_MAX:
+        raise BadRequest(f"body: it has more than {STREAM_REQUESTS_MAX} requests; send the rest in another")
+    return messages
 
 
 async def _in_json(kind: type[Message], encoded: bytes, *, wrapped: bool = False) -> bytes:
@@ -136,9 +177,9 @@ async def _in_json(kind: type[Message], encoded: bytes, *, wrapped: bool = False
     return convert() if len(encoded) <= INLINE_BYTES_MAX else await asyncio.to_thread(convert)
 
 
-async def _range_in_json(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def _range_in_json(chunks: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
     """Converts a large `RangeResponse` chunk by chunk. The first has everything but the keys."""
-    async with aclosing(cast(AsyncGenerator[bytes, None], chunks)):
+    async with aclosing(chunks):
         yield (await _in_json(pb.RangeResponse, await anext(chunks))).removesuffix(b"}") + b',"kvs":['
         separator = b""
         async for chunk in chunks:
@@ -158,15 +199,33 @@ async def opened(request: Request) -> Response:
 
 
 async def watch(request: Request) -> Streamed:
-    """Serves one watch, whose request is the whole body."""
-    message = await _read_json(request, pb.WatchRequest)
-    wants_leader = request.headers.get("Grpc-Metadata-Hasleader") == "true"
-    await wait_until_current(request.service, wants_leader=wants_leader)
+    """Serves the watches that the requests in the body create."""
+    messages = await _read_stream(request, pb.WatchRequest)
+    needs_leader = _wants_leader(request)
+    await wait_until_current(request.service, wants_leader=needs_leader)
     watching = WatchStream(
-        request.service, request.permit, partial(_check_client, request), wants_leader=wants_leader
+        request.service, request.permit, partial(_check_client, request), wants_leader=needs_leader
     )
-    watching.handle(message)
-    return Streamed(Response(200, content_type=JSON), _lines(pb.WatchResponse, watching.responses()))
+    for message in messages:
+        watching.handle(message)
+    responses = _with_slots(request, len(messages) // WATCHES_PER_SLOT, watching.responses())
+    return Streamed(Response(200, content_type=JSON), _lines(pb.WatchResponse, responses))
+
+
+async def _with_slots(
+    request: Request, count: int, responses: AsyncGenerator[bytes, None]
+) -> AsyncGenerator[bytes, None]:
+    """Holds `count` connection slots, besides the connection's own, until the responses end."""
+    connection = request.connection
+    slots = Part(connection.server.slots, connection.who, connection)
+    if not slots.resize(count):
+        raise connection.no_room()
+    try:
+        async with aclosing(responses):
+            async for response in responses:
+                yield response
+    finally:
+        slots.release()
 
 
 def _check_client(request: Request) -> None:
@@ -176,7 +235,9 @@ def _check_client(request: Request) -> None:
 
 
 async def observe(request: Request) -> Streamed:
-    leaders = locks.observe(request, await _read_json(request, pb.LeaderRequest))
+    _apply_metadata(request)
+    (message,) = await _read_json(request, pb.LeaderRequest)
+    leaders = locks.observe(request, message)
     return Streamed(Response(200, content_type=JSON), _lines(pb.LeaderResponse, leaders))
 
 

@@ -19,6 +19,7 @@ from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.errors import BadRequest, NoLeader, Overloaded, RaftkvError
 from raftkv.etcd.errors import Code, Status, grpc_status
 from raftkv.etcd.gateway import response_status
+from raftkv.etcd.leader_wait import wants_leader
 from raftkv.etcd.methods import methods
 from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.etcd.responses import MESSAGE
@@ -28,7 +29,7 @@ from raftkv.wire import grpc
 from raftkv.wire.body import BodyServer, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Stream, Unary
-from raftkv.wire.parsing import body_too_large, collect_headers
+from raftkv.wire.parsing import as_bearer, body_too_large, collect_headers
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 
@@ -113,9 +114,10 @@ class UnaryCalls:
         send_status(stream, status)
 
     def _on_request(self, endpoint: Endpoint, stream: Stream, body: bytes) -> None:
-        self.metrics.start(endpoint.label, stream.received.headers)
+        metadata = stream.received.headers
+        self.metrics.start(endpoint.label, metadata)
         try:
-            if "hasleader" in stream.received.headers:
+            if "hasleader" in metadata and wants_leader(metadata["hasleader"]):
                 self.check_leader()
             message, compressed = grpc.only_message(body)
             request = self.request(endpoint, stream, message, stream.began)
@@ -206,9 +208,8 @@ class UnaryCalls:
     def _head(self, stream: Stream) -> Head:
         """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`."""
         metadata = stream.received.headers
-        authorization = metadata.get("authorization")
-        if "token" in metadata:  # Over TLS, python-etcd3 sends it twice. Like etcd, we take the first.
-            authorization = f"Bearer {metadata['token'].partition(',')[0]}"
+        token = metadata.get("token") or metadata.get("authorization")
+        authorization = None if token is None else as_bearer(token)
         traced = "traceparent" in metadata
         head = None if traced else self._heads.get(authorization)
         if head is not None:

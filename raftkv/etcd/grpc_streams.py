@@ -22,7 +22,7 @@ from raftkv.etcd import leases, locks
 from raftkv.etcd.errors import Code, Status, grpc_status
 from raftkv.etcd.gateway import response_status
 from raftkv.etcd.grpc import CONTENT, OK, UnaryCalls, encoding_of, send_status
-from raftkv.etcd.leader_wait import wait_until_current
+from raftkv.etcd.leader_wait import wait_until_current, wants_leader
 from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from raftkv.etcd.methods import OBSERVE, WATCH
 from raftkv.etcd.watching import RECHECK_S, WatchStream
@@ -85,7 +85,8 @@ class StreamingCalls:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
         pipeline, which authenticates the caller and measures the call."""
         headers_sent = False
-        read = partial(self._read_while_led, stream) if "hasleader" in stream.headers else stream.read
+        needs_leader = wants_leader(stream.headers.get("hasleader"))
+        read = partial(self._read_while_led, stream) if needs_leader else stream.read
         async for batch in _message_batches(stream, read):
             while batch:
                 request, response = await self._exchange(stream, batch.pop(0))
@@ -112,8 +113,8 @@ class StreamingCalls:
         request, status = await self._open(stream)
         if status is not OK:
             return status
-        wants_leader = "hasleader" in stream.headers
-        await wait_until_current(request.service, wants_leader=wants_leader)
+        needs_leader = wants_leader(stream.headers.get("hasleader"))
+        await wait_until_current(request.service, wants_leader=needs_leader)
 
         def permit(operation: GetRange) -> None:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
@@ -131,7 +132,7 @@ class StreamingCalls:
             permit,
             lambda: request.admission.recheck_token(request.caller),
             reserve_slots=reserve_slots,
-            wants_leader=wants_leader,
+            wants_leader=needs_leader,
         )
 
         async def listen() -> None:

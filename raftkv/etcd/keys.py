@@ -234,6 +234,8 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     await leader_read(request)
     if message.revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
+    if message.revision == 0 and service.machine.history.is_whole:  # Nothing lies before it.
+        return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):
         if service.machine.level and 0 < message.revision <= service.machine.history.floor:
             with suppress(Compacted):  # the log notes the attempt, for the alarm `history_cut`

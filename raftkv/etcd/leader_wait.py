@@ -20,6 +20,11 @@ WAIT_S: Final = 3.0  # an election takes less, even if its first round fails
 RETRY_S: Final = 0.05
 
 
+def wants_leader(hasleader: str | None) -> bool:
+    """Reads the value of the metadata. If it was sent several times, the first counts, as in etcd."""
+    return hasleader is not None and hasleader.partition(",")[0] == "true"
+
+
 async def wait_until_current(service: KVService, *, wants_leader: bool) -> None:
     """Waits up to `WAIT_S` for this node to be up to date, before a stream creates its watches.
 

@@ -35,7 +35,7 @@ from raftkv.service.coordination import claim_of, lock_prefix
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import stream_deadline
-from raftkv.wire.parsing import check_key, check_value
+from raftkv.wire.parsing import check_key, value_too_large
 
 TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
@@ -55,6 +55,8 @@ async def unlock(request: Request, message: pb.UnlockRequest) -> pb.UnlockRespon
 
 
 async def campaign(request: Request, message: pb.CampaignRequest) -> pb.CampaignResponse:
+    if len(message.value) > request.limits.etcd_value_bytes_max:
+        raise value_too_large(request.limits, len(message.value))
     item, claimed, _ = await _acquire(request, message.name, message.lease, message.value)
     leader = pb.LeaderKey(name=message.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
     return pb.CampaignResponse(header=header(request.service, claimed), leader=leader)
@@ -68,7 +70,7 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
         prefix,
         check_key(prefix + b"%x" % lease_id, "name", request.limits),
         unsigned(lease_id),
-        check_value(value or b"", "value", request.limits),
+        value or b"",
         request.deadline,
         request.timeout_s,
         ttl_ms=0 if lease else TTL_MS,

@@ -133,7 +133,7 @@ class WatchStream:
         self._wants_leader = wants_leader
         self._watches: dict[int, Watch] = {}
         # Watches start only once `responses` runs, because nothing else would end them.
-        self._unstarted: list[tuple[Watch, Range, Form]] | None = []
+        self._unstarted: dict[Watch, tuple[Range, Form]] | None = {}
         self._next_id = 0
         self._queue: deque[tuple[WatchResponse, bytes]] = deque()  # responses, with their encoded events
         self._queued_bytes = 0
@@ -203,13 +203,13 @@ class WatchStream:
             deletes=WatchCreateRequest.NODELETE not in message.filters,
             compacted=start if start == compacted(machine) else 0,
         )
+        self._watches[watch.id] = watch
         if self._unstarted is None:
             self._start(watch, keys, form)
         else:
-            self._unstarted.append((watch, keys, form))
+            self._unstarted[watch] = keys, form
 
     def _start(self, watch: Watch, keys: Range, form: Form) -> None:
-        self._watches[watch.id] = watch
         watch.feed = self._service.watches.follow(watch, (keys,), form)
 
     def _admit(self, message: WatchCreateRequest) -> Range:
@@ -243,7 +243,10 @@ class WatchStream:
     def _leave(self, watch: Watch) -> None:
         del self._watches[watch.id]
         self._blocked.pop(watch, None)
-        self._service.watches.leave(watch.feed, watch)
+        if self._unstarted is None:
+            self._service.watches.leave(watch.feed, watch)
+        else:
+            del self._unstarted[watch]
 
     def take(self, watch: Watch) -> Taken:
         """See `Watcher.take`."""
@@ -290,8 +293,8 @@ class WatchStream:
         longer valid."""
         unstarted, self._unstarted = self._unstarted, None
         try:
-            for arguments in unstarted or ():
-                self._start(*arguments)
+            for watch, (keys, form) in (unstarted or {}).items():
+                self._start(watch, keys, form)
             while True:
                 self._woken.clear()
                 self._recheck_token()

@@ -48,7 +48,6 @@ class Server(BodyServer, Protocol):
     pipeline: Pipeline
     response_heads: ResponseHeads
     connections: MutableSet[AnyConnection]
-    slots: Budget
     ops_slots: Budget  # for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
     last_client: str | None

@@ -99,6 +99,7 @@ class BodyServer(Protocol):
     """What a body needs of `http.app.ApiServer`."""
 
     limits: Limits
+    slots: Budget  # for connections, streams and watches
     memory: Budget  # for incomplete requests and unread responses
     transfer_memory: Budget  # the share of `memory` that large values may use
     download_memory: Budget  # the share of that for downloads, so that stalled ones leave room for uploads

@@ -295,6 +295,10 @@ HEADERS = {
         "Content-Type",
         "Digest",
         "Expect",
+        "Grpc-Metadata-Authorization",
+        "Grpc-Metadata-Hasleader",
+        "Grpc-Metadata-Token",
+        "Grpc-Timeout",
         "Idempotency-Key",
         "If-Match",
         "If-None-Match",
@@ -315,7 +319,15 @@ HEADERS = {
 TRACE_HEADERS = {"Traceparent", "Tracestate"}
 RANGE_HEADERS = {"Range", "If-Range"}
 DIGEST_HEADERS = ("Content-Digest", "Repr-Digest", "Digest")
-LIST_HEADERS = {"Accept", "Accept-Encoding", *DIGEST_HEADERS, *TRACE_HEADERS, *RANGE_HEADERS}
+METADATA_HEADERS = {name for name in HEADERS.values() if name.startswith("Grpc-")}  # of etcd's gateway
+LIST_HEADERS = {
+    "Accept",
+    "Accept-Encoding",
+    *DIGEST_HEADERS,
+    *TRACE_HEADERS,
+    *RANGE_HEADERS,
+    *METADATA_HEADERS,
+}
 
 
 def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
@@ -326,7 +338,7 @@ def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
         if name is None:
             continue
         if not raw_value.isascii() and name not in RANGE_HEADERS:
-            if name in TRACE_HEADERS:
+            if name in TRACE_HEADERS or name in METADATA_HEADERS:
                 continue
             value = "its value" if name == "Authorization" else quoted(raw_value)
             raise BadRequest(f"header {name}: must be printable ASCII, not {value}")
@@ -337,7 +349,18 @@ def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
             headers[name] += ", " + value
         else:
             raise BadRequest(f"header {name}: given more than once")
+    if token := headers.get("Grpc-Metadata-Token"):  # As in etcd, it takes precedence.
+        headers["Authorization"] = as_bearer(token)
+    elif token := headers.get("Grpc-Metadata-Authorization"):
+        headers.setdefault("Authorization", as_bearer(token))
     return headers
+
+
+def as_bearer(metadata: str) -> str:
+    """Converts the token in etcd's metadata to an Authorization header. Over TLS, python-etcd3 sends it
+    twice. Like etcd, we take the first."""
+    token = metadata.partition(",")[0]
+    return token if " " in token else f"Bearer {token}"
 
 
 _REQUEST_ID = re.compile(r"[\x21-\x7e]{1,128}")

@@ -68,10 +68,10 @@ class Caller:
             return error.code().value[0], error.details()
 
     async def call_json(self, path: str, request: Message) -> dict[str, Any]:
-        """Returns the gateway's response without cluster-specific fields."""
+        """Returns the gateway's first response without cluster-specific fields."""
         body = json.dumps(MessageToDict(request, preserving_proto_field_name=True))
         async with self._session.post(f"http://{self._address}{path}", data=body) as http_response:
-            response: dict[str, Any] = await http_response.json(content_type=None)
+            response: dict[str, Any] = json.loads((await http_response.read()).splitlines()[0])
         result = response.get("result", response)  # streams wrap it in "result"
         for name in ("cluster_id", "member_id", "raft_term"):
             result.get("header", {}).pop(name, None)

@@ -1,0 +1,161 @@
+"""Decodes the JSON of the gateway's requests. PURE.
+
+This is protobuf's JSON mapping, as etcd reads it. `google.protobuf.json_format` is not used, because it
+changes data: it skips whatever is not base64, and rounds a lease id that is written with an exponent.
+
+A few forms that etcd rejects are accepted, since their meaning is certain and clients of earlier releases may
+send them. `docs/etcd.md` lists them.
+"""
+
+from __future__ import annotations
+
+import binascii
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from decimal import Decimal
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from raftkv.errors import BadRequest
+
+M = TypeVar("M", bound=Message)
+
+DEPTH_MAX: Final = 100  # of nested messages, as in protobuf's binary parser
+WRAPPED_LINE_MIN: Final = 60  # Encoders wrap base64 after 60, 64 or 76 characters.
+
+# An object becomes a tuple of its members, so that a repeated name can be noticed.
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=tuple, parse_float=Decimal)
+_NOT_BLANK: Final = re.compile(r"[^ \t\r\n]")
+
+
+def decode(body: bytes, kind: type[M], count_max: int) -> list[M]:
+    """Returns up to `count_max` of the requests in a body. An empty body is one empty request.
+
+    Raises BadRequest if the first is malformed. As in etcd, a later malformed one only ends the list."""
+    requests: list[M] = []
+    try:
+        for value in _values(body.decode(errors="surrogateescape")):
+            requests.append(kind(**_fields(kind.DESCRIPTOR, value, 1)))
+            if len(requests) == count_max:
+                break
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        if not requests:
+            raise BadRequest(f"body: {error}; expected a {kind.DESCRIPTOR.name} in JSON") from error
+    return requests or [kind()]
+
+
+def _values(text: str) -> Iterator[Any]:
+    end = 0
+    while start := _NOT_BLANK.search(text, end):
+        value, end = _DECODER.raw_decode(text, start.start())
+        yield value
+
+
+class _Field(NamedTuple):
+    name: str
+    group: str  # its oneof, or else its own name. A message has one value for each group.
+    is_repeated: bool
+    message: Any  # the descriptor of its type, if that is a message
+    scalar: Callable[[Any], Any] | None  # converts any other type
+
+
+@cache
+def _fields_by_name(message: Any) -> dict[str, _Field]:
+    return {
+        name: _Field(
+            field.name,
+            (field.containing_oneof or field).name,
+            field.is_repeated,
+            field.message_type,
+            partial(_enum, field.enum_type) if field.enum_type else _SCALARS.get(field.type),
+        )
+        for field in message.fields
+        for name in (field.name, field.json_name)
+    }
+
+
+def _fields(message: Any, members: Any, depth: int) -> dict[str, Any]:
+    """Returns the arguments for the message's class. Unknown names and nulls are ignored."""
+    if type(members) is not tuple and members not in ([], ""):  # PHP and Lua write an empty object as []
+        raise ValueError("must be an object")
+    if depth > DEPTH_MAX:
+        raise RecursionError(f"messages are nested more than {DEPTH_MAX} deep")
+    known = _fields_by_name(message)
+    groups: dict[str, tuple[str, Any]] = {}
+    for name, value in members:
+        field = known.get(name)
+        if field is None or value is None:
+            continue
+        try:
+            argument = field.name, _field(field, value, depth)
+        except ValueError as error:
+            raise ValueError(f"{name}: {error}") from None
+        if groups.setdefault(field.group, argument) != argument:
+            raise ValueError(f"{name}: contradicts an earlier member of the object")
+    return dict(groups.values())
+
+
+def _field(field: _Field, value: Any, depth: int) -> Any:
+    convert = field.scalar or partial(_fields, field.message, depth=depth + 1)
+    if not field.is_repeated:
+        return convert(value)
+    if type(value) is not list:
+        raise ValueError("must be an array")
+    return [element for element in map(convert, value) if element is not None]
+
+
+def _enum(enum: Any, value: Any) -> int | None:
+    """Returns None for an unknown name, which is ignored like an unknown field."""
+    if type(value) is str and not value.isdecimal():
+        named = enum.values_by_name.get(value)
+        return None if named is None else int(named.number)
+    return _integer(-(1 << 31), 1 << 31, value)
+
+
+def _integer(start: int, end: int, value: Any) -> int:
+    if type(value) in (int, str, Decimal):
+        with suppress(ArithmeticError):
+            number = Decimal(value)
+            if start <= number < end and number == int(number):
+                return int(number)
+    raise ValueError(f"must be an integer from {start} to {end - 1}")
+
+
+def _boolean(value: Any) -> bool:
+    if type(value) is not bool:
+        raise ValueError("must be true or false")
+    return value
+
+
+def _string(value: Any) -> str:
+    if type(value) is not str:
+        raise ValueError("must be a string")
+    return value
+
+
+def _base64(value: Any) -> bytes:
+    """Takes either alphabet, with any padding. The error doesn't quote the value, which may be a secret."""
+    text = _string(value).replace("\r", "").replace("\n", "")
+    # A shell turns the line breaks of `base64` into spaces. Between shorter words, spaces mean plain text.
+    lines = text.split()
+    digits = "".join(lines).rstrip("=")
+    if "+" not in digits and "/" not in digits:
+        digits = digits.replace("-", "+").replace("_", "/")
+    if (digits or not text) and all(len(line) >= WRAPPED_LINE_MIN for line in lines[:-1]):
+        with suppress(ValueError):
+            return binascii.a2b_base64(digits + "=" * (-len(digits) % 4), strict_mode=True)
+    raise ValueError("must be encoded in base64")
+
+
+_SCALARS: Final[dict[int, Callable[[Any], Any]]] = {
+    FieldDescriptor.TYPE_BOOL: _boolean,
+    FieldDescriptor.TYPE_BYTES: _base64,
+    FieldDescriptor.TYPE_INT64: partial(_integer, -(1 << 63), 1 << 63),
+    FieldDescriptor.TYPE_STRING: _string,
+    FieldDescriptor.TYPE_UINT64: partial(_integer, 0, 1 << 64),
+}
