@@ -5,7 +5,7 @@
     launcher.py     starts a member from etcd's flags; for raftkv, through `raftkv etcd-config`
     runner.py       runs each test in its own process
 
-A test that passes on etcd must pass on raftkv, unless docs/etcd.md gives a reason why it doesn't. Then it
+A test that passes on etcd must pass on raftkv, unless tests/etcd/README.md says why it doesn't. Then it
 must fail. etcd's outcomes are kept in `etcd.json`; delete that file to get them again. Each test's output
 is in the folders `etcd` and `raftkv` beside it.
 
@@ -26,7 +26,7 @@ from tests.campaigns.etcd_suites.etcd import build
 from tests.campaigns.etcd_suites.etcd.runner import PARALLEL_MAX, REPOSITORY, Case, Outcome, cases, run_cases
 from tests.etcd.programs import newest
 
-REASONS = REPOSITORY / "docs" / "etcd.md"
+REASONS = REPOSITORY / "tests" / "etcd" / "README.md"
 
 
 def install(directory: Path) -> None:
