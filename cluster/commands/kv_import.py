@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum  # a longer file that is rejected ends the import
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
-TRANSACTION_KEYS_MAX = LIMIT_BY_NAME["transaction_operations_max"].maximum
+TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires it changes nothing
 

@@ -17,6 +17,7 @@ from hpack import Encoder
 
 from raftkv.config.limits import Limits
 from raftkv.http.http2_connection import FREE_CALLS_MAX, Http2Connection
+from raftkv.http.http2_states import CLOSED
 from raftkv.net.tls.credentials import Security
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.streams import Grpc, Stream
@@ -309,7 +310,7 @@ async def test_incomplete_input_times_out(node: Node, client: Client, started: b
     client.writer.write(started)
     await until(lambda: bool(server_side._unparsed or server_side._block))
     server_side.check_timeouts(monotonic() + 5)
-    assert not server_side._closed
+    assert server_side._state is not CLOSED
     server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     assert await client.closed() == ENHANCE_YOUR_CALM
 

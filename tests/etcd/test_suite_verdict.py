@@ -14,7 +14,7 @@ def test_an_unexplained_failure_and_an_explained_success_are_both_reported():
     }
     assert surprises(outcomes, explained(page)) == [
         "a.TestBreaks passes on etcd, but not on raftkv",
-        "a.TestPasses passes, so remove it from etcd.md",
+        "a.TestPasses passes, so remove it from README.md",
     ]
 
 
