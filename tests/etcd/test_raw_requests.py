@@ -144,10 +144,14 @@ def at_the_limits() -> Iterator[tuple[Message, bool]]:
             not excess,
         )
         yield etcd.TxnRequest(compare=[holds] * (128 + excess)), not excess
-        yield etcd.TxnRequest(success=[nested(puts(88 + excess), depth=40)]), not excess
+        yield etcd.TxnRequest(success=[nested(puts(80 + excess), depth=48)]), not excess
         yield etcd.TxnRequest(success=[nested(puts(108 + excess, b"%d" % n)) for n in range(20)]), not excess
     yield etcd.TxnRequest(compare=[holds], success=puts(1), failure=[future]), True
     yield etcd.TxnRequest(compare=[holds], success=[*puts(1), future], failure=puts(1)), False
+    yield etcd.CompactionRequest(revision=-1), False
+    yield etcd.CompactionRequest(revision=0), True
+    yield etcd.CompactionRequest(revision=3), True
+    yield etcd.CompactionRequest(revision=0), False
     yield etcd.PutRequest(key=b"k" * 4096), True
     yield etcd.RangeRequest(key=b"k" * 100_000), True
     yield etcd.DeleteRangeRequest(key=b"k" * 100_000), True
@@ -156,10 +160,6 @@ def at_the_limits() -> Iterator[tuple[Message, bool]]:
         yield etcd.CampaignRequest(name=b"%d" % size, lease=1, value=b"v" * size), fits
     yield etcd.LockRequest(name=b"ends/", lease=1), True
     yield etcd.LockRequest(name=b"lock", lease=2), False
-    yield etcd.CompactionRequest(revision=-1), False
-    yield etcd.CompactionRequest(revision=0), True
-    yield etcd.CompactionRequest(revision=3), True
-    yield etcd.CompactionRequest(revision=0), False
     yield etcd.RangeRequest(key=b"\0", range_end=b"\0", count_only=True), True
 
 
