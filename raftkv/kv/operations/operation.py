@@ -51,19 +51,21 @@ class Sizes(dict[Key, int | None]):
     turn, so that an earlier delete makes room for a later write.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, outer: Sizes | None = None) -> None:
         super().__init__()
         self.machine = machine
+        self._outer = outer
 
     def __missing__(self, key: Key) -> int | None:
+        if self._outer is not None:
+            return self._outer[key]
         stored = self.machine.lookup(key)
         self[key] = size = None if stored is None else len(key) + len(stored) - record.HEAD_BYTES
         return size
 
-    def copy(self) -> Sizes:
-        clone = Sizes(self.machine)
-        clone.update(self)
-        return clone
+    def for_branch(self) -> Sizes:
+        """Returns a layer that holds only its own changes. Copies would make many branches quadratic."""
+        return Sizes(self.machine, self)
 
 
 class Incoming(dict[Key, int]):

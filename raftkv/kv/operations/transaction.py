@@ -179,7 +179,7 @@ class Transaction(Operation, frozen=True, tag="t"):
         return needed
 
     def growth(self, sizes: Sizes) -> int:
-        success, failure = sizes.copy(), sizes.copy()
+        success, failure = sizes.for_branch(), sizes.for_branch()
         branches = ((self.success, success), (self.failure, failure))
         branch_growth = max(
             sum(step.growth(branch_sizes) for step in branch) for branch, branch_sizes in branches
