@@ -34,13 +34,13 @@ _NOT_BLANK: Final = re.compile(r"[^ \t\r\n]")
 
 
 def decode(body: bytes, kind: type[M], count_max: int) -> list[M]:
-    """Returns up to `count_max` of the requests in a body. An empty body is one empty request.
+    """Returns up to `count_max` of the requests in a body. An empty body, or null, is one empty request.
 
     Raises BadRequest if the first is malformed. As in etcd, a later malformed one only ends the list."""
     requests: list[M] = []
     try:
         for value in _values(body.decode(errors="surrogateescape")):
-            requests.append(kind(**_fields(kind.DESCRIPTOR, value, 1)))
+            requests.append(kind(**_fields(kind.DESCRIPTOR, () if value is None else value, 1)))
             if len(requests) == count_max:
                 break
     except (ValueError, ArithmeticError, RecursionError) as error:
@@ -138,6 +138,12 @@ def _string(value: Any) -> str:
     return value
 
 
+def _bytes(value: Any) -> bytes:
+    if type(value) is list and value:  # etcd 3.4 takes an array of numbers. An empty one may be a mistake.
+        return bytes(_integer(0, 256, byte) for byte in value)
+    return _base64(value)
+
+
 def _base64(value: Any) -> bytes:
     """Takes either alphabet, with any padding. The error doesn't quote the value, which may be a secret."""
     text = _string(value).replace("\r", "").replace("\n", "")
@@ -154,7 +160,7 @@ def _base64(value: Any) -> bytes:
 
 _SCALARS: Final[dict[int, Callable[[Any], Any]]] = {
     FieldDescriptor.TYPE_BOOL: _boolean,
-    FieldDescriptor.TYPE_BYTES: _base64,
+    FieldDescriptor.TYPE_BYTES: _bytes,
     FieldDescriptor.TYPE_INT64: partial(_integer, -(1 << 63), 1 << 63),
     FieldDescriptor.TYPE_STRING: _string,
     FieldDescriptor.TYPE_UINT64: partial(_integer, 0, 1 << 64),

@@ -74,6 +74,8 @@ def test_a_request_whose_meaning_is_uncertain_is_rejected(body: str) -> None:
     [
         (b" \n", {}),
         (b"[]", {}),
+        (b"null", {}),
+        (b'{"key": [97, 255]}', {"key": b"a\xff"}),
         (b'{"limit": "+07", "sort_order": "2"}', {"limit": 7, "sort_order": 2}),
         (b'{"keys_only": true, "keysOnly": true}', {"keys_only": True}),
         (b'{"revision": 7.587883297443211009e18}', {"revision": 7587883297443211009}),

@@ -136,6 +136,7 @@ def at_the_limits() -> Iterator[tuple[Message, bool]]:
     """Yields requests, and whether each is accepted."""
     holds = etcd.Compare(key=b"absent")
     future = etcd.RequestOp(request_range={"key": b"a", "revision": 1 << 40})
+    yield etcd.CompactionRequest(revision=0), True
     yield etcd.LeaseGrantRequest(ID=1, TTL=9_000_000_000), True
     yield etcd.LeaseGrantRequest(ID=2, TTL=9_000_000_001), False
     for excess in (0, 1):
@@ -149,8 +150,8 @@ def at_the_limits() -> Iterator[tuple[Message, bool]]:
     yield etcd.TxnRequest(compare=[holds], success=puts(1), failure=[future]), True
     yield etcd.TxnRequest(compare=[holds], success=[*puts(1), future], failure=puts(1)), False
     yield etcd.CompactionRequest(revision=-1), False
-    yield etcd.CompactionRequest(revision=0), True
-    yield etcd.CompactionRequest(revision=3), True
+    yield etcd.PutRequest(key=b"a"), True
+    yield etcd.CompactionRequest(revision=6), True
     yield etcd.CompactionRequest(revision=0), False
     yield etcd.PutRequest(key=b"k" * 4096), True
     yield etcd.RangeRequest(key=b"k" * 100_000), True
