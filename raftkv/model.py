@@ -142,10 +142,20 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class StoreIdentity:
-    """The URL of a cluster's backup store, and the id that the store must have."""
+    """A backup store. Only `id` identifies it: the same `url` can lead to stores in two Ceph clusters."""
 
     url: str
     id: str  # 32 hex digits
+
+
+@dataclass(frozen=True, slots=True)
+class StoreList:
+    """A cluster's stores by role. Members write to the `primary`, and the leader keeps its `copies` up to
+    date. The stores that the cluster is `leaving`, the latest first, may have values that no other has."""
+
+    primary: StoreIdentity
+    copies: tuple[StoreIdentity, ...] = ()
+    leaving: tuple[StoreIdentity, ...] = ()
 
 
 class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -155,7 +165,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     - `learners` receive the log but have no vote. Those in `promoting` become voters once they have caught
       up.
     - `level` is the protocol that every member speaks. Nothing newer may be written.
-    - `store` is the store for backups, or None.
+    - `store` is the store for backups, or None. `copies` and `leaving` complete the `StoreList`.
     - `placeholders` maps members that began as a placeholder to its name, from which their etcd id derives.
     - (`term`, `index`) of its log entry orders the memberships of one cluster.
     """
@@ -170,6 +180,12 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     index: int = 1
     store: StoreIdentity | None = None
     placeholders: tuple[tuple[str, str], ...] = ()
+    copies: tuple[StoreIdentity, ...] = ()
+    leaving: tuple[StoreIdentity, ...] = ()
+
+    @property
+    def stores(self) -> StoreList | None:
+        return None if self.store is None else StoreList(self.store, self.copies, self.leaving)
 
     @property
     def names(self) -> tuple[str, ...]:

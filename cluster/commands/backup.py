@@ -131,6 +131,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "bytes_of": {snapshot.snapshot: snapshot.sent_bytes for snapshot in snapshots},
         "log_bytes": sum(block.raw_bytes for block in blocks),
         "damaged": {snapshot.snapshot: snapshot.damage for snapshot in snapshots if snapshot.damage},
+        "lost_entries": [{"from": first, "to": last} for first, last in history.catalogue.lost],
         "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
         "moved_to": store.successor(cluster) or None,
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
@@ -169,7 +170,11 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
             click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
         if not document["move_took_backups"]:
             click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
-        if any(_location(url).startswith(_location(old)) for old in document["moved_from"]):
+        if url in document["moved_from"]:
+            click.echo(
+                "That store has the same URL as this one, but is in another place, such as another Ceph."
+            )
+        elif any(_location(url).startswith(_location(old)) for old in document["moved_from"]):
             click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
         for other in document["move_left_behind"]:
             click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
@@ -183,6 +188,8 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         for span in document["restorable"]
     ]
     print_table(("from", "to", "revision", "to revision"), rows)
+    for lost in document["lost_entries"]:
+        click.echo(f"LOST: log entries {lost['from']} to {lost['to']}")
     if document["bytes_of"]:
         remarks = {name: f"pinned: {reason}" for name, reason in document["pinned"].items()}
         remarks |= {name: f"DAMAGED: {reason}" for name, reason in document["damaged"].items()}

@@ -40,7 +40,7 @@ from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.client.responses import key_text
-from raftkv.errors import SnapshotDamaged, SnapshotMissing
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.kv.image import Section
 from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
@@ -175,7 +175,13 @@ class _StoreSnapshots:
         return inspect_snapshot(self._find(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        manifest = verify_everything(self._snapshots, self._find(name).id)
+        name = self._resolved(name)
+        try:
+            manifest = verify_everything(self._snapshots, name)
+        except SnapshotDamaged:
+            with suppress(StoreUnavailable):  # This user may only be allowed to read.
+                self._snapshots.verify(name)  # It records the damage, for the leader to repair.
+            raise
         machine, objects = state_with_values(self._snapshots, manifest), self.objects(manifest.cluster)
         if machine is not None:
             with ProgressBar(click.echo) as bar:
@@ -203,12 +209,15 @@ class _StoreSnapshots:
 
     def _find(self, name: str) -> Manifest:
         """Raises SnapshotMissing or SnapshotDamaged."""
+        return self._snapshots.manifest(self._resolved(name))
+
+    def _resolved(self, name: str) -> str:
         if name != "latest":
-            return self._snapshots.manifest(name)
+            return name
         stored = self._snapshots.catalogue().snapshots
         if not stored:
             raise SnapshotMissing(f"there is no snapshot in {self._snapshots.url}")
-        return self._snapshots.manifest(stored[-1].snapshot)
+        return stored[-1].snapshot
 
 
 def _with_snapshots(command: Callable[..., None]) -> Callable[..., None]:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from raftkv.backup.catalogue import Retention
 from raftkv.backup.format_1_log import CompatibleLog
 from raftkv.backup.log_shipper import LogShipper, Position
 from raftkv.backup.restorable import Restorable
@@ -24,7 +25,7 @@ from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import other_history
 from raftkv.errors import StoreUnavailable
-from raftkv.model import StoreIdentity
+from raftkv.model import StoreIdentity, StoreList
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 
@@ -54,6 +55,7 @@ class Backup:
         interval_s: float,
         lease_s: float,
         run: Run,
+        keep: Callable[[], Retention] | None = None,
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
@@ -68,7 +70,7 @@ class Backup:
         self._uses_format_1 = False
         self._behind_snapshots: StoreUnavailable | None = None  # stands in for the log shipper's comparison
         self._paused_term: int | None = None
-        self.successor: StoreIdentity | None = None  # the store that the cluster is to record next
+        self.successor: StoreList | None = None  # what the cluster is to record next
         self.released_index = 0  # see `ShipperInput`
         self.identity: StoreIdentity | None = None
         stored_log = CompatibleLog(store, cluster)
@@ -80,6 +82,7 @@ class Backup:
             policy=policy,
             run=lambda job, done: run("archive", job, done),
             prepare=self._prepare,
+            keep=keep,
             clock=clock,
         )
         self._log_shipper: LogShipper | None = None
@@ -131,10 +134,10 @@ class Backup:
     def resume(self) -> None:
         self._paused_term = self.successor = None
 
-    def switch_to(self, store: StoreIdentity) -> None:
-        """Has the cluster record `store`, unless another leader may have written here since the `pause`."""
+    def switch_to(self, stores: StoreList) -> None:
+        """Has the cluster record `stores`, unless another leader may have written here since the `pause`."""
         if self._paused_term is not None:
-            self.successor = store
+            self.successor = stores
 
     def hand_over(self, successor: Backup) -> None:
         """Stops, because the cluster has recorded the store of `successor`."""
@@ -144,6 +147,16 @@ class Backup:
     def request(self, manifest: Manifest, done: Done) -> None:
         """See `SnapshotShipper.request`."""
         self._snapshot_shipper.request(manifest, done)
+        self.check_log()
+
+    def check_log(self) -> None:
+        if self._log_shipper is not None:
+            self._log_shipper.restate()
+
+    def note_losses(self, losses: tuple[str, ...]) -> None:
+        """Takes `Catalogue.losses`, which other processes may have changed."""
+        if losses != self._snapshot_shipper.losses:
+            self._snapshot_shipper.recheck_store()
 
     def stop(self) -> None:
         self._snapshot_shipper.stop()
@@ -171,11 +184,13 @@ class Backup:
             self.resume()
         gap = 0
         if self._log_shipper is not None:
-            if recorded is None:  # Followers only read, to learn what their journals may drop.
-                may_send = level_1 and (self._uses_format_1 or now.term is None)
-            else:
-                may_send = recorded.url == self.store.url
-            self._log_shipper.advance(now, may_send=may_send and self._paused_term is None)
+            # Followers only read, to learn what their journals may drop.
+            may_send = recorded is not None or (level_1 and (self._uses_format_1 or now.term is None))
+            self._log_shipper.advance(
+                now,
+                may_send=may_send and self._paused_term is None,
+                snapshot=self._snapshot_shipper.published,
+            )
             gap = self._log_shipper.gap
         elif now.term is None:  # A deposed leader is behind the store without having diverged.
             self._behind_snapshots = None
@@ -218,7 +233,7 @@ class Backup:
             self._uses_format_1 = self.store.has_format_1()
             if self._uses_format_1:
                 return True
-        if self._has_values and (recorded is None or recorded.url != self.store.url):
+        if self._has_values and recorded is None:
             self.store.check_has_values(self._cluster, recorded)
         self.identity = self.store.identify(self._cluster, recorded)
         log = self._log_shipper

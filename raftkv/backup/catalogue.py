@@ -20,6 +20,10 @@ ones. An object is removed when no upload references it.
 A snapshot never shares an object with its immediate predecessor. One damaged object therefore can't destroy
 both, and a restore falls back to the other one and the log. The store thus has two copies of unchanged data.
 
+**Damage.** Whoever finds a snapshot or a part of the log unreadable records that here. From then on it is not
+offered, not shared, and replaces nothing. `repair.py` restores it from another copy, and the leader sends a
+snapshot from after it (`Catalogue.damaged_index`).
+
 **Rare snapshots.** The log after a snapshot has every later change, and costs less than another snapshot, so
 large snapshots are uploaded rarely. See `is_worth_sending`.
 """
@@ -29,8 +33,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum
 from itertools import chain, pairwise
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -76,8 +81,33 @@ ChunkLocation = tuple[str, int]  # (the upload that sent it, its number in that 
 Shared = dict[str, tuple[Run, ...]]  # by the name of the upload that sent these chunks
 
 
+class Stage(Enum):
+    """The life of an upload. Each value has the fields (state, finished, swept) in which it is stored.
+
+    UPLOADING -> WHOLE -> DELETED -----> LENDING -> forgotten
+        '-> ABORTED -> AWAITING_WRITES ---^
+    """
+
+    UPLOADING = "uploading", False, False
+    WHOLE = "whole", False, False
+    ABORTED = "gone", False, False  # Its objects have yet to be removed.
+    AWAITING_WRITES = "gone", False, True  # They were removed, but a write that timed out may still arrive.
+    DELETED = "gone", True, False  # Its objects have yet to be removed, and no write is under way.
+    LENDING = "gone", True, True  # Only chunks that other uploads share are left.
+
+
+class Pin(Enum):
+    NEVER = "never"  # This includes a snapshot that was published again in a store that had lost its pin.
+    OWN = "own"
+    COPIED = "copied"  # A mirror has it from the cluster's store, and it ends when it is removed there.
+    REMOVED = "removed"
+
+
 class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """One attempt to publish a snapshot. `parts` has the number of objects of each multi-object chunk."""
+    """One attempt to publish a snapshot. `parts` has the number of objects of each multi-object chunk.
+
+    The private fields are the form in which every release stores `stage` and `pin`.
+    """
 
     name: str  # the prefix of its objects' names
     snapshot: str
@@ -92,15 +122,31 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     shared: Shared = {}
     shared_bytes: int = 0
     state: Literal["uploading", "whole", "gone"] = "uploading"
-    verified: bool = False  # it was read back, and every hash matched
-    damage: str = ""  # the error from reading it back
-    pinned: str = ""  # why it must be kept
-    pin_is_copy: bool = False  # in a mirror: the pin came from the store, and ends when it is removed there
-    was_unpinned: bool = False  # unlike a snapshot that was published again in a store that lost its pin
+    damage: str = ""  # why it could not be read back the last time, or ""
+    pinned: str = ""  # why it must be kept, or ""
+    _pin_is_copy: bool = msgspec.field(default=False, name="pin_is_copy")
+    _was_unpinned: bool = msgspec.field(default=False, name="was_unpinned")
     since_ms: int = 0  # when it was aborted or deleted; Unix time
-    finished: bool = False  # no delayed write can still arrive
-    swept: bool = False
+    _finished: bool = msgspec.field(default=False, name="finished")
+    _swept: bool = msgspec.field(default=False, name="swept")
     lent: int = 0  # after the sweep, how many of its chunks remain because other uploads reference them
+
+    @property
+    def stage(self) -> Stage:
+        return Stage((self.state, self._finished, self._swept))
+
+    def with_stage(self, stage: Stage, since_ms: int) -> Upload:
+        state, finished, swept = stage.value
+        return replace(self, state=state, _finished=finished, _swept=swept, since_ms=since_ms)
+
+    @property
+    def pin(self) -> Pin:
+        if self.pinned:
+            return Pin.COPIED if self._pin_is_copy else Pin.OWN
+        return Pin.REMOVED if self._was_unpinned else Pin.NEVER
+
+    def with_pin(self, pin: Pin, reason: str) -> Upload:
+        return replace(self, pinned=reason, _pin_is_copy=pin is Pin.COPIED, _was_unpinned=pin is Pin.REMOVED)
 
     @property
     def index(self) -> int:
@@ -157,6 +203,16 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return [number for number, (name, _) in enumerate(self.locations()) if name == self.name]
 
 
+class Extent(NamedTuple):
+    """The log entries from `first` to `last`."""
+
+    first: int
+    last: int
+
+    def overlaps(self, first: int, last: int) -> bool:
+        return self.first <= last and first <= self.last
+
+
 class Section(msgspec.Struct, frozen=True, array_like=True):
     """Summarizes consecutive sealed ranges, so that a search need not read them all. `revision` is the
     revision after entry `last`, or 0 if unknown. `raw_bytes` is the size before compression.
@@ -169,6 +225,10 @@ class Section(msgspec.Struct, frozen=True, array_like=True):
     latest_ms: int
     raw_bytes: int = 0
 
+    @property
+    def bounds_ms(self) -> tuple[int, int]:
+        return self.earliest_ms, self.latest_ms
+
 
 class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
     """A contiguous part of the log. `last` is 0 while it is still growing."""
@@ -176,6 +236,7 @@ class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
     first: int
     sections: tuple[Section, ...] = ()
     last: int = 0
+    pruned_ms: int = 0  # the Unix time by which the entries before `first` were written, or 0 if unknown
 
     @property
     def unsectioned(self) -> int:
@@ -196,6 +257,8 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     written_by_format: int = 2  # 1: the end of the log was not recorded
     rebuilt: bool = False  # it was rebuilt from the remaining objects, and nothing was published since
     values_floor: int = 0  # before this log index, only snapshots still have their values (`restorable.py`)
+    lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
+    scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time
 
     @property
     def snapshots(self) -> tuple[Upload, ...]:
@@ -206,6 +269,25 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     def intact(self) -> list[Upload]:
         """The snapshots that are not known to be damaged, oldest first."""
         return [snapshot for snapshot in self.snapshots if not snapshot.damage]
+
+    @property
+    def damaged_index(self) -> int:
+        """The index of the latest known damage, or 0. An intact snapshot from there on is unaffected."""
+        snapshots = (snapshot.index for snapshot in self.snapshots if snapshot.damage)
+        return max((*snapshots, *(extent.last for extent in self.lost)), default=0)
+
+    @property
+    def losses(self) -> tuple[str, ...]:
+        """Names everything that is known to be unreadable."""
+        snapshots = (
+            f"{'pinned ' if each.pinned else ''}snapshot {each.snapshot}"
+            for each in self.snapshots
+            if each.damage
+        )
+        return (*snapshots, *(f"log entries {first} to {last}" for first, last in self.lost))
+
+    def has_lost(self, first: int, last: int) -> bool:
+        return any(extent.overlaps(first, last) for extent in self.lost)
 
     def snapshot(self, name: str) -> Upload:
         """Raises SnapshotMissing."""
@@ -226,8 +308,9 @@ def restorable_since_ms(catalogue: Catalogue) -> int:
     """Returns the Unix time since which every point can be restored, or 0. That is the time of the first
     undamaged snapshot from which the log continues without a gap.
     """
+    lost_until = catalogue.lost[-1].last if catalogue.lost else 0
     for snapshot in catalogue.intact if catalogue.log else ():
-        if snapshot.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor):
+        if snapshot.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor, lost_until):
             return time_of(snapshot.snapshot)
     return 0
 
@@ -291,9 +374,9 @@ def with_locations(upload: Upload, manifest: Manifest, shared: Shared) -> Upload
 def is_worth_sending(catalogue: Catalogue, upload: Upload, log_index: int) -> bool:
     """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
     before = catalogue.snapshots[-1] if catalogue.snapshots else None
-    if before is None or before.damage or upload.sent_bytes <= SMALL_BYTES:
+    if before is None or before.damage or catalogue.damaged_index > before.index:
         return True
-    if upload.log_time_ms - before.log_time_ms >= OLD_MS:
+    if upload.sent_bytes <= SMALL_BYTES or upload.log_time_ms - before.log_time_ms >= OLD_MS:
         return True
     stretch = catalogue.log[-1] if catalogue.log else None
     if stretch is None or stretch.first > before.index + 1 or log_index < upload.index:
@@ -311,7 +394,7 @@ def claim(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
     if any(location not in stored for location in upload.locations() if location[0] != upload.name):
         upload = replace(upload, shared={})
     others = [
-        _mark_gone(other, now_ms)
+        other.with_stage(Stage.ABORTED, now_ms)
         for other in catalogue.uploads
         if other.state == "uploading" and other.name != upload.name
     ]
@@ -334,17 +417,16 @@ def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
         return catalogue  # an earlier commit timed out, but did happen
     if known is None or known.state == "gone":
         raise StoreFenced(f"{upload.name} was abandoned by a later publisher")
-    damaged = [snapshot for snapshot in catalogue.snapshots if snapshot.snapshot == upload.snapshot]
-    after = catalogue.with_uploads(
-        *(replace(_mark_gone(snapshot, upload.time_ms), finished=True) for snapshot in damaged),
-        replace(upload, state="whole"),
-    )
-    return replace(after, rebuilt=False)
+    for damaged in catalogue.snapshots:
+        if damaged.snapshot == upload.snapshot:
+            upload = upload.with_pin(damaged.pin, damaged.pinned)
+            catalogue = catalogue.with_uploads(damaged.with_stage(Stage.DELETED, upload.time_ms))
+    return replace(catalogue.with_uploads(replace(upload, state="whole")), rebuilt=False)
 
 
 def give_up(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
     known = [other for other in catalogue.uploads if other.name == upload.name and other.state == "uploading"]
-    return catalogue.with_uploads(*(_mark_gone(upload, now_ms) for upload in known))
+    return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in known))
 
 
 def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Catalogue:
@@ -357,7 +439,7 @@ def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Ca
         if upload.state == "uploading"
         and (term is not None or upload.term < catalogue.term or now_ms - upload.time_ms > ABANDONED_MS)
     ]
-    return catalogue.with_uploads(*(_mark_gone(upload, now_ms) for upload in dead))
+    return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in dead))
 
 
 def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue:
@@ -369,12 +451,8 @@ def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue
                 f"`raftkv backup unpin {snapshot.snapshot}` first"
             )
     return catalogue.with_uploads(
-        *(replace(_mark_gone(catalogue.snapshot(name), now_ms), finished=True) for name in names)
+        *(catalogue.snapshot(name).with_stage(Stage.DELETED, now_ms) for name in names)
     )
-
-
-def _mark_gone(upload: Upload, now_ms: int) -> Upload:
-    return replace(upload, state="gone", since_ms=now_ms, swept=False)
 
 
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
@@ -382,12 +460,9 @@ def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
     return [
         upload
         for upload in catalogue.uploads
-        if upload.state == "gone"
-        and (
-            not upload.swept
-            or (not upload.finished and _grace_expired(upload, now_ms))
-            or len(needed.get(upload.name, ())) < upload.lent
-        )
+        if upload.stage in (Stage.ABORTED, Stage.DELETED)
+        or (upload.stage is Stage.AWAITING_WRITES and not _may_get_writes(upload, now_ms))
+        or len(needed.get(upload.name, ())) < upload.lent
     ]
 
 
@@ -398,14 +473,14 @@ def swept(catalogue: Catalogue, gone: Mapping[str, int], now_ms: int) -> Catalog
         if upload.name not in gone:
             after.append(upload)
             continue
-        lent, finished = gone[upload.name], upload.finished or _grace_expired(upload, now_ms)
-        if lent or not finished:
-            after.append(replace(upload, swept=True, finished=finished, lent=lent))
+        stage = Stage.AWAITING_WRITES if _may_get_writes(upload, now_ms) else Stage.LENDING
+        if gone[upload.name] or stage is Stage.AWAITING_WRITES:
+            after.append(replace(upload.with_stage(stage, upload.since_ms), lent=gone[upload.name]))
     return replace(catalogue, uploads=tuple(after))
 
 
-def _grace_expired(upload: Upload, now_ms: int) -> bool:
-    return now_ms - upload.since_ms > GRACE_MS
+def _may_get_writes(upload: Upload, now_ms: int) -> bool:
+    return upload.stage in (Stage.ABORTED, Stage.AWAITING_WRITES) and now_ms - upload.since_ms <= GRACE_MS
 
 
 # --- sharing chunks ----------------------------------------------------------------------------------------
@@ -419,6 +494,16 @@ def referenced_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
             for name, number in upload.locations():
                 by_upload.setdefault(name, set()).add(number)
     return by_upload
+
+
+def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[ChunkLocation]) -> Catalogue:
+    """Records the result of reading `upload` back. Its damaged `chunks` also spoil whatever shares them."""
+    affected = (
+        snapshot
+        for snapshot in catalogue.snapshots
+        if snapshot.name == upload.name or (not snapshot.damage and chunks.intersection(snapshot.locations()))
+    )
+    return catalogue.with_uploads(*(replace(snapshot, damage=damage) for snapshot in affected))
 
 
 def to_share_with(catalogue: Catalogue) -> Upload | None:
@@ -460,9 +545,14 @@ def shared_chunks(chunks: Sequence[Chunk], other: Upload, other_chunks: Sequence
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """Keeps every point in the last `seconds` of log time restorable, and removes older data."""
+    """Keeps every point in the last `seconds` of log time restorable, and removes older data. The newest
+    `count` snapshots stay in any case."""
 
     seconds: float
+    count: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.seconds:.12g}s" + (f" and {self.count} snapshots" if self.count else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -473,8 +563,21 @@ class Newest:
     count: int
     age_s: float = 0
 
+    def __str__(self) -> str:
+        return f"{self.count} snapshots" + (f" of at most {self.age_s:.12g}s" if self.age_s else "")
+
 
 Retention = Window | Newest
+DEFAULT_RETENTION: Final = Window(7 * 86_400.0)
+
+
+def longest(retentions: Sequence[Retention]) -> Retention:
+    """Returns a retention that keeps whatever any of these keeps."""
+    count = max(keep.count for keep in retentions)
+    if seconds := [keep.seconds for keep in retentions if isinstance(keep, Window)]:
+        return Window(max(seconds), count)
+    ages_s = [keep.age_s for keep in retentions if isinstance(keep, Newest)]
+    return Newest(count, max(ages_s) if all(ages_s) else 0)
 
 
 def horizon_ms(keep: Retention, now_log_ms: int) -> int:
@@ -507,6 +610,7 @@ def prunable(
             recent = (snapshot for snapshot in newest if now_ms - snapshot.time_ms <= keep.age_s * 1000)
             base = next(recent, intact[-1]) if keep.age_s else newest[0]
         case Window():
+            intact = intact[: max(len(intact) - keep.count, 0) + 1]
             before = sum(snapshot.log_time_ms <= horizon_ms(keep, now_log_ms) for snapshot in intact)
             thinned = _thinned(catalogue, intact[max(before - 1, 0) :], now_log_ms)
             if not before:
@@ -539,6 +643,8 @@ def _log_covers(catalogue: Catalogue, index: int, to: int) -> bool:
     """Whether the log has every entry after `index` up to `to`. Also true if no log is kept, because
     snapshots are then independent and may be thinned out too.
     """
+    if catalogue.has_lost(index + 1, to):
+        return False
     return not catalogue.log or any(
         stretch.first <= index + 1 and (stretch.last == 0 or stretch.last >= to) for stretch in catalogue.log
     )
@@ -552,6 +658,8 @@ def begin_stretch(catalogue: Catalogue, first: int, ended: int) -> Catalogue:
     kept = [stretch for stretch in catalogue.log if stretch.first <= ended]
     if kept and kept[-1].last == 0:
         kept[-1] = replace(kept[-1], last=ended)
+    missing = Extent(max(ended + 1, catalogue.log[0].first if catalogue.log else first), first - 1)
+    catalogue = with_lost(catalogue, Extent(missing.first, 1 << 62), [missing])
     return replace(catalogue, log=(*kept, Stretch(first)))
 
 
@@ -568,12 +676,39 @@ def add_section(catalogue: Catalogue, section: Section) -> Catalogue:
     )
 
 
-def drop_log(catalogue: Catalogue, first: int) -> Catalogue:
-    """Drops the log before `first`, which must begin a section or a stretch."""
+def drop_log(catalogue: Catalogue, first: int, pruned_ms: int = 0, rest: Section | None = None) -> Catalogue:
+    """Drops the log before `first`, which must not lie inside a readable range. If it lies inside a
+    section, `rest` summarizes what is left of that."""
     kept = []
     for stretch in catalogue.log:
-        sections = tuple(section for section in stretch.sections if section.first >= first)
-        if stretch.last and stretch.last < first:
-            continue
-        kept.append(replace(stretch, first=max(first, stretch.first), sections=sections))
-    return replace(catalogue, log=tuple(kept))
+        if stretch.first >= first:
+            kept.append(stretch)
+        elif not stretch.last or stretch.last >= first:
+            sections = (
+                *([rest] if rest else []),
+                *(each for each in stretch.sections if each.first >= first),
+            )
+            if sections and sections[0].first != first:  # Another process has just added one across `first`.
+                sections = ()
+            kept.append(replace(stretch, first=first, sections=sections, pruned_ms=pruned_ms))
+    return with_lost(replace(catalogue, log=tuple(kept)), Extent(0, first - 1), ())
+
+
+def with_lost(catalogue: Catalogue, within: Extent, lost: Sequence[Extent]) -> Catalogue:
+    """Records that exactly the entries in `lost` are missing from those `within`."""
+    before = (Extent(first, min(last, within.first - 1)) for first, last in catalogue.lost)
+    after = (Extent(max(first, within.last + 1), last) for first, last in catalogue.lost)
+    extents = (extent for extent in (*before, *lost, *after) if extent.first <= extent.last)
+    return replace(catalogue, lost=tuple(extents))
+
+
+def with_patch(catalogue: Catalogue, patch: Extent) -> Catalogue:
+    """Records that lost entries are back. If they lie between stretches, they join their neighbours."""
+    log = list(catalogue.log)
+    is_inside = any(each.first <= patch.last <= (each.last or patch.last) for each in log)
+    if catalogue.has_lost(*patch) and not is_inside:
+        before = next((each for each in log if each.last == patch.first - 1), Stretch(patch.first))
+        after = next((each for each in log if each.first == patch.last + 1), None)
+        joined = replace(before, last=patch.last if after is None else after.last)
+        log = [joined, *(each for each in log if each not in (before, after))]
+    return with_lost(replace(catalogue, log=tuple(sorted(log, key=lambda each: each.first))), patch, ())

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from raftkv.errors import RaftkvError, StoreUnavailable
+
+# A deposed leader's last writes explain a few conflicts in a row. More than this are a failure.
+CONFLICTS_MAX: Final = 3
 
 
 class Failures:

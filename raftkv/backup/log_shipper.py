@@ -28,7 +28,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal, Protocol
 
-from raftkv.backup.failures import Failures
+from raftkv.backup.catalogue import Upload
+from raftkv.backup.failures import CONFLICTS_MAX, Failures
 from raftkv.backup.ranges import Clock, Entry
 from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
@@ -116,6 +117,7 @@ class LogShipper:
         self._due_at = float("-inf")
         self._stated_at = float("-inf")
         self._job_started_at: float | None = None  # when the running job began
+        self._conflicts = 0  # the writes in a row that another writer has preempted
         self._stopped = False
         self.archived = 0  # the store has the log up to this index, as far as this node knows
         self.is_confirmed = False  # whether the stored log was found to be this cluster's
@@ -131,11 +133,16 @@ class LogShipper:
     def running(self) -> bool:
         return self._job_started_at is not None
 
+    def restate(self) -> None:
+        """Writes the newest range even in an idle cluster, which reveals whether the store still has it."""
+        self._stated_at = float("-inf")
+
     def stop(self) -> None:
         self._stopped = True
 
-    def advance(self, now: Position, *, may_send: bool = True) -> None:
-        """Starts any job that is due, if `may_send`. Call this on every tick."""
+    def advance(self, now: Position, *, may_send: bool = True, snapshot: Upload | None = None) -> None:
+        """Starts any job that is due, if `may_send`. Call this on every tick. `snapshot` is the newest one
+        in the store."""
         self._note(now)
         if not may_send or self._job_started_at is not None or self._stopped:
             return
@@ -152,8 +159,12 @@ class LogShipper:
             self._start(lambda: (self._log.newest(), self._log.begins()), partial(self._on_fetched, term))
         elif self._newest is None or self._newest.last < now.journal[0][1]:
             self._begin(self._newest, now)
-        elif now.applied > self._newest.last or self._clock() - self._stated_at >= self._statement_s:
-            self._send(self._newest, now)
+        elif (
+            now.applied > self._newest.last
+            or self._newest.is_sealed_by(snapshot)
+            or self._clock() - self._stated_at >= self._statement_s
+        ):
+            self._send(self._newest, now, snapshot)
 
     @property
     def _statement_s(self) -> float:
@@ -292,7 +303,7 @@ class LogShipper:
 
         self._start(lambda: self._log.begin(newest, index, index_term), on_started)
 
-    def _send(self, newest: Newest, now: Position) -> None:
+    def _send(self, newest: Newest, now: Position, snapshot: Upload | None) -> None:
         journal = now.journal
         at = newest.last - journal[0][1]
         entries, last = self._slice(journal, at + 1, newest.last, now.applied)
@@ -305,6 +316,7 @@ class LogShipper:
             self._leaders_now(now.term or 0, last),
             revision=dict(self._revisions).get(last, 0) if not complete else now.revision,
             as_of_ms=int(as_of_s * 1000) if complete else 0,
+            snapshot=snapshot,
         )
         self._due_at = cut_at + self._interval_s if complete else cut_at
         self._start(lambda: self._log.add(newest, addition), lambda sent: self._sent(sent, cut_at))
@@ -361,6 +373,7 @@ class LogShipper:
 
     def _sent(self, sent: Newest, cut_at: float) -> None:
         self.failures.clear()
+        self._conflicts = 0
         self.ranges += 1
         self.bytes += sent.range.bytes + sent.sealed_bytes
         self.archived = max(self.archived, sent.last)
@@ -389,7 +402,8 @@ class LogShipper:
         that timed out may have succeeded. A full store is still readable, so only a write clears the error.
         """
         self._checked_term, self._stated_at = None, float("-inf")
-        if isinstance(error, StoreFenced):  # another leader has written, so we may be deposed
+        if isinstance(error, StoreFenced) and self._conflicts < CONFLICTS_MAX:  # We may be deposed.
+            self._conflicts += 1
             self._due_at = self._clock() + self._interval_s
             return
         self._due_at = self._clock() + self.failures.add(error)

@@ -101,6 +101,8 @@ def index_at(
     `blocks` has everything committed by `as_of_ms`. `snapshots` maps each snapshot's index to its time.
     """
     at = max((position for position, block in enumerate(blocks) if block.earliest_ms <= time_ms), default=-1)
+    if at >= 0 and all(earliest_ms > time_ms for _, (earliest_ms, _) in times(blocks[at])):
+        at -= 1  # A section that once began with lost entries has too early a bound.
     following = blocks[at + 1] if at + 1 < len(blocks) else None
     last = 0
     if at >= 0:

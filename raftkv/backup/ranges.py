@@ -33,6 +33,7 @@ FORMAT: Final = 2
 RAW_BYTES_MAX: Final = 1 << 30  # the most that a reader decompresses
 HEAD_BYTES: Final = 4096  # the size of the first read; few heads are longer
 COMMANDS: Final = b"\x00"  # the first byte of an entry that is a batch of commands
+PATCH: Final = "patch"
 _COMPRESSION_LEVEL: Final = 1
 
 _LENGTH = struct.Struct("<I")
@@ -55,6 +56,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     - `base_term` and `log_time_ms` are the term and the log time as of the entry before `first`.
     - `previous` is the hex SHA-256 of the previous range, or "" at the start of a stretch.
+      It is `PATCH` in a range that replaces lost ones with the entries from another store. That store cuts
+      its log differently, so only the terms link a patch to its neighbours.
     - `revision` is the revision after entry `last`, or 0 if unknown.
     - `earliest_ms` and `latest_ms` bound the wall times at which the entries were written.
     - `as_of_ms`, only in the newest range, is a time by which nothing after `last` had been committed.
@@ -107,6 +110,24 @@ class Range:
     def times(self) -> Iterator[tuple[int, int]]:
         """Yields, for each entry, bounds on the wall time in ms at which its leader received it."""
         return _times(self.head, self.entries)
+
+    def clocks(self) -> tuple[Clock, ...]:
+        """A range of format 1 has wall times instead of clocks. They give the distances from log time."""
+        if not self.head.times:
+            return self.head.clocks
+        in_log_time = msgspec.structs.replace(self.head, times=(), clocks=(Clock(self.head.first, 0, 0),))
+        pairs = zip(self.times(), _times(in_log_time, self.entries), strict=True)
+        return tuple(
+            Clock(index, wall_ms - log_ms, wall_ms - log_ms)
+            for index, ((wall_ms, _), (log_ms, _)) in enumerate(pairs, self.head.first)
+        )
+
+    def log_time_at(self, index: int) -> int:
+        """Returns the log time after an entry in this range, or after the entry just before it."""
+        for _, payload in reversed(self.entries[: index + 1 - self.head.first]):
+            if payload[:1] == COMMANDS:
+                return log_time_of(payload[1:])
+        return self.head.log_time_ms
 
 
 def _times(head: Head, entries: Sequence[Entry]) -> Iterator[tuple[int, int]]:

@@ -20,6 +20,7 @@ from itertools import pairwise
 from typing import Final, TypeVar
 
 from raftkv.backup import ranges
+from raftkv.backup.catalogue import Section as LogSection
 from raftkv.backup.catalogue import Stretch, Upload
 from raftkv.backup.changes import Changes
 from raftkv.backup.download import load_download
@@ -273,6 +274,12 @@ class History:
         """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""
         snapshot_times = {moment.index: moment.time_ms for moment in self._snapshot_moments()}
         blocks, newest = list(self.blocks()), self.newest
+        for stretch in self.catalogue.log:  # A snapshot's state may be much older than the snapshot.
+            if stretch.pruned_ms and stretch.first - 1 in snapshot_times:
+                snapshot_times[stretch.first - 1] = stretch.pruned_ms
+        # The whole log of an idle cluster may have expired.
+        if newest and not blocks and snapshot_times.get(newest.last, time_ms + 1) <= time_ms <= self.as_of_ms:
+            return newest.last
         has_end = newest is not None and blocks and blocks[-1].last >= newest.last
         try:
             last = index_at(time_ms, blocks, self.as_of_ms if has_end else 0, self._times, snapshot_times)
@@ -311,23 +318,22 @@ class History:
         ]
 
     def blocks(self) -> Iterator[Block]:
-        """Yields the whole log in order: sections, then the ranges that are in no section yet."""
+        """Yields the whole log in order, without the entries that are known to be lost."""
         ended = 0
         for stretch in self.catalogue.log:
-            for section in stretch.sections:
-                yield Block(
-                    section.first,
-                    section.last,
-                    section.earliest_ms,
-                    section.latest_ms,
-                    section.revision,
-                    ended,
-                    section.raw_bytes,
-                )
-                ended = section.last
-            for head in self.log.heads(stretch, self.newest):
-                yield Block(head.first, head.last, *head.bounds_ms, head.revision, ended, head.raw_bytes)
-                ended = head.last
+            for part in self._parts(stretch):
+                if not self.catalogue.has_lost(part.first, part.last):
+                    yield Block(part.first, part.last, *part.bounds_ms, part.revision, ended, part.raw_bytes)
+                    ended = part.last
+
+    def _parts(self, stretch: Stretch) -> Iterator[LogSection | ranges.Head]:
+        """Yields the sections that are whole, and the ranges of everything else."""
+        for section in stretch.sections:
+            if self.catalogue.has_lost(section.first, section.last):
+                yield from self.log.heads(Stretch(section.first, last=section.last), None)
+            else:
+                yield section
+        yield from self.log.heads(stretch, self.newest)
 
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
         """Returns the restorable spans, considering only damage that the catalogue has recorded."""
@@ -424,17 +430,16 @@ class History:
         Entry `index` may have been applied in part, so it is applied again: token commands are idempotent.
         """
         problem, reached = "", index
-        for stretch in self.catalogue.log:
-            if index >= last or stretch.first > last or 0 < stretch.last < index:
-                continue
+        for log_range in (
+            self.log.ranges_after(self.catalogue, index - 1, self.newest) if index < last else ()
+        ):
             try:
-                for log_range in self.log.walk(stretch, index - 1, self.newest):
-                    for at, (_, payload) in enumerate(log_range.entries, log_range.head.first):
-                        if index <= at <= last:
-                            _apply_token_commands(machine, payload)
-                    if log_range.head.first <= reached + 1:
-                        reached = max(reached, log_range.head.last)
-            except (SnapshotDamaged, ValueError) as error:
+                for at, (_, payload) in enumerate(log_range.entries, log_range.head.first):
+                    if index <= at <= last:
+                        _apply_token_commands(machine, payload)
+                if log_range.head.first <= reached + 1:
+                    reached = max(reached, log_range.head.last)
+            except ValueError as error:
                 problem = str(error)
         return "" if reached >= last else problem or f"log entry {reached + 1} is not in the store"
 

@@ -7,8 +7,8 @@ Only the leader publishes. The catalogue records the latest term and rejects a d
 (`catalogue.claim`, `catalogue.commit`). A new leader first reads the catalogue, and continues from there.
 
 At most every `spacing_s`, it publishes the newest local snapshot if `catalogue.is_worth_sending`. It requests
-a new snapshot after `interval_s` with writes but no snapshot, and at once after a gap in the archived log.
-Failures are retried with exponential backoff, from 1 s to a minute.
+a new snapshot after `interval_s` with writes but no snapshot, and at once after a gap in the archived log
+or damage to the newest backup. Failures are retried with exponential backoff, from 1 s to a minute.
 """
 
 from __future__ import annotations
@@ -19,7 +19,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from raftkv.backup.catalogue import Retention, Upload, Window, horizon_ms, restorable_since_ms
+from raftkv.backup.catalogue import (
+    DEFAULT_RETENTION,
+    OLD_MS,
+    Catalogue,
+    Retention,
+    Upload,
+    Window,
+    horizon_ms,
+    restorable_since_ms,
+)
 from raftkv.backup.failures import Failures, is_full
 from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
@@ -45,7 +54,7 @@ class ArchivePolicy:
 
     interval_s: float = 600.0
     spacing_s: float = 60.0
-    keep: Retention = Window(7 * 86_400.0)  # noqa: RUF009 (frozen)
+    keep: Retention = DEFAULT_RETENTION  # this node's own setting
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +77,7 @@ class ShipperInput:
 @dataclass(frozen=True, slots=True)
 class _Outcome:
     published: Upload | None  # the newest in the store
-    since_ms: int  # see `restorable_since_ms`
+    catalogue: Catalogue
     restorable: Restorable
     result: Manifest | None = None  # the result for callers of `request`
     uploaded: Manifest | None = None
@@ -81,7 +90,8 @@ class _Outcome:
 
 class SnapshotShipper:
     """`prepare` runs on the executor thread before each job. It returns False if the store isn't ready yet,
-    which is not a failure. `clock` is monotonic, in seconds.
+    which is not a failure. `keep` returns the retention that the members agree on, in any thread.
+    `clock` is monotonic, in seconds.
     """
 
     def __init__(
@@ -94,6 +104,7 @@ class SnapshotShipper:
         policy: ArchivePolicy,
         run: Run,
         prepare: Callable[[], bool] = lambda: True,
+        keep: Callable[[], Retention] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._snapshots = snapshots
@@ -103,6 +114,7 @@ class SnapshotShipper:
         self._policy = policy
         self._run = run
         self._prepare = prepare
+        self._keep = keep or (lambda: policy.keep)
         self._clock = clock
         self._waiting: list[tuple[Manifest, Done]] = []
         self._stopped = False
@@ -116,7 +128,7 @@ class SnapshotShipper:
         self._progress_at: float | None = None  # when the running job last made progress; None if none runs
         self._log_time_ms = 0
         self._gap = 0
-        self._since_ms = 0
+        self._catalogue = Catalogue(cluster=snapshots.cluster)  # as the last job saw it
         self._retired_index = self._released_index = 0
         self.restorable = Restorable()
         self.published: Upload | None = None
@@ -144,6 +156,16 @@ class SnapshotShipper:
     def open_gap(self) -> bool:
         """Whether no stored snapshot covers the log's last gap yet, so the newest data is not backed up."""
         return self._gap > (0 if self.published is None else self.published.index)
+
+    @property
+    def _needed_index(self) -> int:
+        """The index from which the store needs a snapshot, because of a gap or damage, or else 0."""
+        index = max(self._gap, self._catalogue.damaged_index)
+        return index if self.published is None or index > self.published.index else 0
+
+    @property
+    def losses(self) -> tuple[str, ...]:
+        return self._catalogue.losses
 
     @property
     def has_checked(self) -> bool:
@@ -200,7 +222,7 @@ class SnapshotShipper:
         an earlier leader has released is not known, so there the snapshot's age decides."""
         if snapshot.index < now.released_index:
             return True
-        has_expired = snapshot.log_time_ms < horizon_ms(self._policy.keep, now.log_time_ms)
+        has_expired = snapshot.log_time_ms < horizon_ms(self._keep(), now.log_time_ms)
         return has_expired and snapshot.term < term and snapshot.index < now.retired_index
 
     def _is_due(self, now: ShipperInput) -> bool:
@@ -209,7 +231,7 @@ class SnapshotShipper:
         if self._clock() - self._checked_at >= self._housekeeping_s:
             return True
         newer = now.newest is not None and (self.published is None or now.newest.index > self.published.index)
-        if newer and self.open_gap:
+        if newer and self._needed_index:
             return True
         pause_s = self._policy.spacing_s
         if self._policy.interval_s:
@@ -220,13 +242,14 @@ class SnapshotShipper:
     def _housekeeping_s(self) -> float:
         if self._retired_index and self._policy.interval_s:
             return min(HOUSEKEEPING_S, self._policy.interval_s)
-        return HOUSEKEEPING_S
+        keep = self._keep()
+        return min(HOUSEKEEPING_S, max(keep.seconds, 1.0)) if isinstance(keep, Window) else HOUSEKEEPING_S
 
     def _wants_snapshot(self, now: ShipperInput) -> bool:
         if self._checked_term != now.term or self.failures.in_row:
             return False
-        if self.open_gap:
-            return now.newest is None or now.newest.index < self._gap
+        if self._needed_index:
+            return now.newest is None or now.newest.index < self._needed_index
         if not self._policy.interval_s:
             return False
         age_s = self.age_s
@@ -249,8 +272,12 @@ class SnapshotShipper:
         """Runs on an executor thread."""
         if not self._prepare():
             return None
-        stored = next(reversed(self._snapshots.catalogue().intact), None)
-        outcome = _Outcome(stored, self._since_ms, self.restorable)
+        catalogue = self._snapshots.catalogue()
+        if requested and target is not None:  # A snapshot that is there already must be confirmed too.
+            for stored in catalogue.intact:
+                if stored.index >= target.index:
+                    catalogue = self._snapshots.confirm(catalogue, stored)
+        outcome = _Outcome(next(reversed(catalogue.intact), None), catalogue, self.restorable)
         try:
             if target is not None:
                 outcome = self._publish(outcome, target, term, requested)
@@ -264,8 +291,12 @@ class SnapshotShipper:
         stored, started_at = outcome.published, self._clock()
         if stored is not None and stored.index >= target.index:
             return replace(outcome, result=self._snapshots.manifest(stored.snapshot) if requested else None)
-        stored_lacks_values = stored is not None and stored.index < self._released_index
-        if not (requested or stored_lacks_values or self._is_worth_sending(target)):
+        # Nothing expires before a later snapshot is in the store, even if the cluster has become idle.
+        due_ms = max(horizon_ms(self._keep(), self._log_time_ms), self._log_time_ms - OLD_MS)
+        is_outdated = stored is not None and (
+            stored.index < self._released_index or stored.log_time_ms < due_ms
+        )
+        if not (requested or is_outdated or self._is_worth_sending(target)):
             return replace(outcome, decided=True)
         with self._local.hold(target.id):  # Compaction may supersede the snapshot during the upload.
             stored = self._snapshots.publish(
@@ -281,14 +312,15 @@ class SnapshotShipper:
         )
 
     def _prune(self, outcome: _Outcome, term: int) -> _Outcome:
-        keep, now_log_ms = self._policy.keep, self._log_time_ms
+        keep, now_log_ms = self._keep(), self._log_time_ms
         try:
             pruned = self._snapshots.prune(keep, term=term, now_log_ms=now_log_ms)
             outcome = replace(outcome, pruned=pruned)
             if self._retired_index:
                 floor = max(pruned.log_index, self._released_index)
                 outcome = replace(outcome, restorable=self._snapshots.release_values(floor))
-            outcome = replace(outcome, since_ms=restorable_since_ms(self._log.enter_sections()))
+            catalogue = self._log.enter_sections()
+            outcome = replace(outcome, published=next(reversed(catalogue.intact), None), catalogue=catalogue)
         except RaftkvError as error:
             outcome = replace(outcome, prune_error=error)
         if is_full(outcome.publish_error or outcome.prune_error):
@@ -329,7 +361,7 @@ class SnapshotShipper:
         if self._checked_term != term:
             self._first_checked_at = self._clock()
         self._checked_term, self._checked_at = term, self._clock()
-        self.published, self._since_ms = outcome.published, outcome.since_ms
+        self.published, self._catalogue = outcome.published, outcome.catalogue
         self.restorable = outcome.restorable
         if outcome.decided:
             self._decided_at = self._clock()
@@ -396,14 +428,27 @@ class SnapshotShipper:
             id=None if published is None else published.snapshot,
             index=0 if published is None else published.index,
             age_s=self.age_s if leads else None,
-            restorable_since=self._since_ms / 1000 if leads and self._since_ms else None,
+            restorable_since=(restorable_since_ms(self._catalogue) / 1000 or None) if leads else None,
             uploads=self.uploads,
             bytes=self.uploaded_bytes,
             seconds_last=self.upload_seconds_last,
             failures=self.failures.total,
             failures_in_row=self.failures.in_row,
             error=self.failures.describe(stalled_s if is_stalled else 0),
+            lost=self.losses if leads else (),
+            damage=self._describe_damage() if leads and self.has_checked else "",
         )
+
+    def _describe_damage(self) -> str:
+        if self._needed_index > self._gap:  # A gap has an alarm of its own.
+            return f"{self.url} has lost {', '.join(self.losses)}, and has no later snapshot yet"
+        for snapshot in self._catalogue.snapshots:
+            if snapshot.damage and snapshot.pinned:
+                return (
+                    f"the pinned snapshot {snapshot.snapshot} is damaged. If no copy of it is left, give it "
+                    f"up: raftkv backup unpin {snapshot.snapshot} --from {self.url}"
+                )
+        return ""
 
 
 def _sort_key(manifest: Manifest) -> tuple[int, int, int]:

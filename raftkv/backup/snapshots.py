@@ -4,7 +4,8 @@ A snapshot is copied chunk by chunk, with its original manifest, and each chunk 
 that the store already has are not sent again. The catalogue (`catalogue.py`) records where every object is
 and whether it is still needed, so nothing depends on a listing.
 
-A damaged snapshot stays listed, with the reason. Nothing is deleted until its replacement has been read back.
+A store can lose an object at any time, so whatever a decision relies on is read back just before: the chunks
+that a new snapshot shares, and the snapshot that replaces deleted ones. A damaged one stays listed.
 """
 
 from __future__ import annotations
@@ -14,12 +15,15 @@ import hashlib
 import secrets
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from msgspec.structs import replace
 
 from raftkv.backup import catalogue as decisions
+from raftkv.backup.bucket import Bucket
 from raftkv.backup.catalogue import (
     Catalogue,
+    Pin,
     Retention,
     Shared,
     Upload,
@@ -31,13 +35,14 @@ from raftkv.backup.failures import is_full, unless_full
 from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore, parts_of
 from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.image import Section
 from raftkv.kv.objects import ObjectTable
 from raftkv.model import Membership
 from raftkv.snapshot import codec
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.loader import check, read_section
+from raftkv.snapshot.codec import Chunk, Manifest
+from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader, damaged
 
 
@@ -103,18 +108,20 @@ class PublishedSnapshots:
         """
         manifest = source.manifest(snapshot)
         for existing in self.catalogue().intact:
-            if existing.snapshot == snapshot:
+            if existing.snapshot == snapshot and not self.verify(snapshot):
                 return existing
         upload = self._upload(manifest, term, publisher)
         try:
-            upload = self._claim(manifest, upload)
+            upload = self._claim(manifest, upload, should_continue)
             self._bucket.write(_objects(source, manifest, upload, should_continue))
             self._create(upload.manifest_object, encode_with_locations(manifest, upload.shared))
-            self._change(lambda known: decisions.commit(known, upload))
+            whole = self._change(lambda known: decisions.commit(known, upload)).snapshot(snapshot)
         except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable) as error:
             self._clean_up(upload, may_be_committed=not is_full(error))
             raise
-        return replace(upload, state="whole")
+        if whole.pinned:  # It replaces a damaged upload of the same snapshot.
+            self._bucket.write([(whole.pin_object, whole.pinned.encode())])
+        return whole
 
     def is_worth_sending(self, manifest: Manifest, log_index: int) -> bool:
         """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
@@ -132,11 +139,18 @@ class PublishedSnapshots:
         term = max(source.manifest(snapshot).term, self.catalogue().term)
         return self.publish(source, snapshot, term=term, publisher="copy", should_continue=should_continue)
 
-    def _claim(self, manifest: Manifest, upload: Upload) -> Upload:
+    def _claim(self, manifest: Manifest, upload: Upload, should_continue: Callable[[], bool]) -> Upload:
         """Registers the upload in the catalogue, and returns it with the chunks that it shares."""
         sharing = self._store.allows_sharing(manifest.membership.level)
         other, shared = self._to_share(manifest) if sharing else (None, {})
         requested = replace(upload, shared=shared)
+        numbers = (number for run in requested.runs for number in range(run.first, run.first + run.count))
+        if other is not None and not all(
+            should_continue() and self.sound_chunk(requested, number, manifest.chunks[number])
+            for number in numbers
+        ):
+            self.confirm(self.catalogue(), other)
+            requested = upload
         after = self._change(lambda known: decisions.claim(known, requested, self._store.now_ms()))
         shared = next(other.shared for other in after.uploads if other.name == upload.name)
         if other is not None and shared:
@@ -149,7 +163,9 @@ class PublishedSnapshots:
         if other is None:
             return None, {}
         try:
-            return other, decisions.shared_chunks(manifest.chunks, other, self._manifest(other).chunks)
+            return other, decisions.shared_chunks(
+                manifest.chunks, other, self._manifest(other, ObjectErrors(self._bucket)).chunks
+            )
         except SnapshotDamaged:
             self.verify(other.snapshot)  # records the damage, so that the next upload picks another
             return None, {}
@@ -191,7 +207,7 @@ class PublishedSnapshots:
         """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned."""
         self._remove([self.catalogue().snapshot(snapshot)])
 
-    def pin(self, snapshot: str, reason: str, *, is_copy: bool = False) -> None:
+    def pin(self, snapshot: str, reason: str, pin: Pin = Pin.OWN) -> None:
         """Pins the snapshot, or unpins it if `reason` is "". The pin is also stored as an object, so that it
         survives the loss of the catalogue. Raises SnapshotMissing or StoreUnavailable.
         """
@@ -200,7 +216,7 @@ class PublishedSnapshots:
             self._bucket.write([(upload.pin_object, reason.encode())])
         self._change(
             lambda known: known.with_uploads(
-                replace(known.snapshot(snapshot), pinned=reason, pin_is_copy=is_copy, was_unpinned=not reason)
+                known.snapshot(snapshot).with_pin(pin if reason else Pin.REMOVED, reason)
             )
         )
         if not reason:
@@ -225,10 +241,11 @@ class PublishedSnapshots:
         removed: list[Upload] = []
         log_index = 0
         if keep is not None:
-            removed, log_index = self._prunable(keep, now_log_ms)
-            removed = [upload for upload in removed if upload.snapshot not in spared]
-            self._remove(removed)
+            removed, log_index = self._prunable(keep, now_log_ms, spared)
+            with unless_full():  # Only both removals together may make room to record either.
+                self._remove(removed)
             StoredLog(self._store, self.cluster).prune(log_index)
+            self._remove([upload for upload in self.catalogue().snapshots if upload in removed])
         return Pruned(tuple(snapshot.snapshot for snapshot in removed), tuple(unfinished), log_index)
 
     def release_values(self, index: int) -> Restorable:
@@ -245,34 +262,55 @@ class PublishedSnapshots:
         self._sweep(decisions.to_sweep(self.catalogue(), now_ms))
         return unfinished
 
-    def _prunable(self, keep: Retention, now_log_ms: int) -> tuple[list[Upload], int]:
-        """Returns what to remove, after reading back every snapshot that replaces others."""
-        damage: dict[str, str] = {}  # by snapshot id, since a full store can't record it
+    def _prunable(self, keep: Retention, now_log_ms: int, spared: Container[str]) -> tuple[list[Upload], int]:
+        """Returns what to remove, after reading back every snapshot that replaces others or the log."""
+        catalogue, log = self.catalogue(), StoredLog(self._store, self.cluster)
+        now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
+        confirmed: set[str] = set()
         while True:
-            catalogue = self.catalogue()
-            for snapshot in catalogue.snapshots:
-                if snapshot.snapshot in damage:
-                    catalogue = _with_damage(catalogue, snapshot.snapshot, damage[snapshot.snapshot])
-            now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
             prunable, log_index = decisions.prunable(catalogue, keep, now_log_ms, self._store.now_ms())
-            successor = next(
-                (superseded.successor for superseded in prunable if not superseded.successor.verified), None
-            )
+            prunable = [each for each in prunable if each.upload.snapshot not in spared]
+            successors = [each.successor for each in prunable]
+            if any(log.expired(log_index)):
+                successors += [each for each in catalogue.intact if each.index == log_index]
+            successor = next((each for each in successors if each.name not in confirmed), None)
             if successor is None:
-                return [superseded.upload for superseded in prunable], log_index
-            damage[successor.snapshot] = self.verify(successor.snapshot)
+                return [each.upload for each in prunable], log_index
+            catalogue = self.confirm(catalogue, successor)
+            confirmed.add(successor.name)
 
     def verify(self, snapshot: str) -> str:
-        """Reads the snapshot back, and returns what is wrong with it, or "". The catalogue records the result
-        unless the store is full. Raises SnapshotMissing, StoreUnavailable."""
-        damage = ""
+        """Like `confirm`. Returns what is wrong with the snapshot, or "". Raises SnapshotMissing."""
+        catalogue = self.catalogue()
+        return self.confirm(catalogue, catalogue.snapshot(snapshot)).snapshot(snapshot).damage
+
+    def confirm(
+        self, catalogue: Catalogue, upload: Upload, step: Callable[[], None] = lambda: None
+    ) -> Catalogue:
+        """Reads a snapshot back, and records the result unless the store is full. Returns `catalogue` with
+        that result in any case. `step` is called before each read."""
+        damage, bad = "", set()
         try:
-            check(self, self.manifest(snapshot))
+            locations = upload.locations()
+            for number, chunk in enumerate(self._manifest(upload, ObjectErrors(self._bucket)).chunks):
+                step()
+                if self.sound_chunk(upload, number, chunk) is None:
+                    bad.add(locations[number])
+                    damage = damage or str(damaged(self, chunk.name, f"chunk {number} is gone or altered"))
         except SnapshotDamaged as error:
             damage = str(error)
+        record = partial(decisions.with_damage, upload=upload, damage=damage, chunks=bad)
         with unless_full():
-            self._change(lambda known: _with_damage(known, snapshot, damage))
-        return damage
+            self._change(record)
+        return record(catalogue)
+
+    def sound_chunk(self, upload: Upload, number: int, chunk: Chunk) -> bytes | None:
+        """Returns a chunk of the upload as it is stored, or None unless it can be read and equals `chunk`."""
+        with contextlib.suppress(SnapshotMissing, SnapshotDamaged):
+            data = b"".join(map(ObjectErrors(self._bucket).read, upload.chunk_objects(number)))
+            codec.check_chunk(chunk, data)
+            return data
+        return None
 
     def _remove(self, gone: Sequence[Upload]) -> None:
         names = [upload.snapshot for upload in gone]
@@ -333,6 +371,12 @@ class PublishedSnapshots:
                 listed.append(Listed(_partial_manifest(upload, self.cluster), str(error)))
         return listed
 
+    def manifests(self) -> Iterator[tuple[Upload, Manifest]]:
+        """Yields the snapshots whose manifest can be read."""
+        for upload in self.catalogue().snapshots:
+            with contextlib.suppress(SnapshotDamaged):
+                yield upload, self._manifest(upload)
+
     def manifest(self, snapshot: str) -> Manifest:
         return self._manifest(self._upload_of(snapshot))
 
@@ -343,10 +387,10 @@ class PublishedSnapshots:
             objects.table.extend(page.keys, page.records)
         return objects
 
-    def _manifest(self, upload: Upload) -> Manifest:
+    def _manifest(self, upload: Upload, bucket: Bucket | None = None) -> Manifest:
         name = upload.manifest_object
         try:
-            data = self._bucket.read(name)
+            data = (bucket or self._bucket).read(name)
         except SnapshotMissing as error:
             raise damaged(self, name, "it is gone") from error
         except SnapshotDamaged as error:
@@ -383,10 +427,6 @@ class PublishedSnapshots:
         listed = {snapshot.name for snapshot in after.snapshots}
         self._known = {snapshot: upload for snapshot, upload in self._known.items() if upload.name in listed}
         return after
-
-
-def _with_damage(catalogue: Catalogue, snapshot: str, damage: str) -> Catalogue:
-    return catalogue.with_uploads(replace(catalogue.snapshot(snapshot), verified=not damage, damage=damage))
 
 
 def _partial_manifest(upload: Upload, cluster: str) -> Manifest:

@@ -63,6 +63,12 @@ class ArchiveStatus:
     """Failed attempts since the last success."""
     error: str
     """Why the last attempt failed, or empty."""
+    lost: tuple[str, ...] = ()
+    """On the leader, the snapshots and log entries that are known to be missing or damaged in the store."""
+    damage: str = ""
+    """Set while such a loss affects the newest backup or a pinned snapshot."""
+    retention_mismatch: str = ""
+    """On the leader, how the members' `--backup-window` differ, or empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +117,8 @@ class MirrorStatus:
     """Why the last round failed, or that this node lacks the other members' `--mirror`. Otherwise empty."""
     unmirrored_bytes: int = 0
     """The values that had to leave memory while the mirror was down, and that it still lacks."""
+    lost: tuple[str, ...] = ()
+    """On the leader, the snapshots and log entries that are known to be missing or damaged in the mirror."""
 
 
 @dataclass(frozen=True, slots=True)

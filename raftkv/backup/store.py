@@ -122,10 +122,10 @@ class BackupStore:
     # --- identity ----------------------------------------------------------------------------------
 
     def identify(self, cluster: str, recorded: StoreIdentity | None) -> StoreIdentity:
-        """Returns the store's identity, and creates the store if there is none and none is `recorded` at
-        this URL. Raises StoreUnavailable with the reason "other_store" if it isn't the recorded one.
+        """Returns the store's identity, and creates the store if there is none and none is `recorded`.
+        Raises StoreUnavailable with the reason "other_store" if it isn't the recorded one.
         """
-        if recorded is not None and recorded.url == self.url:
+        if recorded is not None:
             self.check(cluster, recorded)
             return recorded
         record, _ = self._record()

@@ -8,6 +8,9 @@ the range is sealed: it becomes an object that never changes, and the next one b
 objects, however short the interval is. Each write also records a time up to which the stored log is
 complete.
 
+A range also ends where a snapshot was taken. Retention always cuts the log at a snapshot, so it can remove
+all older entries, however few a cluster writes.
+
 A range is sealed before the register continues. If the leader dies in between, the next one finds the sealed
 range, checks that it has the same entries, and continues after it. A deposed leader can only seal committed
 entries, which does no harm. Its `swap` of the register fails.
@@ -15,7 +18,7 @@ entries, which does no harm. Its `swap` of the register fails.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -25,15 +28,17 @@ from msgspec.structs import replace
 
 from raftkv.backup import catalogue as decisions
 from raftkv.backup import ranges
-from raftkv.backup.catalogue import Catalogue, Section, Stretch
+from raftkv.backup.catalogue import Catalogue, Extent, Section, Stretch, Upload
 from raftkv.backup.ranges import Clock, Entry, Head, Range, decode_range, encode_range, object_name
 from raftkv.backup.store import BackupStore
+from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import log_time_of
 
 SEAL_BYTES: Final = 512 << 10  # bytes of entries; bounds what one interval rewrites
 SECTION_RANGES: Final = 64  # sealed ranges in one section of the catalogue
 OTHER_HISTORY: Final = "other_history"
+_NO_END: Final = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +57,10 @@ class Newest:
         """The index up to which the store has the log."""
         return self.range.head.last
 
+    def is_sealed_by(self, snapshot: Upload | None) -> bool:
+        """Whether the range has the snapshot's last entry, and should end there."""
+        return snapshot is not None and self.range.head.first <= snapshot.index <= self.last
+
     def ends_with(self, term: int, payload: bytes | None) -> bool:
         """Whether this is the log's last entry, as far as can be told. `payload` is None if it is unknown."""
         head, entries = self.range.head, self.range.entries
@@ -68,13 +77,15 @@ class Newest:
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """Entries that follow the newest range, with their `clocks`. The other fields are as in `Head`."""
+    """Entries that follow the newest range, with their `clocks`. `snapshot` is the newest one in the store.
+    The other fields are as in `Head`."""
 
     entries: Sequence[Entry]
     clocks: tuple[Clock, ...]
     leaders: tuple[tuple[int, int], ...] = ()
     revision: int = 0
     as_of_ms: int = 0
+    snapshot: Upload | None = None
 
 
 class StoredLog:
@@ -83,6 +94,7 @@ class StoredLog:
     def __init__(self, store: BackupStore, cluster: str) -> None:
         self._store = store
         self._bucket = store.bucket
+        self._reader = ObjectErrors(store.bucket)
         self.cluster = cluster
 
     @property
@@ -94,8 +106,11 @@ class StoredLog:
     def begin(self, newest: Newest | None, index: int, term: int) -> Newest:
         """Starts the log after (index, term), for the first time or after a gap. Seals the newest range
         first."""
-        if newest is not None and newest.range.entries:
-            self._seal(newest.range.head, newest.range.entries)
+        if newest is not None:
+            head, entries = newest.range.head, newest.range.entries
+            while entries:  # An earlier leader may have sealed only the first of them.
+                sealed = self._seal(head, entries)
+                head, entries = head_after(sealed, head), entries[len(sealed.entries) :]
         ended = 0 if newest is None else newest.last
         self._store.change(
             self.cluster, lambda catalogue: decisions.begin_stretch(catalogue, index + 1, ended)
@@ -109,7 +124,12 @@ class StoredLog:
             raw_bytes=0,
             leaders=() if newest is None else newest.range.head.leaders,
         )
-        return self._write(head, (), None if newest is None else newest.version)
+        return self._write(head, (), self._damaged_version() if newest is None else newest.version)
+
+    def _damaged_version(self) -> str | None:
+        """Returns the version of the register if it is damaged, so that it can be replaced."""
+        readable, version = self._load()
+        return version if readable is None else None
 
     def add(self, newest: Newest, addition: Addition) -> Newest:
         """Appends to the log. Raises StoreFenced if another writer got there first. After StoreFenced or
@@ -123,14 +143,31 @@ class StoredLog:
             as_of_ms=addition.as_of_ms,
         )
         entries = (*newest.range.entries, *addition.entries)
-        sealed_bytes = 0
-        if sum(len(payload) for _, payload in entries) >= SEAL_BYTES:
+        sealed, sealed_bytes, snapshot = None, 0, addition.snapshot
+        if snapshot is not None and head.first <= snapshot.index < head.first + len(entries):
+            covered = entries[: snapshot.index + 1 - head.first]
+            sealed = self._seal(replace(head, revision=snapshot.revision), covered)
+        elif sum(len(payload) for _, payload in entries) >= SEAL_BYTES:
             sealed = self._seal(head, entries)
+        if sealed is not None:
             entries, sealed_bytes = entries[len(sealed.entries) :], sealed.bytes
             head = head_after(sealed, head)
             if not entries:
                 head = replace(head, clocks=())
         return self._write(head, entries, newest.version, sealed_bytes)
+
+    def patch(self, lost: Extent, source: Range) -> None:
+        """Puts back those of the `lost` entries that `source` has, which is a range of another store."""
+        first, last = max(lost.first, source.head.first), min(lost.last, source.head.last)
+        head = replace(
+            _head_at(first, source, replace(source.head, clocks=source.clocks())),
+            previous=ranges.PATCH,
+            revision=source.head.revision if last == source.head.last else 0,
+            as_of_ms=0,
+        )
+        _, data = encode_range(head, source.entries[first - source.head.first : last + 1 - source.head.first])
+        self._bucket.write([(object_name(self.cluster, first), data)])
+        self._store.change(self.cluster, partial(decisions.with_patch, patch=Extent(first, last)))
 
     def _seal(self, head: Head, entries: Sequence[Entry]) -> Range:
         """Stores a sealed range, or returns the existing one. Raises `other_history` if the two conflict."""
@@ -139,7 +176,11 @@ class StoredLog:
         try:
             self._bucket.create(name, data)
         except FileExistsError:
-            existing = ranges.read_range(self._bucket, self.cluster, head.first)
+            try:
+                existing = ranges.read_range(self._bucket, self.cluster, head.first)
+            except SnapshotDamaged:
+                self._bucket.write([(name, data)])
+                return sealed
             overlap = min(len(existing.entries), len(entries))
             same = list(existing.entries[:overlap]) == list(entries[:overlap])
             if not same or existing.head.previous != head.previous:
@@ -168,16 +209,22 @@ class StoredLog:
         """Returns the newest range, or None if there never was a log. If the register is lost or damaged, the
         result marks the end of the sealed ranges.
         """
-        register = self._bucket.load(self._register)
-        if register is not None:
-            with suppress(SnapshotDamaged):
-                return Newest(decode_range(register.data), register.version)
+        readable, version = self._load()
+        if readable is not None:
+            return Newest(readable, version)
         last = self._last_sealed(self._store.catalogue(self.cluster))
         if last is None:
             return None
         head = replace(head_after(last, last.head), clocks=())
-        version = None if register is None else register.version
         return Newest(Range(head, (), last.sha256, 0), version, stated=False)
+
+    def _load(self) -> tuple[Range | None, str | None]:
+        """Returns the register's range, or None if it is missing or damaged, and its version."""
+        if (register := self._bucket.load(self._register)) is None:
+            return None, None
+        with suppress(SnapshotDamaged):
+            return decode_range(register.data), register.version
+        return None, register.version
 
     def begins(self) -> int:
         """Returns the first index of the log's last contiguous stretch, or 0 if there never was a log."""
@@ -185,20 +232,12 @@ class StoredLog:
         return log[-1].first if log else 0
 
     def _last_sealed(self, catalogue: Catalogue) -> Range | None:
-        last: Range | None = None
         for stretch in reversed(catalogue.log):
             first = stretch.sections[-1].first if stretch.sections else stretch.first
-            while (log_range := self._try_read(first)) is not None:
-                last, first = log_range, log_range.head.last + 1
-            if last is not None:
-                break
-        return last
-
-    def _try_read(self, first: int) -> Range | None:
-        try:
-            return ranges.read_range(self._bucket, self.cluster, first)
-        except SnapshotMissing:
-            return None
+            for extent, _ in reversed(list(self._scan(Extent(first, stretch.last or _NO_END)))):
+                if (log_range := self.read(extent.first)) is not None:
+                    return log_range
+        return None
 
     # --- housekeeping ------------------------------------------------------------------------------
 
@@ -213,57 +252,86 @@ class StoredLog:
     def _next_section(self, catalogue: Catalogue) -> Section | None:
         if not catalogue.log:
             return None
-        heads: list[Head] = []
-        first = catalogue.log[-1].unsectioned
-        while len(heads) < SECTION_RANGES:
-            if (head := self.head(first)) is None:
-                return None
-            heads.append(head)
-            first = head.last + 1
-        return Section(
-            heads[0].first,
-            heads[-1].last,
-            heads[-1].revision,
-            min(head.bounds_ms[0] for head in heads),
-            max(head.bounds_ms[1] for head in heads),
-            sum(head.raw_bytes for head in heads),
-        )
+        stretch, heads = catalogue.log[-1], []
+        for _, head in self._scan(Extent(stretch.unsectioned, self._sealed_end())):
+            heads += [head] if head else []
+            if len(heads) == SECTION_RANGES:
+                before_ms = stretch.sections[-1].latest_ms if stretch.sections else 0
+                return _summary(
+                    Section(stretch.unsectioned, heads[-1].last, heads[-1].revision, before_ms, 0), heads
+                )
+        return None
+
+    def _sealed_end(self) -> int:
+        """Returns the last entry before the newest range. No writer touches the ranges up to there."""
+        newest = self.newest()
+        return 0 if newest is None else newest.range.head.first - 1
+
+    def sealed(self, catalogue: Catalogue) -> list[Extent]:
+        """Divides the sealed log into its sections, and the rest of each stretch."""
+        extents, end = [], self._sealed_end()
+        for stretch in catalogue.log:
+            extents += [Extent(section.first, section.last) for section in stretch.sections]
+            extents.append(Extent(stretch.unsectioned, stretch.last or end))
+        return [extent for extent in extents if extent.first <= extent.last]
+
+    def expired(self, index: int) -> Iterator[tuple[Extent, Head | None]]:
+        """Yields the sealed ranges that end at or before `index`, like `_scan`."""
+        if not index or self._store.has_format_1():
+            return
+        for part in self.sealed(self._store.catalogue(self.cluster)):
+            for extent, head in self._scan(part):
+                if extent.last > index:
+                    return
+                yield extent, head
 
     def prune(self, index: int) -> int:
-        """Removes complete sections and stretches at or before `index`. Returns the number of objects."""
-        removed = 0
+        """Removes the ranges that end at or before `index`, and returns their number. It writes only
+        afterwards, so that it makes room in a full store."""
+        expired = list(self.expired(index))
+        for extent, _ in reversed(expired):  # so that an interrupted removal finds the rest without a listing
+            self._bucket.remove([object_name(self.cluster, extent.first)])
         catalogue = self._store.catalogue(self.cluster)
-        for stretch in catalogue.log:
-            parts = [(section.first, section.last) for section in stretch.sections]
-            if stretch.last:
-                parts.append((stretch.unsectioned, stretch.last))
-            for first, last in parts:
-                if last > index:
-                    return removed
-                removed += self._remove(first, last)
-                self._store.change(self.cluster, partial(decisions.drop_log, first=last + 1))
-        return removed
+        ends = [extent.last for extent in catalogue.lost if extent.last <= index]
+        if end := max([*ends, *(extent.last for extent, _ in expired)], default=0):
+            heads = [head for _, head in expired if head is not None]
+            pruned_ms = max(head.bounds_ms[1] for head in heads) if heads and heads[-1].last == end else 0
+            rest = self._rest_of_section(catalogue, end + 1)
+            self._store.change(
+                self.cluster, lambda known: decisions.drop_log(known, end + 1, pruned_ms, rest)
+            )
+        return len(expired)
 
-    def _remove(self, first: int, last: int) -> int:
-        """Removes the ranges in reverse order, so that an interrupted removal can find the rest again."""
-        names = []
-        while first <= last:
-            names.append(object_name(self.cluster, first))
-            if (head := self.head(first)) is None:
-                break  # only a listing can find the ranges after a damaged one, so they stay
-            first = head.last + 1
-        for name in reversed(names):
-            self._bucket.remove([name])
-        return len(names)
+    def _rest_of_section(self, catalogue: Catalogue, first: int) -> Section | None:
+        for section in (each for stretch in catalogue.log for each in stretch.sections):
+            if section.first < first <= section.last:
+                heads = [head for _, head in self._scan(Extent(first, section.last)) if head]
+                return _summary(replace(section, first=first), heads)
+        return None
+
+    def verify(self, part: Extent, step: Callable[[], None]) -> None:
+        """Reads one of the `sealed` parts back, and records which of its entries are lost."""
+
+        def verified_head(first: int) -> Head | None:
+            step()
+            log_range = self.read(first)
+            return None if log_range is None else log_range.head
+
+        lost = [extent for extent, head in self._scan(part, verified_head) if head is None]
+
+        def record(known: Catalogue) -> Catalogue:
+            was_pruned = not known.log or known.log[0].first > part.first
+            return known if was_pruned else decisions.with_lost(known, part, lost)
+
+        self._store.change(self.cluster, record)
 
     # --- reading -----------------------------------------------------------------------------------
 
     def walk(self, stretch: Stretch, index: int, newest: Newest | None) -> Iterator[Range]:
         """Yields the ranges of a stretch after `index`, and verifies their hash chain. Raises SnapshotDamaged
-        if one is missing or does not follow its predecessor.
+        if one is missing or does not follow its predecessor. Damage before `index` does not matter.
         """
-        starts = (stretch.first, *(section.first for section in stretch.sections), stretch.unsectioned)
-        first = max((start for start in starts if start <= index + 1), default=stretch.first)
+        first = self._start_of(stretch, index + 1, newest)
         before: Range | None = None
         while (log_range := self._at(stretch, first, newest)) is not None:
             if before is not None:
@@ -272,11 +340,36 @@ class StoredLog:
                 yield log_range
             before, first = log_range, log_range.head.last + 1
 
+    def _start_of(self, stretch: Stretch, index: int, newest: Newest | None) -> int:
+        """Returns where the range with this entry begins."""
+        starts = [stretch.first, *(section.first for section in stretch.sections), stretch.unsectioned]
+        starts += [] if newest is None else [newest.range.head.first]
+        first = max((start for start in starts if stretch.first <= start <= index), default=stretch.first)
+        if first >= index or (newest is not None and first == newest.range.head.first):
+            return first
+        return next(extent.first for extent, _ in self._scan(Extent(first, _NO_END)) if extent.last >= index)
+
+    def ranges_after(self, catalogue: Catalogue, index: int, newest: Newest | None) -> Iterator[Range]:
+        """Yields the readable ranges that have entries after `index`. Unlike `walk`, it skips the others."""
+        if newest is None:
+            return
+        for stretch in catalogue.log:
+            end = min(stretch.last or _NO_END, newest.range.head.first - 1)
+            if end > index:
+                for extent, _ in self._scan(Extent(self._start_of(stretch, index + 1, newest), end)):
+                    if (log_range := self.read(extent.first)) is not None:
+                        yield log_range
+        if newest.range.entries and newest.last > index:
+            yield newest.range
+
     def _at(self, stretch: Stretch, first: int, newest: Newest | None) -> Range | None:
         """Returns the range that begins at `first`, or None past the end of the log."""
         if stretch.last and first > stretch.last:
             return None
-        sealed = self._try_read(first)
+        try:
+            sealed = ranges.read_range(self._bucket, self.cluster, first)
+        except SnapshotMissing:
+            sealed = None
         growing = newest.range if newest is not None and newest.range.head.first == first else None
         if (
             growing is not None
@@ -294,22 +387,33 @@ class StoredLog:
 
     def heads(self, stretch: Stretch, newest: Newest | None) -> Iterator[Head]:
         """Yields the heads of the ranges that are in no section yet. Unreadable ones appear as gaps."""
-        first = stretch.unsectioned
-        while not stretch.last or first <= stretch.last:
-            growing = newest.range.head if newest is not None and newest.range.head.first == first else None
-            head = self.head(first)
-            if growing is not None and (head is None or head.last < growing.last):
-                head = growing if growing.last >= growing.first else None
-            if head is not None:
-                yield head
-                first = head.last + 1
-                continue
-            following = self._next_first(first)
-            if newest is not None and newest.range.head.first > first:
-                following = min(following or newest.range.head.first, newest.range.head.first)
-            if following is None:
+        first, end = stretch.unsectioned, stretch.last or _NO_END
+        growing = None if newest is None else newest.range.head
+        if growing is not None and first <= growing.first <= end:
+            yield from (head for _, head in self._scan(Extent(first, growing.first - 1)) if head)
+            first, sealed = growing.first, self.head(growing.first)
+            if growing.last >= first and (sealed is None or sealed.last < growing.last):
+                yield growing
                 return
-            first = following
+        yield from (head for _, head in self._scan(Extent(first, end)) if head)
+
+    def _scan(
+        self, part: Extent, read_head: Callable[[int], Head | None] | None = None
+    ) -> Iterator[tuple[Extent, Head | None]]:
+        """Divides `part` into sealed ranges. The head of an unreadable one is None, and a listing says where
+        the next one begins."""
+        first = part.first
+        while first <= part.last:
+            head = (read_head or self.head)(first)
+            last = min(part.last, self._next_first(first) - 1 if head is None else head.last)
+            yield Extent(first, last), head
+            first = last + 1
+
+    def read(self, first: int) -> Range | None:
+        """Returns the sealed range that begins at `first`, or None if it is unreadable."""
+        with suppress(SnapshotMissing, SnapshotDamaged):
+            return ranges.read_range(self._reader, self.cluster, first)
+        return None
 
     def leaders_at(self, first: int, newest: Newest | None) -> tuple[tuple[int, int], ...]:
         """Returns `Head.leaders` of the range that begins at `first`, or () if it is unreadable."""
@@ -321,19 +425,20 @@ class StoredLog:
     def head(self, first: int) -> Head | None:
         """Returns the head of the sealed range that begins at `first`, or None if it is unreadable."""
         try:
-            return ranges.read_head(self._bucket, self.cluster, first)
+            return ranges.read_head(self._reader, self.cluster, first)
         except (SnapshotMissing, SnapshotDamaged):
             return None
 
-    def _next_first(self, first: int) -> int | None:
+    def _next_first(self, first: int) -> int:
         """Returns the first index of the next sealed range, according to a listing."""
         own = object_name(self.cluster, first)
         names = (name for name in self._bucket.names(f"{self.cluster}.") if name.endswith(".range"))
-        return next((int(name.split(".")[1]) for name in names if name > own), None)
+        return next((int(name.split(".")[1]) for name in names if name > own), _NO_END + 1)
 
     def _check_follows(self, before: Range, log_range: Range) -> None:
         head = log_range.head
-        expected = (before.head.last + 1, before.last_term, before.sha256)
+        is_patched = ranges.PATCH in (before.head.previous, head.previous)
+        expected = (before.head.last + 1, before.last_term, head.previous if is_patched else before.sha256)
         if (head.first, head.base_term, head.previous) != expected:
             raise SnapshotDamaged(
                 f"{object_name(self.cluster, head.first)} in {self.url} does not follow the range before it: "
@@ -341,6 +446,18 @@ class StoredLog:
                 f"{head.previous[:16] or 'none'}; there is ({before.head.last}, term {before.last_term}), "
                 f"{before.sha256[:16]}"
             )
+
+
+def _summary(section: Section, heads: Sequence[Head]) -> Section:
+    """Fills in the times and the size from the section's readable ranges. At an end where entries are lost,
+    the given time stays, so that a search for their times looks here and fails."""
+    times_ms = [time_ms for head in heads for time_ms in head.bounds_ms]
+    if not heads or heads[0].first > section.first:
+        times_ms.append(section.earliest_ms)
+    if not heads or heads[-1].last < section.last:
+        times_ms.append(section.latest_ms)
+    raw_bytes = sum(head.raw_bytes for head in heads)
+    return replace(section, earliest_ms=min(times_ms), latest_ms=max(times_ms), raw_bytes=raw_bytes)
 
 
 def other_history(url: str, detail: str) -> StoreUnavailable:
@@ -355,18 +472,16 @@ def other_history(url: str, detail: str) -> StoreUnavailable:
 
 def head_after(sealed: Range, head: Head) -> Head:
     """Returns the head of the range after `sealed`, which was built from `head`."""
-    log_time_ms = sealed.head.log_time_ms
-    for _, payload in reversed(sealed.entries):
-        if payload[:1] == ranges.COMMANDS:
-            log_time_ms = log_time_of(payload[1:])
-            break
-    first = sealed.head.last + 1
+    return replace(_head_at(sealed.head.last + 1, sealed, head), previous=sealed.sha256)
+
+
+def _head_at(first: int, source: Range, head: Head) -> Head:
+    """Returns `head` for a range that begins inside `source`, or right after it."""
     return replace(
         head,
         first=first,
-        base_term=sealed.last_term,
-        previous=sealed.sha256,
-        log_time_ms=log_time_ms,
+        base_term=source.term_at(first - 1),
+        log_time_ms=source.log_time_at(first - 1),
         clocks=clocks_from(head.clocks, first),
         times=(),
         format=ranges.FORMAT,

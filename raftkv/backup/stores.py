@@ -1,22 +1,32 @@
 """The stores that one node can reach, and which of them is the cluster's.
 
-The replicated membership records the cluster's store. A node's flags say how to reach stores, and which one
-its operator wants. The two differ during a move (`values/move.py`), and on a node with outdated flags. Such a
-node still uses the recorded store, for its backups and for its clients' values.
+The replicated membership lists the cluster's stores by id (`StoreList`). A node's flags say how to reach
+stores, and which one its operator wants. The two differ during a move (`values/move.py`), and on a node with
+outdated flags. Such a node still uses the recorded store, for its backups and for its clients' values.
+
+A recorded URL is only a hint where to look, because it leaves out which Ceph cluster is meant. A node tries
+each *route* that it has to that URL, and reads the id there.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from itertools import chain
+from typing import Final, Protocol
 
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.store import BackupStore
 from raftkv.backup.wrappers import LazyBucket
 from raftkv.errors import ConfigError, StoreUnavailable
 from raftkv.model import StoreIdentity
+
+# The protocol level (`raft/protocol.py`) that lists all stores, and whose releases read a patched log. Below
+# it, the membership has only the primary, whose registers name the others.
+LIST_LEVEL: Final = 7
+
+Addresses = Callable[[str], Sequence[str]]  # completes a recorded URL in every way that might lead there
 
 
 class OpenBucket(Protocol):
@@ -32,49 +42,91 @@ class Stores:
     """`own` is this node's `--snapshots`, and `mirror` its `--mirror`."""
 
     def __init__(
-        self, own: BackupStore, mirror: BackupStore | None = None, open_bucket: OpenBucket | None = None
+        self,
+        own: BackupStore,
+        mirror: BackupStore | None = None,
+        open_bucket: OpenBucket | None = None,
+        addresses: Addresses | None = None,
     ) -> None:
         self.own = own
         self.mirror = mirror
         self._open_bucket = open_bucket or _cannot_open
-        self._opened: dict[tuple[str, bool], BackupStore] = {}
+        self._opened: dict[tuple[str, bool], list[BackupStore]] = {}
+        self._addresses = addresses or (lambda url: [url])
+        self._ids: dict[
+            BackupStore, str
+        ] = {}  # of the routes that were found to lead to a store of the cluster
         self._lock = threading.Lock()
 
     def of(self, recorded: StoreIdentity | None) -> BackupStore:
-        """Returns the store at the recorded URL, or this node's own if none is recorded yet. No I/O."""
-        if recorded is None or recorded.url == self.own.url:
+        """Returns the best known route to a store, or this node's own store if none is recorded yet. It does
+        no I/O, so check the identity before writing there."""
+        if recorded is None or (self._ids.get(self.own), self.own.url) == (recorded.id, recorded.url):
             return self.own
-        if self.mirror is not None and recorded.url == self.mirror.url:
-            return self.mirror
-        return self._open(recorded.url, encrypted=True)
+        return self._routes(recorded)[0]
+
+    def has_found(self, identity: StoreIdentity) -> bool:
+        return self._ids.get(self.of(identity)) == identity.id
+
+    def name_of(self, store: BackupStore) -> str:
+        """Tells routes with the same URL apart."""
+        return f"{store.url} #{[self.own, self.mirror, *chain(*self._opened.values())].index(store)}"
+
+    def _routes(self, identity: StoreIdentity) -> list[BackupStore]:
+        """First come those that have led to the store, and last those that have led to another one."""
+        flags = [
+            store for store in (self.own, self.mirror) if store is not None and store.url == identity.url
+        ]
+        routes = [*flags, *self._unnamed(identity.url, encrypted=True)]
+        return sorted(routes, key=lambda route: (self._ids.get(route) != identity.id, route in self._ids))
 
     def mirror_of(self, recorded: StoreIdentity | None) -> BackupStore | None:
         """Returns the mirror, unless this node has none or the cluster uses it as its store."""
         return None if self.of(recorded) is self.mirror else self.mirror
 
+    def look_at_own(self, cluster: str, recorded: StoreIdentity) -> str:
+        """Returns the id of this node's own store, or "". Blocks, and raises StoreUnavailable.
+
+        A store without this cluster's backups says nothing about where the recorded one is. It may be what a
+        mount point shows while the right file system is not mounted."""
+        found = self.own.id() or ""
+        if found == recorded.id or self.own.has_backups(cluster):
+            self._ids[self.own] = found
+        elif self._ids.get(self.own) != recorded.id:
+            self._ids.pop(self.own, None)
+        return found
+
     def source(self, cluster: str, identity: StoreIdentity) -> BackupStore:
-        """Returns a store that the cluster is leaving, to read from it. Blocks, and raises StoreUnavailable.
+        """Finds a store, to read from it. Blocks, and raises the StoreUnavailable of the best route.
 
         It may be unencrypted although this node has keys, since a move is how encryption is turned on."""
-        store = self.of(identity)
-        try:
-            store.check(cluster, identity)
-        except StoreUnavailable as error:
-            if error.reason != "not_encrypted":
-                raise
-            store = self._open(identity.url, encrypted=False)
-            store.check(cluster, identity)
-        return store
+        routes, errors = self._routes(identity)[: 1 if self.has_found(identity) else None], []
+        for route in routes:  # The list may grow.
+            try:
+                # `check` gives this id to a store that has lost its record, so it must not get a guess.
+                if route is routes[0] or route.id() == identity.id:
+                    route.check(cluster, identity)
+                    self._ids[route] = identity.id
+                    return route
+            except StoreUnavailable as error:
+                errors.append(error)
+                if error.reason == "not_encrypted":
+                    routes += [
+                        each for each in self._unnamed(identity.url, encrypted=False) if each not in routes
+                    ]
+        raise errors[0]
 
-    def _open(self, url: str, *, encrypted: bool) -> BackupStore:
+    def _unnamed(self, url: str, *, encrypted: bool) -> list[BackupStore]:
         with self._lock:
             if (url, encrypted) not in self._opened:
-                opener: Callable[[], Bucket] = partial(self._open_bucket, url, encrypted=encrypted)
-                self._opened[url, encrypted] = BackupStore(LazyBucket(url, opener))
+                openers = (
+                    partial(self._open_bucket, each, encrypted=encrypted) for each in self._addresses(url)
+                )
+                self._opened[url, encrypted] = [BackupStore(LazyBucket(url, opener)) for opener in openers]
             return self._opened[url, encrypted]
 
     def close(self) -> None:
         """Blocks."""
-        for store in (self.own, self.mirror, *self._opened.values()):
+        for store in (self.own, self.mirror, *chain(*self._opened.values())):
             if store is not None:
                 store.bucket.close()

@@ -14,6 +14,7 @@ table, and no listing of the store decides what is garbage.
             "hold" member                -> msgpack [index, until_ms]
             "mirror" member              -> msgpack of the member's `--mirror`; "" if it has dropped it
             "mode"                       -> msgpack "on", "draining" or "off"
+            "needs" member               -> msgpack [seconds, count], the backups that the member keeps
             "next"                       -> msgpack of the next object's number
             "node" member                -> msgpack [move, stall], the member's marks (`values/mover.py`)
             "nominee" member             -> the member's `--snapshots`, if that was ever not the cluster's
@@ -38,7 +39,7 @@ Mode = Literal["off", "on", "draining"]
 State = Literal["reserved", "live", "retired", "condemned"]
 
 _HOLD, _MODE, _NEXT, _NODE, _OBJECT = b"hold", b"mode", b"next", b"node", b"object"
-_FOUND, _MIRROR, _NOMINEE = b"found", b"mirror", b"nominee"
+_FOUND, _MIRROR, _NEEDS, _NOMINEE = b"found", b"mirror", b"needs", b"nominee"
 _NUMBER = struct.Struct(">Q")
 _SCANNED_AT_ONCE: Final = 250
 
@@ -71,6 +72,7 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _encode = msgspec.msgpack.Encoder().encode
 _decode_object = msgspec.msgpack.Decoder(StoredObject).decode
 _decode_pair = msgspec.msgpack.Decoder(tuple[int, int]).decode
+_decode_retention = msgspec.msgpack.Decoder(tuple[float, int]).decode
 _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 
 
@@ -119,6 +121,10 @@ class ObjectTable:
     def mirror(self, member: str) -> str:
         stored = self.table.get(_MIRROR + member.encode())
         return "" if stored is None else msgspec.msgpack.decode(stored, type=str)
+
+    def retention(self, member: str) -> tuple[float, int] | None:
+        stored = self.table.get(_NEEDS + member.encode())
+        return None if stored is None else _decode_retention(stored)
 
     def scan(self, after: int = 0) -> Iterator[StoredObject]:
         """Yields the objects with a higher number, in order. The table may change in between."""
@@ -169,6 +175,9 @@ class ObjectTable:
 
     def name_mirror(self, member: str, url: str) -> None:
         self.table.set(_MIRROR + member.encode(), _encode(url))
+
+    def name_retention(self, member: str, seconds: float, count: int) -> None:
+        self.table.set(_NEEDS + member.encode(), _encode((float(seconds), count)))
 
     def reserve(self, size: int, expires_ms: int, number: int = 0) -> int:
         """Returns the new object's number: the next one, or `number` if that is higher."""

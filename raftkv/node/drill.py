@@ -24,6 +24,7 @@ import msgspec
 
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.recovery import Target, recover
+from raftkv.backup.repair import Repair
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError
@@ -94,6 +95,18 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
 
 
+def _drill(store: BackupStore, expected: Manifest) -> str:
+    """Returns the problem, after recording any damage behind it for the leader to repair."""
+    try:
+        problem = problem_of(store, expected)
+    except RaftkvError as error:
+        problem = str(error)
+    if problem:
+        with contextlib.suppress(RaftkvError):
+            Repair(store, expected.cluster).verify_state(expected.index)
+    return problem
+
+
 def _wait_for_log(store: BackupStore, expected: Manifest, sleep: Callable[[float], None]) -> None:
     """Waits until the store has the log up to the snapshot. After a timeout, the restore reports the gap."""
     log = StoredLog(store, expected.cluster)
@@ -122,7 +135,7 @@ def main() -> None:
     threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
     try:
         store = BackupStore(open_bucket(request.url, os.environ, request.keys))
-        problem = problem_of(store, request.expected)
+        problem = _drill(store, request.expected)
     except MemoryError:
         problem = f"a restore needs more than the {request.memory_bytes >> 20} MiB of memory that it may have"
     except RaftkvError as error:

@@ -123,15 +123,15 @@ class RaftNode:
                 cache_bytes_max=settings.value_cache_bytes_max,
                 mirror=settings.maintenance.mirror,
                 open_bucket=settings.maintenance.open_bucket,
+                addresses=settings.maintenance.addresses,
+                keep=settings.archive.keep,
             )
-            self._maintenance = Maintenance(
-                settings.maintenance, self.values, self, run, name=settings.name, keep=settings.archive.keep
-            )
+            self._maintenance = Maintenance(settings.maintenance, self.values, self, run, name=settings.name)
         self.snapshots = Snapshots(
             self._executors, self.values, running=self._running, cluster=lambda: self._links.cluster
         )
         self._probes = {
-            role: StoreProbe(store, self._executors, self.committed_membership, self._leads, f"{role}-probe")
+            role: StoreProbe(store, self._executors, self.snapshots.is_recorded, self._leads, f"{role}-probe")
             for role, store in (("store", remote), ("mirror", settings.maintenance.mirror))
             if store is not None
         }
@@ -274,11 +274,10 @@ class RaftNode:
         if self._ticks % VERIFY_DISK_TICKS == 0:
             self._verify_disk(engine)
         if self._ticks % MEMBERS_TICKS == 0:
-            backup = self.snapshots.backup
             engine.maintain_members(
                 known.change_due,
                 level=known.common_protocol(self._settings.name),
-                store=None if backup is None else backup.successor or backup.identity,
+                store=None if self._maintenance is None else self._maintenance.wanted_stores(),
             )
 
     def _condition(self, engine: Engine) -> Condition:

@@ -10,7 +10,7 @@ from raftkv.backup.log_shipper import WAITING_BYTES_MAX, Position
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.errors import BadRequest, NotReady
+from raftkv.errors import BadRequest, NotReady, SnapshotDamaged
 from raftkv.model import StoreIdentity
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
@@ -50,6 +50,13 @@ class Snapshots:
     def publishes(self) -> bool:
         """Whether the leader uploads snapshots to a backup store."""
         return self._values is not None
+
+    def is_recorded(self, store: BackupStore) -> bool:
+        """Whether this node expects the cluster's store there."""
+        values = self._values
+        return (
+            values is not None and values.recorded is not None and values.stores.of(values.recorded) is store
+        )
 
     def published(self) -> PublishedSnapshots | None:
         """Returns this cluster's snapshots in the backup store, or None without a store."""
@@ -100,7 +107,10 @@ class Snapshots:
 
         def work() -> Manifest:
             manifest = reader.manifest(name)
-            check(reader, manifest)
+            if not isinstance(reader, PublishedSnapshots):
+                check(reader, manifest)
+            elif damage := reader.verify(name):
+                raise SnapshotDamaged(damage)
             return manifest
 
         return await self._executors.call_store(work, timeout_s=None)
@@ -133,6 +143,9 @@ class Snapshots:
     ) -> None:
         """Starts backing up the cluster, if there is a backup store."""
 
+        if (values := self._values) is None:
+            return
+
         def open_backup(store: BackupStore) -> Backup:
             return Backup(
                 store,
@@ -142,8 +155,11 @@ class Snapshots:
                 policy=policy,
                 interval_s=interval_s,
                 lease_s=lease_s,
+                keep=lambda: values.retention.agreed,
                 # Each store has its own threads, since the one that the cluster leaves may hang.
-                run=lambda thread, job, done: self._executors.run(f"{thread} {store.url}", job, done),
+                run=lambda thread, job, done: self._executors.run(
+                    f"{thread} {values.stores.name_of(store)}", job, done
+                ),
             )
 
         self._open_backup = open_backup
@@ -168,6 +184,8 @@ class Snapshots:
         membership = core.committed_membership
         if (backup := self._backup_to(membership.store, engine)) is None:
             return
+        if core.leading and self._values is not None:
+            self._values.retention.update(engine.name, membership, engine.machine.objects)
         position = Position(
             core.term if core.leading else None,
             engine.wal,

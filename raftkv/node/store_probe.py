@@ -16,7 +16,6 @@ from typing import Final
 
 from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError
-from raftkv.model import Membership
 from raftkv.node.threads import Executors
 from raftkv.system.clock import now_s
 
@@ -31,7 +30,7 @@ class StoreProbe:
         self,
         store: BackupStore,
         executors: Executors,
-        membership: Callable[[], Membership | None],
+        is_recorded: Callable[[BackupStore], bool],
         leads: Callable[[], bool],
         thread: str,
     ) -> None:
@@ -40,7 +39,7 @@ class StoreProbe:
         self.error = ""
         self._store = store
         self._executors = executors
-        self._membership = membership
+        self._is_recorded = is_recorded
         self._leads = leads
         self._worked_at: float | None = None
 
@@ -52,8 +51,7 @@ class StoreProbe:
     async def step(self) -> float:
         if self._worked_at is None:
             self._worked_at = now_s()
-        membership, url = self._membership(), self._store.url
-        is_recorded = membership is not None and membership.store is not None and membership.store.url == url
+        is_recorded, url = self._is_recorded(self._store), self._store.url
         try:
             exists = await self._next_outcome()
         except RaftkvError as error:

@@ -25,7 +25,7 @@ from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Forwarded
 from raftkv.metrics import SHORT_BUCKETS, Histogram
-from raftkv.model import Applied, Member, Membership, Reconfigured, StoreIdentity
+from raftkv.model import Applied, Member, Membership, Reconfigured, StoreList
 from raftkv.raft.agreement import Agreement
 from raftkv.raft.catch_up import CatchUp, ChunkSource
 from raftkv.raft.compaction import Compaction, CompactionLimits
@@ -296,7 +296,7 @@ class Engine:
         change_due: Callable[[str], Change | None],
         *,
         level: int = 0,
-        store: StoreIdentity | None = None,
+        store: StoreList | None = None,
     ) -> None:
         """Starts automatic changes; see `MembershipChanges.begin_due`. Call it a few times a second."""
         if self.transfer.to is None and self.changes.begin_due(change_due, level, store):

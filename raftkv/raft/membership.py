@@ -24,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.errors import BadRequest, MemberExists, NoSuchMember, NotCaughtUp, QuorumAtRisk
-from raftkv.model import Member, Membership, StoreIdentity
+from raftkv.model import Member, Membership, StoreList
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.protocol import WITH_PLACEHOLDERS
 from raftkv.raft.quorum import quorum_of
@@ -101,9 +101,9 @@ class Raise:
 
 @dataclass(frozen=True, slots=True)
 class Remember:
-    """Records the store that the cluster's backups go to."""
+    """Records the cluster's stores."""
 
-    store: StoreIdentity
+    stores: StoreList
 
 
 Change = Add | Reserve | Introduce | Bind | Promote | Remove | Move | Redirect | Raise | Remember
@@ -145,7 +145,8 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
             assert change.level > before.level
             after = replace(before, level=change.level)
         case Remember():
-            after = replace(before, store=change.store)
+            stores = change.stores
+            after = replace(before, store=stores.primary, copies=stores.copies, leaving=stores.leaving)
     return replace(after, term=term, index=index)
 
 

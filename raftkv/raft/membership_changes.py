@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 
 from raftkv.errors import ChangeInFlight, NoLeader, NotCaughtUp, RaftkvError
-from raftkv.model import Membership, StoreIdentity
+from raftkv.model import Membership, StoreList
 from raftkv.raft.core import Core
 from raftkv.raft.departures import Departures
 from raftkv.raft.membership import (
@@ -107,7 +107,7 @@ class MembershipChanges:
     # --- automatic changes --------------------------------------------------------------------------------
 
     def begin_due(
-        self, change_due: Callable[[str], Change | None], level: int, store: StoreIdentity | None
+        self, change_due: Callable[[str], Change | None], level: int, store: StoreList | None
     ) -> bool:
         """Begins the first automatic change that is due, and returns whether there was one.
 
@@ -121,7 +121,7 @@ class MembershipChanges:
         membership = core.membership
         if level > membership.level and self._try(Raise(level)):
             return True
-        if store not in (None, membership.store) and self._try(Remember(store)):
+        if store not in (None, membership.stores) and self._try(Remember(store)):
             return True
         for name in membership.names:
             change: Change | None = change_due(name)

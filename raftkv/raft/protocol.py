@@ -28,6 +28,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         lock claims that may be repeated, and releases in one step (`kv.operations.locks`)
         object numbers that never repeat, and members that name their stores (`kv.operations.values`)
     7   pings between members (`peers.pings`), as soon as both ends of a connection support them
+        the list of stores, members that name their retention, and patches of the stored log (`backup.stores`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.

@@ -57,6 +57,7 @@ def node_settings(config: Config) -> NodeSettings:
             scrub_interval_s=config.scrub_interval,
             mirror=_open(config.mirror, config),
             open_bucket=partial(_open_unnamed, config),
+            addresses=partial(_other_addresses, config),
         ),
         value_cache_bytes_max=config.limits.value_cache_bytes_max,
         listen=config.raft,
@@ -151,12 +152,15 @@ def _open(url: str | None, config: Config) -> BackupStore | None:
 
 
 def _open_unnamed(config: Config, url: str, *, encrypted: bool) -> Bucket:
-    """Opens a store that the cluster has recorded, and that no flag names. Its URL has no options, so it
-    borrows those of a flag for the same kind of store."""
-    named = (urlsplit(each) for each in (config.snapshots, config.mirror) if each is not None)
-    options = next((each.query for each in named if each.query and each.scheme == urlsplit(url).scheme), "")
-    keys = config.backup_keys if encrypted else ()
-    return open_bucket(f"{url}?{options}" if options else url, store_environment(config), keys)
+    return open_bucket(url, store_environment(config), config.backup_keys if encrypted else ())
+
+
+def _other_addresses(config: Config, url: str) -> list[str]:
+    """Returns the ways to a store that the cluster has recorded. Its URL has no options, so it needs those of
+    a flag for the same kind of store, or else the `--ceph-*` settings."""
+    flags = (urlsplit(each) for each in (config.snapshots, config.mirror) if each is not None)
+    borrowed = (f"{url}?{each.query}" for each in flags if each.query and each.scheme == urlsplit(url).scheme)
+    return list(dict.fromkeys((*borrowed, url)))
 
 
 def store_environment(config: Config) -> dict[str, str]:

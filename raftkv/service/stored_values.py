@@ -17,7 +17,7 @@ from typing import Final
 from raftkv.backup.restorable import Restorable
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.operations import Command
-from raftkv.kv.operations.values import NameMirror, NominateStore, SetMarks, SetValueMode
+from raftkv.kv.operations.values import NameMirror, NameRetention, NominateStore, SetMarks, SetValueMode
 from raftkv.model import Applied, Result
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
@@ -149,12 +149,15 @@ class StoredValues:
 
     async def _nominate(self, store: ValueStore) -> float:
         """Tells the others if this member's `--snapshots` is not the cluster's store, or is that again, and
-        if its `--mirror` has changed."""
+        if its `--mirror` or its retention has changed."""
         machine, recorded, wanted = self._consensus.machine, store.recorded, store.stores.own.url
         if recorded is None or store.level < NominateStore.since or not machine.level:
             return NOMINATE_S
         is_named = (machine.objects.nominee(self._name) or recorded.url) == wanted
-        is_found = wanted == recorded.url or machine.objects.found_store(self._name) == store.own_store_id
+        found = machine.objects.found_store(self._name)
+        is_found = found == store.own_store_id or (
+            not found and store.stores.of(recorded) is store.stores.own
+        )
         if not (is_named and is_found):
             with suppress(RaftkvError):
                 await self.propose(NominateStore(self._name, wanted, store.own_store_id))
@@ -162,6 +165,11 @@ class StoredValues:
         if machine.objects.mirror(self._name) != mirror:
             with suppress(RaftkvError):
                 await self.propose(NameMirror(self._name, mirror))
+        if store.level >= NameRetention.since and (
+            named := store.retention.announcement(self._name, machine.objects)
+        ):
+            with suppress(RaftkvError):
+                await self.propose(named)
         return NOMINATE_S
 
     async def _share_marks(self, store: ValueStore, mover: Mover) -> float:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from raftkv.backup.catalogue import Catalogue, Upload
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.errors import SnapshotDamaged
-from raftkv.values.mirror import Inventory
+from raftkv.values.objects import Inventory
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,11 @@ Their numbers stay the same, and so does every record.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.backup.recovery import Progress
 from raftkv.backup.wrappers import ObjectErrors
@@ -36,31 +36,39 @@ def live_objects(machine: Machine) -> dict[int, int]:
     return {each.number: each.size for each in machine.objects.scan() if each.state == "live"}
 
 
-def copy_part(source: Objects, target: Objects, number: int, part: int, size: int) -> bytes:
-    """Verifies, copies and returns one part of an object of `size` bytes. Raises ValueLost."""
-    data = source.read_part(number, part, size)
-    target.write_part(number, part, data)
-    return data
+class Supplied(NamedTuple):
+    data: bytes
+    defect: ValueLost | None  # why the part had to be copied
+
+
+def supply_part(target: Objects, sources: Sequence[Objects], number: int, part: int, size: int) -> Supplied:
+    """Reads a part of an object of `size` bytes in `target`, or else copies it there from the first source
+    that has it intact. Mirrors, moves, repairs and restores all copy with this. Raises ValueLost."""
+    try:
+        return Supplied(target.read_part(number, part, size), None)
+    except ValueLost as defect:
+        for source in sources:
+            with suppress(ValueLost):
+                data = source.read_part(number, part, size)
+                target.write_part(number, part, data)
+                return Supplied(data, defect)
+        raise
 
 
 def copy_values(machine: Machine, source: Objects, target: Objects, progress: Progress) -> Lost:
     """Copies the parts that `target` lacks. A damaged part is copied as it is, since most of its values may
     still be readable. Raises StoreUnavailable."""
-    present = set(target.bucket.names(target.prefix))
 
     def copy(number: int, part: int, size: int) -> bytes:
         name = target.part_name(number, part)
-        if name in present:
-            with suppress(ValueLost):
-                return target.read_part(number, part, size)
         try:
-            return copy_part(source, target, number, part, size)
+            return supply_part(target, [source], number, part, size).data
         except ValueLost:
             with suppress(SnapshotMissing, SnapshotDamaged):
                 target.bucket.write(
                     [(name, ObjectErrors(source.bucket).read(source.part_name(number, part)))]
                 )
-            raise
+        return source.read_part(number, part, size)  # This raises the source's error, not the target's.
 
     return _each_part(machine, source, copy, "copying the values", progress, THREADS)
 

@@ -19,7 +19,7 @@ from raftkv.model import Membership
 from raftkv.system.futures import callback_for
 from raftkv.values.digests import referring
 from raftkv.values.garbage import scan_objects
-from raftkv.values.mirror import Inventory
+from raftkv.values.objects import Inventory
 from raftkv.values.store import Run
 
 log = logging.getLogger("raftkv.values")
@@ -58,10 +58,11 @@ class Job:
         self._progress_at: float | None = None  # None while the thread is idle
         self.term: int | None = None
         self.error = ""
+        self.conflicts = 0  # the rounds in a row that another writer has ended
 
     def begin(self, term: int | None) -> None:
         if term != self.term:
-            self.term, self.error = term, ""
+            self.term, self.error, self.conflicts = term, "", 0
 
     @property
     def leads(self) -> bool:

@@ -8,24 +8,24 @@ of a round. An object that was deleted meanwhile is therefore not reported as lo
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from raftkv.backup.catalogue import Retention
+from raftkv.backup.failures import CONFLICTS_MAX
 from raftkv.backup.status import ArchiveStatus, MirrorStatus, MoveStatus, ScrubStatus
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stores import OpenBucket
+from raftkv.backup.stores import LIST_LEVEL, Addresses, OpenBucket
 from raftkv.errors import StoreFenced
 from raftkv.kv.record import Record
+from raftkv.model import StoreIdentity, StoreList
 from raftkv.system.supervisor import Supervisor
-from raftkv.values.jobs import RELIST_S, Job, Member, find_users, take_inventory
-from raftkv.values.mirror import Inventory
+from raftkv.values.jobs import Job, Member, find_users, take_inventory
 from raftkv.values.mirroring import Mirroring
 from raftkv.values.move import Move
-from raftkv.values.objects import Objects
+from raftkv.values.objects import Inventory, Objects
+from raftkv.values.replica import Replica
 from raftkv.values.scrub import Round, Scrub
 from raftkv.values.store import Run, ValueStore
 
@@ -43,10 +43,11 @@ class MaintenanceSettings:
     scrub_interval_s: float = 7 * 86_400.0
     mirror: BackupStore | None = None
     open_bucket: OpenBucket | None = None
+    addresses: Addresses | None = None
 
 
 class Maintenance:
-    """`name` is this node's, and `keep` is the retention of backups."""
+    """`name` is this node's."""
 
     def __init__(
         self,
@@ -56,7 +57,6 @@ class Maintenance:
         run: Run,
         *,
         name: str,
-        keep: Retention,
     ) -> None:
         self._name = name
         self._settings = settings
@@ -68,13 +68,15 @@ class Maintenance:
         self._move = Move(name, values, member, self._moving)
         self._mirror: Mirroring | None = None
         if settings.mirror is not None:
-            self._mirror = Mirroring(settings.mirror, keep, values, member, self._mirroring)
+            self._mirror = Mirroring(
+                settings.mirror, settings.scrub_interval_s, values, member, self._mirroring
+            )
         self._scrubbed_bytes = 0
         self._repaired = 0
         self._damaged: tuple[int, ...] = ()
         self._damage: dict[int, str] = {}
         self._listed_for: object = None  # the circumstances of the last listing
-        self._listed_at = 0.0
+        self._primary: Replica | None = None
         self._records: dict[int, list[Record]] = {}  # of the damaged objects, which every round reads again
 
     def start(self, supervisor: Supervisor) -> None:
@@ -88,6 +90,22 @@ class Maintenance:
         """Makes the threads end their rounds. The supervisor ends the tasks."""
         self._scrubbing.term = self._mirroring.term = self._moving.term = None
 
+    def wanted_stores(self) -> StoreList | None:
+        """Returns the list of stores that this node wants the cluster to record, if it leads."""
+        backup, membership = self._values.backup, self._member.committed_membership()
+        if backup is None or membership is None:
+            return None
+        if (listed := membership.stores) is None:
+            return None if backup.identity is None else StoreList(backup.identity)
+        leaving = () if self._move.has_finished(listed.primary) else listed.leaving
+        wanted = backup.successor or StoreList(listed.primary, self._copies(listed), leaving)
+        return wanted if membership.level >= LIST_LEVEL else StoreList(wanted.primary)
+
+    def _copies(self, listed: StoreList) -> tuple[StoreIdentity, ...]:
+        if self._mirror is not None:
+            return self._mirror.copies_of(listed.primary) or listed.copies
+        return listed.copies if self._values.missing_mirrors(self._member.machine.objects) else ()
+
     async def _step(self, job: Job, one_round: Callable[[], Awaitable[bool]], period_s: float) -> float:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
         may_run = self._values.ready or job is self._moving  # Backups can move at any protocol level.
@@ -97,20 +115,24 @@ class Maintenance:
         pause_s = period_s if job.term is not None and self._values.is_confirmed else POLL_S
         try:
             is_behind = await one_round()
-        except StoreFenced:
+        except StoreFenced as error:
+            job.conflicts += 1
+            if job.leads and job.conflicts > CONFLICTS_MAX:
+                job.fail(error)
             return pause_s
         except Exception as error:  # noqa: BLE001  # Each of these jobs has an alarm of its own.
             job.fail(error)
             return max(period_s, RETRY_S)
-        job.error = ""
+        job.error, job.conflicts = "", 0
         return 0 if is_behind else pause_s
 
     async def _scrub(self) -> bool:
         job, values, table = self._scrubbing, self._values, self._member.machine.objects
-        if job.term is None or (table.mode == "off" and not table.count):
+        has_values = table.mode != "off" or table.count
+        if job.term is None or not has_values:
             self._damaged = ()
-            if not values.suspects or not values.ready:
-                return False
+        if job.term is None and not (values.suspects and values.ready):
+            return False
         membership = self._member.committed_membership()
         assert membership is not None
         assert membership.store is not None
@@ -126,11 +148,33 @@ class Maintenance:
                 values.suspects -= suspects
         if job.term is None or not values.may_delete() or self._move.is_finishing:
             return False
-        inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
-        circumstances = job.term, membership.store, values.setbacks
-        if circumstances != listed_for or time.monotonic() > self._listed_at + RELIST_S:
-            await self._report_absent(scrub, objects, inventory)
+        circumstances, before = (job.term, membership.store, store, values.setbacks), self._primary
+        if self._primary is None or self._primary.is_stale or circumstances != listed_for:
+            self._primary = Replica(store, cluster, self._member, job)
+        is_behind = bool(has_values) and await self._scrub_values(
+            scrub, store, cluster, lists=self._primary is not before
+        )
+        is_behind |= await self._heal(self._primary, membership.store)
         self._listed_for = circumstances
+        return is_behind
+
+    async def _heal(self, primary: Replica, identity: StoreIdentity) -> bool:
+        values, mirror = self._values, self._settings.mirror
+        sources = [mirror] if mirror and self._mirror and self._mirror.copies_of(identity) else []
+        healed = await self._scrubbing.call(
+            partial(primary.heal, sources, self._settings.scrub_interval_s, values.level)
+        )
+        if values.backup is not None:
+            values.backup.note_losses(healed.losses)
+            if healed.scrubbed.numbers:
+                values.backup.check_log()
+        return healed.scrubbed.has_more
+
+    async def _scrub_values(self, scrub: Scrub, store: BackupStore, cluster: str, *, lists: bool) -> bool:
+        job, objects = self._scrubbing, Objects(store.bucket, cluster)
+        inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
+        if lists:
+            await self._report_absent(scrub, objects, inventory)
         interval_ms = int(self._settings.scrub_interval_s * 1000)
         plan = await job.call(partial(scrub.plan, inventory.sizes, store.now_ms(), interval_ms))
         records = await self._records_of(plan.sizes.keys())
@@ -148,7 +192,6 @@ class Maintenance:
         absent = await self._scrubbing.call(partial(inventory.absent_from, objects))
         if absent and not await self._scrubbing.call(partial(scrub.report, absent)):
             self._values.suspects.update(absent)
-        self._listed_at = time.monotonic()
 
     async def _records_of(self, numbers: Collection[int]) -> dict[int, list[Record]]:
         """Returns the records that refer to each object. No key ever starts to refer to an older object, so
@@ -207,6 +250,8 @@ class Maintenance:
         """If the cluster's store fails and this node names another, what matters is why the cluster does not
         move there. Until the move has been tried, advice about the old store would mislead."""
         move = self._move.status()
+        if self._member.leading_term() is not None:
+            archive = replace(archive, retention_mismatch=self._values.retention.mismatch())
         if archive.state != "failing" or move is None or move.store == move.wanted:
             return archive
         if self._move.attempted_term != self._member.leading_term():

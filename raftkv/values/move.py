@@ -5,13 +5,14 @@
                  the same store there as the leader, and not a mount point without its file system.
     2  copy      The leader copies what the new store lacks, from the old store or the mirror. The cluster
                  keeps using the old one meanwhile.
-    3  switch    It pauses the backups, copies their last part, and records the new store in the membership.
+    3  switch    It pauses the backups, copies their last part, and records the new store in the membership
+                 as the primary, and the old one as leaving.
     4  finish    Uploads that began earlier may still write to the old store. The leader waits for them,
                  copies their objects, and marks the old store as superseded once every object has been read
                  in the new one.
 
 Between 3 and 4, a read that misses in the new store tries the old one (`store.py`). A new leader continues
-from the register `<cluster>.move` (`backup/move_record.py`).
+from the register `<cluster>.move` (`backup/move_record.py`), or from the membership if that is lost.
 
 If a key's value is in no store that can be reached, the move stops. It goes on when the old store is back,
 when the key is overwritten or deleted, or when an administrator accepts the loss.
@@ -22,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -31,18 +32,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.mirror import BackupMirror, copy_mirror_identity
+from raftkv.backup.mirror import copy_mirror_identity
 from raftkv.backup.move_record import Loss, MoveRecord, load_move, save_move
 from raftkv.backup.status import MoveStatus
 from raftkv.backup.store import BackupStore
-from raftkv.errors import SnapshotDamaged, StoreUnavailable, ValueLost
+from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations.values import NominateStore
-from raftkv.model import Membership, StoreIdentity
-from raftkv.values.backed_up import BackedUp
+from raftkv.model import Membership, StoreIdentity, StoreList
 from raftkv.values.garbage import scan_objects
 from raftkv.values.jobs import Job, Member, find_users, take_inventory
-from raftkv.values.mirror import Inventory
-from raftkv.values.objects import Objects, clusters_with_values, parts_in
+from raftkv.values.objects import Objects, clusters_with_values
+from raftkv.values.replica import Replica
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
@@ -63,7 +63,7 @@ class Move:
         self._stores = values.stores
         self._member = member
         self._job = job
-        self._filler: _Filler | None = None
+        self._replica: Replica | None = None
         self._target: StoreIdentity | None = None  # the new store, as the last round found it
         self._finished: tuple[int | None, StoreIdentity] | None = None  # so that each term checks only once
         self._needed: tuple[StoreIdentity, ...] = ()
@@ -77,6 +77,8 @@ class Move:
         if membership is None or membership.store is None:
             return None
         store, wanted = membership.store.url, self._stores.own.url
+        if store == wanted and self._stores.of(membership.store) is not self._stores.own:
+            store = f"{store} (the one with the id {membership.store.id})"
         needed = tuple(each.url for each in self._needed) if self._job.leads else ()
         error = self._job.problem()
         is_settled = store == wanted or (self._is_alias and not error)
@@ -89,18 +91,28 @@ class Move:
         membership = self._member.committed_membership()
         if membership is None or membership.store is None:
             return False
-        recorded, differs = membership.store, membership.store.url != self._stores.own.url
+        recorded, stores = membership.store, self._stores
         try:
-            self._is_alias = differs and await self._is_same_store(membership.cluster, recorded)
+            old = await self._locate(membership.cluster, recorded)
             if self._job.term is None:
-                self._filler, self._needed = None, ()
-            elif differs and (self._is_alias or self._is_agreed(membership)):
-                await self._adopt(membership, recorded)
-            elif self._finished != (self._job.term, recorded):
+                self._replica, self._needed = None, ()
+            elif stores.of(recorded) is not stores.own and (
+                self._is_alias or self._is_agreed(membership, recorded)
+            ):
+                await self._adopt(membership, recorded, old)
+            elif not self.has_finished(recorded):
                 await self._finish(membership, recorded)
+        except StoreUnavailable as error:
+            if error.reason != "values_missing":  # Nothing is known about the target any more.
+                self._replica = None
+            raise
         finally:
             self.attempted_term = self._job.term
         return False
+
+    def has_finished(self, recorded: StoreIdentity) -> bool:
+        """Whether this leader has found that the store needs nothing from any that the cluster has left."""
+        return self._finished == (self._member.leading_term(), recorded)
 
     def other_agreed_store(self) -> str:
         """Returns the store that a majority of the voters names, if this node names another, or else ""."""
@@ -111,32 +123,41 @@ class Move:
         named = [
             own if name == self._name else objects.nominee(name) or recorded for name in membership.voters
         ]
-        return next((url for url in named if url != own and 2 * named.count(url) > len(named)), "")
+        return next((url for url in named if url != own and _is_majority(named.count(url), membership)), "")
 
-    def _is_agreed(self, membership: Membership) -> bool:
+    def _is_agreed(self, membership: Membership, recorded: StoreIdentity) -> bool:
         if membership.level < NominateStore.since:  # Members can't say which store they want yet.
             return True
         objects, wanted = self._member.machine.objects, self._stores.own.url
-        in_favour = [name == self._name or objects.nominee(name) == wanted for name in membership.voters]
-        return 2 * sum(in_favour) > len(in_favour)
 
-    async def _is_same_store(self, cluster: str, recorded: StoreIdentity) -> bool:
-        """Whether this node has the cluster's store under another URL, and only there. That needs no vote."""
-        own = self._stores.own
+        def may_want_it(name: str) -> bool:
+            """A member with the recorded URL and no id shows what it means once the store exists."""
+            named = StoreIdentity(objects.nominee(name) or recorded.url, objects.found_store(name))
+            return name == self._name or (named.url == wanted and named != recorded)
+
+        return _is_majority(sum(map(may_want_it, membership.voters)), membership)
+
+    async def _locate(self, cluster: str, recorded: StoreIdentity) -> BackupStore | None:
+        """Finds out what this node's own store is, and returns the cluster's if that can be reached.
+
+        If the node has it under another URL, and only there, that is an alias. Recording it needs no vote."""
+        stores, values = self._stores, self._values
+
+        def is_own() -> bool:
+            return stores.of(recorded) is stores.own and stores.has_found(recorded)
 
         def has_its_id() -> bool:
             with suppress(StoreUnavailable):
-                self._values.own_store_id = own.id() or ""
-                return self._values.own_store_id == recorded.id and not own.successor(cluster)
+                values.own_store_id = stores.look_at_own(cluster, recorded)
+                return values.own_store_id == recorded.id and not stores.own.successor(cluster)
             return False
 
-        return await self._job.call(has_its_id) and await self._reach(cluster, recorded) is None
-
-    async def _reach(self, cluster: str, identity: StoreIdentity) -> BackupStore | None:
-        """Returns None if the store is lost, down or hung. That must not keep the cluster there."""
-        with suppress(StoreUnavailable):
-            return await self._values.probes.submit(lambda _: self._stores.source(cluster, identity))
-        return None
+        is_same = is_own() or await self._job.call(has_its_id)
+        found = stores.own if is_own() else await values.reach(recorded)
+        self._is_alias = is_same and found is None
+        if is_own():
+            values.own_store_id = recorded.id
+        return found
 
     async def _spare(self, cluster: str) -> BackupStore | None:
         """Returns the mirror, if it can be reached and has something of this cluster."""
@@ -149,12 +170,12 @@ class Move:
             return None
         return mirror if has_backups else None
 
-    async def _adopt(self, membership: Membership, recorded: StoreIdentity) -> None:
+    async def _adopt(self, membership: Membership, recorded: StoreIdentity, old: BackupStore | None) -> None:
         """Steps 2 and 3."""
         job, cluster, target, backup = self._job, membership.cluster, self._stores.own, self._values.backup
-        if backup is None or backup.store.url != recorded.url or backup.successor is not None:
+        if backup is None or backup.store is not self._stores.of(recorded) or backup.successor is not None:
             return  # The switch is under way.
-        old, spare = await self._reach(cluster, recorded), await self._spare(cluster)
+        spare = await self._spare(cluster)
         if self._member.machine.objects.live_bytes:
             if old is None and spare is None:  # Nothing can be copied, so a mistyped URL creates nothing.
                 await job.call(partial(target.check_has_values, cluster, recorded))
@@ -162,33 +183,42 @@ class Move:
                 await job.call(partial(_refuse_superseded, target, cluster))
         backups = old if old is backup.store and await self._takes_backups(cluster, backup) else None
         identity = await job.call(partial(target.identify, cluster, None))
+        if identity == recorded:  # This node's own route to it was down for a moment.
+            return
         if identity != self._target:  # It was emptied while the move waited, so it lacks what was copied.
-            self._target, self._filler = identity, None
-        await self._wait_until_found(membership, identity)
-        record = await job.call(partial(self._begin, cluster, recorded, old, backup.divergence is None))
+            self._target, self._replica = identity, None
+        await self._wait_until_found(membership, recorded, identity)
+        record = await job.call(
+            partial(self._begin, membership, identity, recorded, old, backup.divergence is None)
+        )
         try:
             if record is None:
                 await self._pause(backup, wait=False)
             else:
-                earlier = [await self._reach(cluster, each) for each in record.previous[1:]]
+                earlier = await self._values.reach_all(record.previous[1:])
                 sources = [each for each in (old, *earlier, spare) if each is not None]
                 await self._catch_up(cluster, record, sources, backups, backup)
         except BaseException:
             backup.resume()
             raise
-        backup.switch_to(identity)
+        copies = tuple(each for each in membership.copies if each.id != identity.id and not backup.divergence)
+        backup.switch_to(
+            StoreList(identity, copies, membership.leaving if record is None else record.previous)
+        )
         log.info("store_adopted store=%s previous=%s", identity.url, recorded.url)
 
-    async def _wait_until_found(self, membership: Membership, store: StoreIdentity) -> None:
+    async def _wait_until_found(
+        self, membership: Membership, recorded: StoreIdentity, store: StoreIdentity
+    ) -> None:
         """Raises StoreUnavailable unless a majority of the voters finds this store at its URL. Backups alone
-        don't need that, since only the leader writes them."""
-        objects = self._member.machine.objects
-        if self._is_alias or membership.level < NominateStore.since or not objects.is_configured:
+        don't need that, since only the leader writes them, unless the two stores have one URL."""
+        is_needed = self._member.machine.objects.is_configured or store.url == recorded.url
+        if self._is_alias or membership.level < NominateStore.since or not is_needed:
             return
         others = [name for name in membership.voters if name != self._name]
         for _ in range(FIND_POLLS):
             blind = [name for name in others if self._member.machine.objects.found_store(name) != store.id]
-            if 2 * len(blind) < len(membership.voters):
+            if _is_majority(len(membership.voters) - len(blind), membership):
                 return
             await asyncio.sleep(POLL_S)
         raise StoreUnavailable(
@@ -221,25 +251,36 @@ class Move:
     ) -> None:
         """Copies twice. The first pass may take long, so the backups are paused only for the second."""
         target = self._stores.own
-        await self._check_loss(cluster, target, record.previous, await self._copy(cluster, sources, backups))
+        await self._check_loss(
+            cluster, target, record.previous, await self._copy(cluster, target, sources, backups)
+        )
         await self._pause(backup, wait=backups is not None)
-        await self._check_loss(cluster, target, record.previous, await self._copy(cluster, sources, backups))
+        await self._check_loss(
+            cluster, target, record.previous, await self._copy(cluster, target, sources, backups)
+        )
         next_number = self._member.machine.objects.next_number
         await self._job.call(partial(self._note_switch, cluster, next_number, backups is not None))
         self._needed = record.previous
 
     def _begin(
-        self, cluster: str, recorded: StoreIdentity, old: BackupStore | None, continues_history: bool
+        self,
+        membership: Membership,
+        identity: StoreIdentity,
+        recorded: StoreIdentity,
+        old: BackupStore | None,
+        continues_history: bool,
     ) -> MoveRecord | None:
         """Records the move in the new store. Returns None if both URLs lead to the same place. Blocks."""
-        target = self._stores.own
+        cluster, target = membership.cluster, self._stores.own
         before, version = load_move(target, cluster)
         inherited = () if old is None else load_move(old, cluster)[0].needed
-        previous = (recorded, *(each for each in inherited if each.url not in (target.url, recorded.url)))
+        previous = tuple(
+            each for each in dict.fromkeys((recorded, *inherited, *membership.leaving)) if each != identity
+        )
         record = replace(
             before, previous=previous, is_finished=False, continues_history=continues_history, former_url=""
         )
-        if old is not None and target.id() == recorded.id:  # The same place, or a copy of its files?
+        if old is not None and identity.id == recorded.id:  # The same place, or a copy of its files?
             probe = replace(before, attempt=secrets.token_hex(8))
             save_move(target, cluster, probe, version)
             before, version = load_move(target, cluster)
@@ -271,34 +312,22 @@ class Move:
             await asyncio.sleep(POLL_S)
         raise StoreUnavailable(f"a backup to {backup.store.url} is still running", reason="timed_out")
 
-    async def _copy(self, cluster: str, sources: Sequence[BackupStore], old: BackupStore | None) -> list[int]:
+    async def _copy(
+        self, cluster: str, target: BackupStore, sources: Sequence[BackupStore], old: BackupStore | None
+    ) -> list[int]:
         """Copies the values from `sources`, and the backups of `old`. Returns the objects that none has."""
-        job, target = self._job, self._stores.own
-        if old is None:
-            inventory = await take_inventory(self._member, await job.call(partial(target.catalogue, cluster)))
-            if sources:
-                return await self._fill(cluster, target, sources, inventory)
+        job, replica = self._job, self._replica
+        if replica is None or replica.store is not target or old not in (None, replica.origin):
+            replica = self._replica = Replica(
+                target, cluster, self._member, job, origin=old, trusts_listing=False
+            )
+        point = None if old is None else await replica.point()
+        catalogue = point.catalogue if point else await job.call(partial(target.catalogue, cluster))
+        inventory = await take_inventory(self._member, catalogue)
+        if not sources and target is not self._stores.of(self._values.recorded):
             # With nothing to repair from, reading every object would only prolong an outage. Step 4 does it.
             return await job.call(partial(inventory.absent_from, Objects(target.bucket, cluster)))
-        backups = BackupMirror(old, target, cluster, job.step)
-        point = await job.call(partial(backups.read, lambda: self._member.machine.applied_index))
-        inventory = await take_inventory(self._member, point.catalogue)
-        add_pinned = partial(BackedUp(backups.source_snapshots).with_pinned, inventory, point.catalogue)
-        missing = await self._fill(cluster, target, sources, await job.call(add_pinned))
-        with suppress(SnapshotDamaged):  # Everything else is copied, and the leader sends another snapshot.
-            await job.call(partial(backups.copy, point))
-        return missing
-
-    async def _fill(
-        self, cluster: str, target: BackupStore, sources: Sequence[BackupStore], inventory: Inventory
-    ) -> list[int]:
-        filler, self._filler = self._filler, None  # After an error, nothing is known about the target.
-        if filler is None or filler.target.bucket is not target.bucket:
-            filler = _Filler(Objects(target.bucket, cluster), self._job.step)
-        readers = [Objects(each.bucket, cluster) for each in sources]
-        missing = await self._job.call(partial(filler.fill, inventory.sizes, readers))
-        self._filler = filler
-        return missing
+        return await replica.catch_up(sources, inventory, point)
 
     async def _check_loss(
         self, cluster: str, target: BackupStore, previous: Sequence[StoreIdentity], missing: Iterable[int]
@@ -332,26 +361,27 @@ class Move:
         job, cluster, store = self._job, membership.cluster, self._stores.of(recorded)
         await job.call(partial(store.check, cluster, recorded))
         record, version = await job.call(partial(load_move, store, cluster))
-        if version is None and self._needed:  # The new store was lost, and the old one may have late uploads.
-            next_number = self._member.machine.objects.next_number
-            record = MoveRecord(previous=self._needed, inherited_below=next_number)
-            await job.call(partial(save_move, store, cluster, record, None))
+        leaving = membership.leaving or self._needed
+        if leaving and recorded not in leaving and record.previous != leaving:
+            # The store has lost the record, and perhaps everything else that was copied.
+            record = MoveRecord(previous=leaving, inherited_below=self._member.machine.objects.next_number)
+            self._replica = None
+            await job.call(partial(save_move, store, cluster, record, version))
         self._needed = record.needed
         if record.needed:
             if self._member.machine.applied_index < membership.index or self._values.divergence:
                 return
             is_uploading = await self._has_early_uploads(recorded)
-            reached = [await self._reach(cluster, each) for each in record.previous]
+            reached = [await self._values.reach(each) for each in record.previous]
             sources = [each for each in (*reached, await self._spare(cluster)) if each is not None]
-            inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
-            missing = await self._fill(cluster, store, sources, inventory)
+            missing = await self._copy(cluster, store, sources, None)
             await self._check_loss(cluster, store, record.previous, missing if None in reached else ())
             self._values.suspects.update(missing)
             if is_uploading:
                 return
             await job.call(partial(self._mark_finished, cluster, store, reached))
             log.info("store_move_finished store=%s previous=%s", store.url, record.previous[0].url)
-        self._finished, self._needed, self._filler = (job.term, recorded), (), None
+        self._finished, self._needed, self._replica = (job.term, recorded), (), None
         self._reserved_below.clear()
 
     async def _has_early_uploads(self, recorded: StoreIdentity) -> bool:
@@ -391,32 +421,5 @@ def _refuse_superseded(target: BackupStore, cluster: str) -> None:
         )
 
 
-class _Filler:
-    """Copies the parts that `target` lacks. It remembers the objects that are complete."""
-
-    def __init__(self, target: Objects, step: Callable[[], None]) -> None:
-        self.target = target
-        self._step = step
-        self._complete: set[int] = set()
-
-    def fill(self, sizes: Mapping[int, int], sources: Sequence[Objects]) -> list[int]:
-        """Reads every part, and returns the objects with one that no source has. Blocks, and raises
-        StoreUnavailable."""
-        wanted = {number: size for number, size in sizes.items() if number not in self._complete}
-        for number, size in wanted.items():
-            results = [self._fill_part(number, part, size, sources) for part in range(parts_in(size))]
-            if all(results):
-                self._complete.add(number)
-        return [number for number in wanted if number not in self._complete]
-
-    def _fill_part(self, number: int, part: int, size: int, sources: Sequence[Objects]) -> bool:
-        self._step()
-        for source in (self.target, *sources):
-            try:
-                data = source.read_part(number, part, size)
-            except ValueLost:
-                continue
-            if source is not self.target:
-                self.target.write_part(number, part, data)
-            return True
-        return False
+def _is_majority(count: int, membership: Membership) -> bool:
+    return 2 * count > len(membership.voters)

@@ -25,6 +25,7 @@ import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final, NoReturn, TypeVar
 
 from raftkv.backup.bucket import Bucket
@@ -206,6 +207,24 @@ class Copies(Objects):
         except ValueLost as error:
             self._on_lost(error)
             raise
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """The table of objects at one moment. `sizes` has those that must exist, by number. `others` are the rest
+    of the table, and no object from `next_number` on had been reserved."""
+
+    sizes: dict[int, int]
+    others: set[int]
+    next_number: int
+
+    def has_forgotten(self, number: int) -> bool:
+        return number < self.next_number and number not in self.sizes and number not in self.others
+
+    def absent_from(self, store: Objects) -> list[int]:
+        """Returns the objects that must exist, but have a part that the store does not list. Blocks."""
+        listed = store.list_parts()
+        return [number for number, size in self.sizes.items() if len(listed.get(number, ())) < parts_in(size)]
 
 
 def parts_in(size: int) -> int:

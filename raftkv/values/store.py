@@ -14,24 +14,26 @@ import asyncio
 import secrets
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Bucket
+from raftkv.backup.catalogue import DEFAULT_RETENTION, Retention
 from raftkv.backup.mirror import identify_mirror
 from raftkv.backup.move_record import load_move
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stores import OpenBucket, Stores
+from raftkv.backup.stores import Addresses, OpenBucket, Stores
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUniqueObject
-from raftkv.model import Membership, StoreIdentity
+from raftkv.model import Membership, StoreIdentity, StoreList
 from raftkv.system.futures import callback_for
 from raftkv.values.cache import Cache
 from raftkv.values.objects import Copies, Objects
+from raftkv.values.retention import AgreedRetention
 
 T = TypeVar("T")
 
@@ -60,15 +62,17 @@ class ValueStore:
         cache_bytes_max: int = 256 << 20,
         mirror: BackupStore | None = None,
         open_bucket: OpenBucket | None = None,
+        addresses: Addresses | None = None,
+        keep: Retention = DEFAULT_RETENTION,
     ) -> None:
         self.enabled = enabled
-        self.stores = Stores(store, mirror, open_bucket)
+        self.stores = Stores(store, mirror, open_bucket, addresses)
+        self.retention = AgreedRetention(keep)
         self.backup: Backup | None = None  # which compares this node's history with the store's
         self.suspects: set[int] = set()  # objects that a read found missing or damaged, for the scrub
-        self.own_store_id = ""  # of the store at this node's `--snapshots`, while the cluster has another
+        self.own_store_id = ""  # of the store at this node's `--snapshots`, if it has found one
         self.mirror_is_failing = False
         self.unmirrored_bytes = 0  # of the packs that were written without the mirror
-        self._mirrored_packs: dict[int, int] = {}  # their sizes, by number
         self._membership = membership
         self.reads = Pool("values-read", READ_THREADS, run, self._bind)
         self.transfers = Pool("values-transfer", TRANSFER_THREADS, run, self._bind)
@@ -139,19 +143,27 @@ class ValueStore:
         self.check_history()
         self._check_store(self._known_membership())
 
-    def _check_store(self, membership: Membership) -> StoreIdentity:
+    def _check_store(self, membership: Membership) -> StoreList:
         store = self.stores.of(membership.store)
-        if membership.store is None:
+        if (listed := membership.stores) is None:
             raise StoreUnavailable(
                 f"the cluster has not recorded the store {store.url} yet", reason="not_ready"
             )
-        store.check(membership.cluster, membership.store)
-        return membership.store
+        store.check(membership.cluster, listed.primary)
+        return listed
+
+    async def reach(self, identity: StoreIdentity) -> BackupStore | None:
+        """Returns None if the store is lost, down or hung. That must not keep the cluster there."""
+        with suppress(StoreUnavailable):
+            return await self.probes.submit(lambda objects: self.stores.source(objects.cluster, identity))
+        return None
+
+    async def reach_all(self, identities: Iterable[StoreIdentity]) -> list[BackupStore]:
+        return [store for each in identities if (store := await self.reach(each)) is not None]
 
     async def mirror_pack(self, number: int, pack: bytes) -> None:
         """Writes a pack to the mirror too. Raises StoreUnavailable, and then `mirror_is_failing`."""
         await self._in_mirror(lambda mirror: mirror.write(number, pack))
-        self._mirrored_packs[number] = len(pack)
 
     async def check_mirror(self) -> None:
         """Raises like `mirror_pack`."""
@@ -159,11 +171,11 @@ class ValueStore:
 
     async def _in_mirror(self, job: Callable[[Objects], None]) -> None:
         def checked(objects: Objects) -> None:
-            recorded = self._check_store(self._known_membership())
-            mirror = self.stores.mirror_of(recorded)
+            listed = self._check_store(self._known_membership())
+            mirror = self.stores.mirror_of(listed.primary)
             if mirror is None:
                 raise StoreUnavailable("this node's --mirror is the cluster's store", reason="other_store")
-            identify_mirror(self.stores.of(recorded), recorded, mirror, objects.cluster)
+            identify_mirror(self.stores.of(listed.primary), listed, mirror, objects.cluster)
             job(Objects(mirror.bucket, objects.cluster))
 
         try:
@@ -171,10 +183,6 @@ class ValueStore:
         except StoreUnavailable:
             self.mirror_is_failing = True
             raise
-
-    def take_mirrored_packs(self) -> dict[int, int]:
-        packs, self._mirrored_packs = self._mirrored_packs, {}
-        return packs
 
     def objects(self, membership: Membership) -> Objects:
         """Returns the cluster's objects, for use in a thread."""
@@ -193,12 +201,12 @@ class ValueStore:
         for store in (stores.own, stores.mirror):
             if store is not None and store is not current:
                 yield store.bucket
-        leaving: list[StoreIdentity] = []
-        if current is not stores.own and membership.store is not None:
-            leaving.append(membership.store)  # It may be unencrypted, and then `current` can't read it.
+        leaving = list(membership.leaving)
+        if membership.store is not None and not stores.has_found(membership.store):
+            leaving.append(membership.store)  # It may be on another route, or unencrypted.
         with suppress(StoreUnavailable):
             leaving += load_move(current, cluster)[0].needed
-        for identity in leaving:
+        for identity in dict.fromkeys(leaving):
             with suppress(StoreUnavailable):
                 if (source := stores.source(cluster, identity)) is not current:
                     yield source.bucket

@@ -298,9 +298,37 @@ def test_a_new_backup_replaces_a_corrupt_one(tmp_path: Path) -> None:
         for chunk in (store / "objects").glob("*.00000.0"):
             chunk.write_bytes(chunk.read_bytes()[:-1])
         wait_until(lambda: any("drill_failing" in operator.alarms(name) for name in operator.cluster.names))
-        with operator.client() as client:
-            client.put("any", b"")
         operator.run("backup", "create")
+        operator.finds_all_well()
+
+
+@advice("backup_damaged")
+@soak
+def test_a_pinned_snapshot_that_is_beyond_repair_is_given_up(tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    flags = ("--snapshots", store.as_uri(), "--scrub-interval", "1s")
+    with operating(tmp_path, *flags) as operator, operator.client() as client:
+        pinned = client.create_snapshot()["id"]
+        operator.run("backup", "pin", pinned, "--from", store.as_uri())
+        client.put("later", b"")
+        client.create_snapshot()
+        next(store.glob(f"objects/*{pinned}*.manifest")).unlink()
+        operator.sees("backup_damaged", f"raftkv backup unpin {pinned} --from {store.as_uri()}")
+        operator.run("backup", "unpin", pinned, "--from", store.as_uri())
+        operator.finds_all_well()
+        assert client.status()["archive"]["lost"] == [f"snapshot {pinned}"]
+
+
+@advice("retention_mismatch")
+@soak
+def test_members_are_restarted_with_the_same_backup_window(tmp_path: Path) -> None:
+    with operating(tmp_path, "--snapshots", (tmp_path / "store").as_uri(), nodes=2) as operator:
+        operator.cluster.flags["n1"] += ("--backup-window", "1h")
+        operator.restart("n1")
+        detail = wait_until(lambda: (operator.alarms("n1") | operator.alarms("n2")).get("retention_mismatch"))
+        assert "n1 keeps 3600s, n2 keeps 604800s" in detail
+        operator.cluster.flags["n2"] = operator.cluster.flags["n1"]
+        operator.restart("n2")
         operator.finds_all_well()
 
 

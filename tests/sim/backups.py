@@ -35,6 +35,7 @@ from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
+from raftkv.model import StoreList
 from raftkv.raft.compaction import CompactionLimits
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import Crash
@@ -201,7 +202,9 @@ class BackupProcess(NodeProcess):
         self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     def _maintain_members(self) -> None:
-        self.engine.maintain_members(lambda _: None, store=self.backup.identity)
+        self.engine.maintain_members(
+            lambda _: None, store=self.backup.identity and StoreList(self.backup.identity)
+        )
         self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     def _tick(self) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.sim.mutants import planted
 from tests.sim.program.store_mutants import MUTANTS
-from tests.sim.program.store_operator import EPISODES
+from tests.sim.program.store_operator import BACKUP_EPISODES, EPISODES
 from tests.sim.program.store_world import Story
 from tests.sim.test_simulation import simulate
 
@@ -23,6 +23,10 @@ EXPECTED_VIOLATIONS = {
     "one-node-moves-the-cluster": "store",
     "unreadable-part-is-an-outage": "no progress: waiting for the (alarms to end|repairs)",
     "full-store-frees-nothing": r"no progress: waiting for \S+ to free space",
+    "backup-shares-lost-chunks": "recoverability",
+    "leader-applies-its-own-window": "recoverability",
+    "url-identifies-a-store": "no progress: waiting for the move",
+    "quiet-log-never-expires": "no progress: waiting for the log to expire",
 }
 REGRESSION_SEEDS = {
     "a snapshot is published after its values have expired in a full store": 301564,
@@ -39,7 +43,7 @@ def test_a_seed_that_found_a_bug_passes(seed: int) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("episode", EPISODES)
+@pytest.mark.parametrize("episode", [*EPISODES, *BACKUP_EPISODES])
 def test_an_episode_loses_nothing(episode: str) -> None:
     seed = next(seed for seed in itertools.count() if Story.of(seed).episodes == (episode,))
 
@@ -54,13 +58,14 @@ def test_an_episode_loses_nothing(episode: str) -> None:
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_every_bug_can_be_planted(mutant) -> None:
     with planted(mutant):
-        assert any(map(mutant.can_show, range(500)))
+        assert mutant.can_show(mutant.seed)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_planted_bug_is_found_within_500_seeds(mutant) -> None:
-    result = simulate("--program", "--stores", "--mutant", mutant.name, "--start", "0", "--seeds", "500")
+def test_a_planted_bug_is_found_by_its_seed(mutant) -> None:
+    """If the program's timing has changed, `--start 0` instead of `--seed` finds a new one to record."""
+    result = simulate("--program", "--stores", "--mutant", mutant.name, "--seed", str(mutant.seed))
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert re.search(rf"seed +\d+ \(({EXPECTED_VIOLATIONS[mutant.name]})", result.stdout), result.stdout

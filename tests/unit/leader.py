@@ -59,6 +59,7 @@ class Leader:
         self._journal = [(b"\2", 1, 0)]
         self._local = DirectoryStore.open(directory / "local")
         self._snapshot = None
+        self.takes_snapshots = False  # whenever the backup asks for one
         self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0, cluster_level=PROTOCOL))
         self.apply(SetValueMode("on"))
         self.restart(OLD, **flags)
@@ -72,8 +73,9 @@ class Leader:
             self.committed_membership,
             mirror=settings.mirror,
             open_bucket=lambda url, encrypted: self.buckets[url],
+            keep=KEEP,
         )
-        self.maintenance = Maintenance(settings, self.values, self, run_now, name="n1", keep=KEEP)
+        self.maintenance = Maintenance(settings, self.values, self, run_now, name="n1")
         self.jobs = {}
         self.maintenance.start(self)
         self.back_up()
@@ -100,11 +102,15 @@ class Leader:
             now = Position(
                 self.term, self._journal, machine.applied_index, machine.revision, self.log_time_ms()
             )
-            backup.advance(
+            wants_snapshot = backup.advance(
                 now, self._snapshot, self.membership.store, retired_index=machine.objects.retired_index
             )
-            store = backup.successor or backup.identity or self.membership.store
-            self.membership = replace(self.membership, store=store)
+            if wants_snapshot and self.takes_snapshots:
+                self._snapshot = publish(self._local, machine, term=1, page_records=1000)
+            if self.term is not None and (stores := self.maintenance.wanted_stores()) is not None:
+                self.membership = replace(
+                    self.membership, store=stores.primary, copies=stores.copies, leaving=stores.leaving
+                )
 
     async def run(self, job: str) -> float:
         """Runs one round of a job, and returns the pause after it."""
@@ -145,6 +151,9 @@ class Leader:
     async def read(self, key: bytes) -> bytes:
         reference = self.machine.get(key).reference
         return (await self.values.reads.submit(lambda objects: objects.read_values([reference])))[0]
+
+    def compact(self) -> None:
+        del self._journal[:-1]
 
     def first_index(self) -> int:
         return self._journal[0][1]

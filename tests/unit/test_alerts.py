@@ -318,6 +318,18 @@ CASES = [
         )
         for alarm in ("store_mismatch", "store_moving")
     ),
+    *(
+        Case(
+            alert,
+            bad=per_node("raftkv_alarm", steady(0), steady(1), alarm=alarm),
+            good=per_node("raftkv_alarm", steady(0), steady(0), alarm=alarm),
+            minutes=20,
+        )
+        for alert, alarm in (
+            ("RaftkvBackupDamaged", "backup_damaged"),
+            ("RaftkvRetentionMismatch", "retention_mismatch"),
+        )
+    ),
     Case(
         "RaftkvNoRoom",
         bad={

@@ -197,10 +197,3 @@ def test_an_idle_leader_writes_less_and_less_often(member: Member) -> None:
     before = member.backup.log_status().ranges
     member.pass_time(600)
     assert member.backup.log_status().ranges - before == 2
-
-
-def test_different_url_is_a_different_store(member: Member, tmp_path: Path) -> None:
-    member.remembered = StoreIdentity("file:///elsewhere", "0" * 32)
-    member.write(b"a")
-    member.pass_time(3)
-    assert member.restored() == [b"a"]

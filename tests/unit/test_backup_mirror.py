@@ -16,8 +16,9 @@ from raftkv.backup.recovery import History, Target, recover
 from raftkv.backup.restorable import raise_floor
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.errors import SnapshotDamaged, StoreFenced, StoreUnavailable
+from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.objects import StoredObject
+from raftkv.model import StoreList
 from raftkv.values.backed_up import BackedUp
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, TIME_MS, Source, log_time_ms, same_state
@@ -40,7 +41,7 @@ def target() -> BackupStore:
 
 
 def mirror_once(source: Source, target: BackupStore, keep: Retention = A_WEEK, applied: int = LAST) -> None:
-    identify_mirror(source.store, source.store.identify(CLUSTER, None), target, CLUSTER)
+    identify_mirror(source.store, StoreList(source.store.identify(CLUSTER, None)), target, CLUSTER)
     mirror = BackupMirror(source.store, target, CLUSTER)
     point = mirror.read(lambda: applied)
     mirror.copy(point)
@@ -149,8 +150,8 @@ def test_a_damaged_snapshot_or_range_blocks_nothing_else(source: Source, target:
     for name in (object_name(CLUSTER, 2), source.snapshots.catalogue().snapshots[-1].chunk_objects(0)[0]):
         source.bucket.write([(name, b"damaged")])
 
-    with pytest.raises(SnapshotDamaged, match="can't be mirrored"):
-        mirror_once(source, target)
+    mirror_once(source, target)
+    assert source.snapshots.catalogue().damaged_index == 20
 
     check_restores(source, target, range(12, LAST + 1))
 
@@ -233,7 +234,7 @@ def test_a_store_that_the_cluster_moves_to_remembers_the_mirror(source, target, 
     copy_mirror_identity(source.store, target, CLUSTER)
     mount.rename(tmp_path / "unmounted")
     with pytest.raises(StoreUnavailable, match="is the right file system mounted"):
-        identify_mirror(target, identity, BackupStore(DirectoryBucket(mount)), CLUSTER)
+        identify_mirror(target, StoreList(identity), BackupStore(DirectoryBucket(mount)), CLUSTER)
 
 
 def test_a_store_may_have_the_values_only_if_it_has_backups_of_the_cluster(source, target) -> None:

@@ -303,7 +303,7 @@ async def test_what_is_damaged_in_the_store_is_reported_and_holds_up_nothing_els
     await mirrored.run("mirror")
 
     assert (mirrored.numbers_in(MIRROR), mirrored.values.suspects) == ([intact], {damaged})
-    assert mirrored.maintenance.mirror_status().error.startswith(f"snapshot {snapshot} can't be mirrored")
+    assert mirrored.store(OLD).catalogue(CLUSTER).losses == (f"snapshot {snapshot}",)
     assert not mirrored.values.mirror_is_failing
     with pytest.raises(ValueLost):
         await mirrored.read(b"a")

@@ -333,7 +333,7 @@ BUGS = (
     mutants.Mutant(
         "forget-what-is-lent",
         "the catalogue forgets a deleted snapshot whose chunks are still needed",
-        (mutants.Edit(catalogue, "swept", "lent or not finished", "not finished"),),
+        (mutants.Edit(catalogue, "swept", "gone[upload.name] or stage", "stage"),),
         seed=12,
     ),
 )

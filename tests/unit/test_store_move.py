@@ -15,6 +15,7 @@ from raftkv.backup.status import MoveStatus
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import NominateStore, ReserveObject
+from raftkv.model import StoreList
 from raftkv.values import move
 from raftkv.values.maintenance import POLL_S
 from raftkv.values.objects import PART_BYTES, Objects
@@ -189,13 +190,20 @@ async def test_a_move_waits_for_an_upload_that_began_before_it(leader: Leader, u
     assert leader.numbers_in(NEW) == ([early] if upload == "finishes" else [])
 
 
-async def test_a_new_store_that_is_lost_at_the_switch_is_filled_from_the_old_one(leader: Leader) -> None:
+@pytest.mark.parametrize("leader_changes", [False, True])
+async def test_a_new_store_that_is_lost_at_the_switch_is_filled_from_the_old_one(
+    leader: Leader, leader_changes: bool
+) -> None:
     early = leader.apply(ReserveObject(5, 60_000)).object
     leader.restart(NEW)
     assert await status_after_round(leader) == FINISHING
     leader.buckets[NEW].intact.objects.clear()
     leader.upload(b"a", number=early, url=OLD)
     leader.store(NEW).create(leader.membership.store.id)
+    if leader_changes:
+        leader.term = 2
+        leader.restart(NEW)
+    assert await leader.read(b"a") == b"value"
 
     assert (await status_after_round(leader), leader.numbers_in(NEW)) == (None, [early])
 
@@ -404,3 +412,46 @@ async def test_without_a_source_a_move_switches_on_a_listing_but_finishes_only_a
     leader.buckets[OLD].heal()
     assert await status_after_round(leader) is None
     assert leader.objects(MIRROR).read(number, 0, 5) == b"value"
+
+
+@pytest.mark.parametrize("level", [6, 7])
+async def test_the_membership_lists_each_store_with_its_role_from_level_7_on(
+    tmp_path: Path, level: int
+) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR)
+    leader.membership, lists = replace(leader.membership, level=level), []
+    await leader.run("mirror")
+    old, mirror = (leader.store(url).identify(CLUSTER, None) for url in (OLD, MIRROR))
+    leader.restart(MIRROR, OLD)
+    for job in ("scrub", "switch_store", "switch_store", "mirror"):
+        await leader.run(job)
+        lists.append(leader.membership.stores)
+
+    expected = [
+        StoreList(old, (mirror,)),
+        StoreList(mirror, leaving=(old,)),
+        StoreList(mirror),
+        StoreList(mirror, (old,)),
+    ]
+    assert lists == (expected if level == 7 else [StoreList(each.primary) for each in expected])
+
+
+@pytest.mark.parametrize("found", ["nothing", "a stranger's store", "the mirror"])
+async def test_at_the_stores_own_url_only_a_copy_can_take_its_place(tmp_path: Path, found: str) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR)
+    leader.upload(b"a")
+    await leader.run("mirror")
+    recorded = leader.membership.store.id
+    if found == "a stranger's store":
+        leader.store(NEW).identify("b" * 32, None)
+    files = leader.buckets[MIRROR if found == "the mirror" else NEW].intact.objects
+    leader.buckets[OLD].intact.objects, before = files, dict(files)
+    leader.restart(OLD)
+    for _ in range(3):
+        await leader.run("switch_store")
+
+    if found == "the mirror":
+        assert (leader.membership.store.id, await leader.read(b"a")) == (leader.store(MIRROR).id(), b"value")
+    else:
+        assert (leader.membership.store.id, files) == (recorded, before)
+    assert leader.maintenance.move_status() is None

@@ -18,7 +18,6 @@ from raftkv.model import Reference
 from raftkv.values import scrub
 from raftkv.values.copying import copy_values, lost_keys, read_pieces, verify_values
 from raftkv.values.digests import Digests
-from raftkv.values.mirror import Inventory, ValueMirror
 from raftkv.values.objects import PART_BYTES, Copies, Objects
 from raftkv.values.scrub import Scrub
 from tests.sim.bucket import MemoryBucket
@@ -83,24 +82,6 @@ def test_a_reported_object_is_repaired_part_by_part_in_both_stores() -> None:
         assert replica.read(1, 0, sizes[1]) == random.Random(1).randbytes(sizes[1])
 
 
-def test_the_mirror_keeps_what_the_store_has_lost_and_offers_only_forgotten_objects_for_removal() -> None:
-    sizes = dict.fromkeys(range(1, 6), 100)
-    store, mirror = objects_with(sizes), objects_with({9: 100})
-    damage(store, 5)
-    first = ValueMirror(store, mirror)
-    first.copy(Inventory(sizes, set(), 6))
-    assert first.take_suspects() == [5]
-    store.remove(1, 100)
-
-    later, copier = Inventory({1: 100, 2: 100}, {3}, 6), ValueMirror(store, mirror)
-    copier.copy(later)
-    assert copier.has_newly_forgotten(later)
-    copier.remove(copier.forgotten(later))
-
-    assert mirror.bucket.names("") == [mirror.part_name(number, 0) for number in (1, 2, 3, 9)]
-    assert (copier.has_newly_forgotten(later), later.absent_from(store)) == (False, [1])
-
-
 def test_an_idle_scrub_writes_nothing() -> None:
     sizes = {1: 100}
     store = objects_with(sizes)
@@ -145,8 +126,7 @@ def test_an_unreadable_part_is_repaired_and_blocks_no_other(reason: str) -> None
     sizes = {1: 100, 2: 100}
     store, empty = with_bad_sector(sizes, 1, reason), objects_with({})
 
-    ValueMirror(store, empty).copy(Inventory(sizes, set(), 3))
-    alone = Scrub(store, None).run(sizes, NOW_MS, WEEK_MS)
+    alone = Scrub(store, empty).run(sizes, NOW_MS, WEEK_MS)
     mirrored = Scrub(store, objects_with(sizes)).run(sizes, NOW_MS, WEEK_MS)
 
     assert list(empty.list_parts()) == [2]

@@ -285,6 +285,28 @@ groups:
           description: "{{ $labels.instance }} raises {{ $labels.alarm }}. /v1/status says what to do."
           runbook: docs/operations.md#alert-raftkvstoremoveunfinished
 
+      - alert: RaftkvBackupDamaged
+        expr: >-
+          raftkv_alarm{alarm="backup_damaged"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has a damaged backup that it could not replace"
+          description: "{{ $labels.instance }} raises {{ $labels.alarm }}. /v1/status has the details."
+          runbook: docs/operations.md#alert-raftkvbackupdamaged
+
+      - alert: RaftkvRetentionMismatch
+        expr: >-
+          raftkv_alarm{alarm="retention_mismatch"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has members with different backup windows"
+          description: "{{ $labels.instance }} raises {{ $labels.alarm }}. /v1/status has the details."
+          runbook: docs/operations.md#alert-raftkvretentionmismatch
+
       - alert: RaftkvNoRoom
         expr: >-
           raftkv_room_refusing == 1 and on (namespace, job, instance) raftkv_is_leader == 1

@@ -40,6 +40,8 @@ ALARMS = {
     "archive_failing": "The last snapshot could not be sent to the store.",
     "log_archive_failing": "The log could not be sent to the store.",
     "log_archive_gap": "The store lacks a part of the log and has no newer snapshot yet.",
+    "backup_damaged": "The newest backup or a pinned snapshot is damaged, and is not replaced yet.",
+    "retention_mismatch": "The members differ in their `--backup-window`, so the longest one applies.",
     "drill_failing": "A restore drill failed, so the backup may not be restorable.",
     "values_lost": "An object of values is missing or damaged, and could not be repaired.",
     "scrub_failing": "The values in the store can't be checked.",
@@ -190,6 +192,10 @@ def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
         )
     if status.archive is not None and status.archive.state == "failing":
         yield Alarm("archive_failing", status.archive.error)
+    if status.archive is not None and status.archive.damage:
+        yield Alarm("backup_damaged", status.archive.damage)
+    if status.archive is not None and status.archive.retention_mismatch:
+        yield Alarm("retention_mismatch", status.archive.retention_mismatch)
     if status.log_archive is not None and status.log_archive.state == "failing":
         yield Alarm("log_archive_failing", status.log_archive.error)
     if status.log_archive is not None and status.log_archive.open_gap:

@@ -277,6 +277,23 @@ class NameMirror(ValueCommand, frozen=True, tag="Vy"):
         return ObjectsChanged(1)
 
 
+class NameRetention(ValueCommand, frozen=True, tag="Vz"):
+    """Tells the other members which backups `member` keeps, so that none of them deletes those."""
+
+    since: ClassVar[int] = 7
+
+    member: str
+    seconds: float  # the window, or with a `count` the greatest age
+    count: Unsigned = 0  # of snapshots
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        if not machine.level:  # Older snapshots have no table of objects.
+            return ObjectsChanged(0)
+        machine.objects.name_retention(self.member, self.seconds, self.count)
+        return ObjectsChanged(1)
+
+
 class Move(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The value that `key` got at `revision`, and its position in a pack."""
 
@@ -482,6 +499,7 @@ ValueCommands = (
     | ReserveUniqueObject
     | NominateStore
     | NameMirror
+    | NameRetention
     | ExtendReservation
     | AbandonObject
     | AbandonUpload

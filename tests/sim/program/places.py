@@ -14,8 +14,9 @@ from tests.sim.bucket import MemoryBucket
 class Place(WrappedBucket):
     """Like a directory, it takes no write before it is created. `intact` has its content without faults."""
 
-    def __init__(self, url: str) -> None:
-        self.intact = MemoryBucket(url)
+    def __init__(self, address: str) -> None:
+        self.address = address  # with options, which tell places with one URL apart
+        self.intact = MemoryBucket(address.partition("?")[0])
         self.exists = False
         self.is_down = False
         self.is_full = False

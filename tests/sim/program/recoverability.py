@@ -39,6 +39,10 @@ class Promise:
     index: int
     pinned: str = ""  # the snapshot's id
 
+    @property
+    def target(self) -> Target:
+        return Target(snapshot=self.pinned) if self.pinned else Target(to_index=self.index)
+
     def broken(self, problem: object) -> Violation:
         return Violation("recoverability", f"{self.place.url} offered entry {self.index}: {problem}")
 
@@ -76,6 +80,18 @@ class Recoverability:
             for index in (span.end.index, rng.randint(span.begin.index, span.end.index)):
                 if index in self._states:
                     self.promises.append(Promise(place, index))
+
+    def claims_only_what_it_has(self, place: Place) -> bool:
+        """Whether every snapshot and every part of the log that `raftkv backup status` counts on is sound."""
+        history = History(self.store_at(place), self._world.cluster)
+        try:
+            for upload in history.catalogue.intact:
+                history.state(Target(snapshot=upload.snapshot))
+        except RaftkvError:
+            return False
+        heads = (each.head for each in history.log.ranges_after(history.catalogue, 0, history.newest))
+        readable = {index for head in heads for index in range(head.first, head.last + 1)}
+        return all(readable.issuperset(range(block.first, block.last + 1)) for block in history.blocks())
 
     def store_is_lost(self, store: Place, mirror: Place) -> None:
         """Call this right before the cluster's store is destroyed."""
@@ -124,9 +140,8 @@ class Recoverability:
 
     def state_of(self, promise: Promise) -> Machine:
         """Restores the state, without its values. Raises Violation."""
-        target = Target(snapshot=promise.pinned) if promise.pinned else Target(to_index=promise.index)
         try:
-            machine = History(self.store_at(promise.place), self._world.cluster).state(target).machine
+            machine = History(self.store_at(promise.place), self._world.cluster).state(promise.target).machine
         except RaftkvError as error:
             raise promise.broken(error) from None
         if machine.state_hash != self._states[promise.index][0]:

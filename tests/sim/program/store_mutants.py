@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.backup import mirror, restorable
+from raftkv.backup import mirror, restorable, snapshots, stored_log, stores
 from raftkv.service import reservations
-from raftkv.values import move, mover, objects, store
+from raftkv.values import move, mover, objects, replica, retention, store
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.store_world import Story
@@ -24,7 +24,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "move-copies-no-values",
         "the cluster adopts a store without copying the objects that it lacks",
-        (Edit(move._Filler, "fill", "if number not in self._complete}", "if False}"),),
+        (
+            Edit(
+                replica.Replica,
+                "_fill",
+                "part not in present",
+                "self._trusts_listing and part not in present",
+            ),
+        ),
         episode="move",
     ),
     Mutant(
@@ -69,8 +76,18 @@ MUTANTS: tuple[Mutant, ...] = (
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
         (
-            Edit(move.Move, "_is_agreed", "2 * sum(in_favour) > len(in_favour)", "True"),
-            Edit(move.Move, "_wait_until_found", "2 * len(blind) < len(membership.voters)", "True"),
+            Edit(
+                move.Move,
+                "_is_agreed",
+                "_is_majority(sum(map(may_want_it, membership.voters)), membership)",
+                "True",
+            ),
+            Edit(
+                move.Move,
+                "_wait_until_found",
+                "_is_majority(len(membership.voters) - len(blind), membership)",
+                "True",
+            ),
         ),
         episode="move_and_forget_a_node",
     ),
@@ -85,6 +102,30 @@ MUTANTS: tuple[Mutant, ...] = (
         "a deleted value is freed only after a newer snapshot is in the store",
         (Edit(restorable.Restorable, "has_expired", "retired.time_ms < self.expired_ms", "False"),),
         episode="fill_the_store",
+    ),
+    Mutant(
+        "backup-shares-lost-chunks",
+        "a new snapshot shares chunks without confirming that the store still has them",
+        (Edit(snapshots.PublishedSnapshots, "_claim", "other is not None and not all(", "False and all("),),
+        episode="back_up_after_a_loss",
+    ),
+    Mutant(
+        "leader-applies-its-own-window",
+        "a member with a shorter --backup-window deletes backups when it leads",
+        (Edit(retention.AgreedRetention, "update", "longest(list(by_member.values()))", "self.own"),),
+        episode="shorten_one_window",
+    ),
+    Mutant(
+        "url-identifies-a-store",
+        "a node takes its own store for the cluster's if the two have one URL",
+        (Edit(stores.Stores, "_routes", "sorted(routes,", "sorted(routes[:1],"),),
+        episode="fail_over_to_a_twin",
+    ),
+    Mutant(
+        "quiet-log-never-expires",
+        "a range is sealed only when it is full",
+        (Edit(stored_log.StoredLog, "add", "addition.snapshot", "None"),),
+        episode="expire",
     ),
 )
 read_sources(MUTANTS)

@@ -23,8 +23,9 @@ from unittest import mock
 from cluster.backups.comparison import Plan
 from cluster.commands import past
 from cluster.commands.backup import backup
+from raftkv.backup.recovery import History, Target
 from raftkv.client import ClientError
-from raftkv.errors import ValueLost
+from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv import record
 from tests.model.history import Violation
 from tests.sim.program.places import Place
@@ -53,11 +54,25 @@ EPISODES = {
     "recover": 2,
     "values_off_and_on": 1,
 }
+BACKUP_EPISODES = (
+    "back_up_after_a_loss",
+    "damage_one_object",
+    "roll_a_store_back",
+    "shorten_one_window",
+    "expire",
+    "move_to_a_twin",
+    "fail_over_to_a_twin",
+)
+# The cluster does not continue after old disks, and the other episodes tell places apart by their URLs.
+LAST_EPISODES = ("old_disks", "move_to_a_twin", "fail_over_to_a_twin")
 PATIENCE_S = 40.0
+_CHUNK = re.compile(r"\.\d{5}\.\d+$")
 _COMMAND = re.compile(r"raftkv backup ((?:create-store|accept-loss) --from \S+ --\S+ [0-9a-f]{32})")
 
 
 class StoreOperator(User):
+    _notes_offers = True  # A store can't help offering what it has lost, until a scrub has noticed.
+
     async def work(self) -> None:
         world = self.cluster
         await self.settle()
@@ -81,7 +96,7 @@ class StoreOperator(User):
         while True:
             await asyncio.sleep(0.7)
             world = self.cluster
-            for place in (world.flags.store, world.flags.mirror):
+            for place in (world.flags.store, world.flags.mirror) if self._notes_offers else ():
                 world.oracle.note_offers(place, self.rng)
 
     async def until(self, condition: Callable[[], Awaitable[Any] | Any], what: str) -> Any:
@@ -124,6 +139,8 @@ class StoreOperator(User):
 
     def _run_commands_in(self, text: str) -> None:
         for line in dict.fromkeys(_COMMAND.findall(text)):
+            for place in self.cluster.places.values():  # An operator adds the options of the newer Ceph.
+                line = line.replace(f"{place.url} ", f"{place.address} ")
             self.command(f"{line} --yes" if line.startswith("accept-loss") else line)
 
     async def settle(self) -> None:
@@ -208,7 +225,9 @@ class StoreOperator(User):
             finished = f"The move from {before.store.url} is finished"
             if world.committed.store.url != store.url:
                 return False
-            _, _, status = self.command(f"status --from {store.url}").partition(f"cluster {world.cluster}")
+            _, _, status = self.command(f"status --from {store.address}").partition(
+                f"cluster {world.cluster}"
+            )
             return finished in status.partition("\ncluster ")[0]
 
         await self.until(is_finished, "the move")
@@ -315,6 +334,142 @@ class StoreOperator(User):
         self.cluster.oracle.place_is_gone(mirror)
         mirror.destroy()
         await self.alarm("mirror_failing")
+
+    async def move_to_a_twin(self) -> None:
+        """The new store has the old one's URL."""
+        flags = self.cluster.flags
+        await self._switch(self.cluster.new_place(flags.store), self.rng.choice((flags.store, flags.mirror)))
+
+    async def fail_over_to_a_twin(self) -> None:
+        """The mirror has the store's URL, and the store's location is lost for good."""
+        world, store = self.cluster, self.cluster.flags.store
+        world.oracle.place_is_gone(world.flags.mirror)
+        world.flags = replace(world.flags, mirror=world.new_place(store))
+        await self.restart(world.flags)
+        await self.settle()
+        world.oracle.store_is_lost(store, world.flags.mirror)
+        store.destroy()
+        store.is_down = True
+        await self._switch(world.flags.mirror, world.new_place())
+
+    async def _back_up(self) -> Promise:
+        """Whatever `raftkv backup create` has just reported as backed up must be restorable."""
+        world = self.cluster
+
+        async def create() -> Promise | None:
+            with suppress(ClientError):
+                async with world.client(timeout_s=2.0) as client:
+                    created = await client.create_snapshot()
+                return Promise(world.flags.store, created["index"], created["id"])
+            return None
+
+        promise = await self.until(create, "a backup")
+        listed = world.oracle.store_at(promise.place).catalogue(world.cluster).snapshots
+        if any(each.snapshot == promise.pinned for each in listed):  # Otherwise a newer one has replaced it.
+            world.oracle.state_of(promise)
+            world.counts["checked backup"] += 1
+        return promise
+
+    def _spoil(self, place: Place, name: str) -> None:
+        self.cluster.log("spoils", name, place.url)
+        data = place.intact.objects.pop(name)
+        if self.rng.random() < 0.5:
+            at = self.rng.randrange(len(data) // 2, len(data))
+            place.intact.objects[name] = data[:at] + self.rng.choice(
+                (b"", bytes([data[at] ^ 1]) + data[at + 1 :])
+            )
+
+    async def _both_have_the_offers(self) -> None:
+        """Stops noting offers, and waits until each store can restore whatever the other has offered."""
+        world = self.cluster
+        self._notes_offers = False
+        index, places = (await self._back_up()).index, (world.flags.store, world.flags.mirror)
+        for place in places:
+            await self.until(partial(self._restores, place, Target(to_index=index)), "a copy of the backup")
+        # After an earlier loss, or with a pin of its own, a store has moments that the other never gets.
+        world.oracle.promises = [
+            each
+            for each in world.oracle.promises
+            if all(self._restores(place, each.target) for place in places)
+        ]
+
+    def _restores(self, place: Place, target: Target) -> int:
+        """Returns the index of the restored state, or 0."""
+        with suppress(RaftkvError):
+            history = History(self.cluster.oracle.store_at(place), self.cluster.cluster)
+            return history.state(target).machine.applied_index
+        return 0
+
+    async def _heals_by_itself(self, place: Place) -> None:
+        """Waits until the store has the present and its promises again, and knows about all other damage."""
+        world, index = self.cluster, self.cluster.invariants.last_committed
+
+        def is_healed() -> bool:
+            promised = (each.target for each in world.oracle.kept_promises() if each.place is place)
+            return self._restores(place, Target()) >= index and all(
+                self._restores(place, each) for each in promised
+            )
+
+        await self.until(is_healed, "the backups to heal")
+        await self.until(partial(world.oracle.claims_only_what_it_has, place), "the damage to be recorded")
+        self._notes_offers = True
+
+    async def back_up_after_a_loss(self) -> None:
+        """The store loses the chunks of its snapshots, and the operator takes backups right away."""
+        store = self.cluster.flags.store
+        await self._both_have_the_offers()
+        await self._back_up()
+        for name in filter(_CHUNK.search, store.intact.names(self.cluster.cluster)):
+            self._spoil(store, name)
+        await asyncio.sleep(0.3)  # A request would join an upload that began before the loss.
+        for _ in range(3):
+            await self._back_up()
+        await self._heals_by_itself(store)
+
+    async def damage_one_object(self) -> None:
+        flags = self.cluster.flags
+        await self._both_have_the_offers()
+        place = self.rng.choice((flags.store, flags.store, flags.mirror))
+        names = ["store", *place.intact.names(self.cluster.cluster)]
+        kind = self.rng.choice(sorted({name.rpartition(".")[2] for name in names}))
+        self._spoil(place, self.rng.choice([name for name in names if name.endswith(kind)]))
+        await self._heals_by_itself(place)
+
+    async def roll_a_store_back(self) -> None:
+        world = self.cluster
+        place = self.rng.choice((world.flags.store, world.flags.mirror))
+        older = dict(place.intact.objects)
+        await self.pause(2.0)
+        await self._both_have_the_offers()
+        if place is world.flags.store:
+            world.oracle.store_is_lost(place, world.flags.mirror)
+        world.oracle.place_is_gone(place)
+        place.intact.objects = older
+        await self._heals_by_itself(place)
+
+    async def shorten_one_window(self) -> None:
+        """One node is restarted with a much shorter `--backup-window`, and leads."""
+        world = self.cluster
+        if len(world.nodes) == 1:
+            return
+        node = self.rng.choice(list(world.nodes.values()))
+        await self._restart_node(node, replace(world.flags, window_s=0.1))
+        await self._make_leader(node)
+        await self._back_up()
+        await self.alarm("retention_mismatch")
+        world.oracle.check(self.rng)
+        await self.restart(world.flags)
+
+    async def expire(self) -> None:
+        """A moment leaves both stores with the window, although too little is written to fill a range."""
+        world = self.cluster
+        await self._both_have_the_offers()
+        self._notes_offers, index = True, world.invariants.last_committed
+        for place in (world.flags.store, world.flags.mirror):
+            catalogue = partial(world.oracle.store_at(place).catalogue, world.cluster)
+            await self.until(
+                lambda catalogue=catalogue: catalogue().log[0].first > index, "the log to expire"
+            )
 
     async def bad_sectors(self) -> None:
         """Parts that both stores have become unreadable in one of them."""

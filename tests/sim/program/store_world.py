@@ -41,12 +41,13 @@ from tests.sim.program.places import Place, with_keys
 from tests.sim.program.recoverability import Recoverability
 from tests.sim.program.shape import Shape
 from tests.sim.program.store_clients import Customer
-from tests.sim.program.store_operator import EPISODES, StoreOperator
+from tests.sim.program.store_operator import BACKUP_EPISODES, EPISODES, LAST_EPISODES, StoreOperator
 from tests.sim.program.values import ValueShape
 from tests.sim.program.world import World, run_program
 from tests.sim.world import Result
 
 RUN_S_MAX = 400.0
+RECORDED_SEEDS = range(300_000, 330_000)  # `test_stores.py` relies on the stories of these.
 FAULTS = ("kill", "power_cut", "stop", "pause", "isolate_leader", "reset", "slow_store")
 
 
@@ -63,9 +64,12 @@ class Story:
     def of(cls, seed: int) -> Story:
         rng = random.Random(f"{seed} story")
         episodes = rng.choices(list(EPISODES), list(EPISODES.values()), k=rng.randint(1, 3))
-        if "old_disks" in episodes:  # The cluster does not continue after it.
-            episodes = episodes[: episodes.index("old_disks") + 1]
-        must_expire = any(episode.startswith("fill") for episode in episodes)
+        if (second := random.Random(f"{seed} backups")).random() < 0.4 and seed not in RECORDED_SEEDS:
+            episodes[second.randrange(len(episodes))] = second.choice(BACKUP_EPISODES)
+        for last in LAST_EPISODES:
+            if last in episodes:
+                episodes = episodes[: episodes.index(last) + 1]
+        must_expire = any(episode.startswith(("fill", "expire")) for episode in episodes)
         return cls(
             episodes=tuple(episodes),
             window_s=3.0 if must_expire else rng.choice((3.0, 10.0, 1_000.0)),
@@ -79,6 +83,7 @@ class Flags:
     store: Place
     mirror: Place | None
     keys: tuple[bytes, ...]
+    window_s: float = 0  # instead of the story's
 
 
 class StoreNode(Node):
@@ -87,10 +92,10 @@ class StoreNode(Node):
     def _config(self) -> Config:
         return replace(
             super()._config(),
-            snapshots=self.flags.store.url,
-            mirror=None if self.flags.mirror is None else self.flags.mirror.url,
+            snapshots=self.flags.store.address,
+            mirror=None if self.flags.mirror is None else self.flags.mirror.address,
             backup_keys=self.flags.keys,
-            backup_window=self._world.window_s,
+            backup_window=self.flags.window_s or self._world.window_s,
             scrub_interval=4.0,
         )
 
@@ -153,13 +158,15 @@ class StoreWorld(World):
         self.log(result.output.replace(str(self.directory), ""))
         return result
 
-    def new_place(self) -> Place:
-        url = f"memory://store-{len(self.places) + 1}"
-        self.places[url] = Place(url)
-        return self.places[url]
+    def new_place(self, like: Place | None = None) -> Place:
+        """With `like`, it has the same URL as that place, as a pool of the same name in a second Ceph has."""
+        number = len(self.places) + 1
+        address = f"memory://store-{number}" if like is None else f"{like.url}?ceph={number}"
+        self.places[address] = Place(address)
+        return self.places[address]
 
     def _open_bucket(self, url: str, environment: Any, keys: Sequence[bytes] = ()) -> Bucket:
-        return with_keys(self.places[url], keys)
+        return with_keys(self.places.get(url) or Place(url), keys)
 
     def run(self) -> None:
         self.log(self.story)
@@ -167,7 +174,7 @@ class StoreWorld(World):
             for target, name, value in (
                 (wiring, "open_bucket", self._open_bucket),
                 (restoring, "open_bucket", self._open_bucket),
-                (stored_log, "SEAL_BYTES", 2_000),
+                (stored_log, "SEAL_BYTES", 1 << 30 if "expire" in self.story.episodes else 2_000),
                 (stored_log, "SECTION_RANGES", 2),
                 (maintenance, "POLL_S", 0.2),
                 (mirroring, "PRUNE_S", 2.0),
@@ -199,7 +206,7 @@ class StoreWorld(World):
         old, new, member = survivor.directory, survivor.directory.with_suffix(".new"), survivor.member
         with survivor.tool():
             line = (
-                f"--unsafe --from {old} --data-dir {new} --snapshots {self.flags.store.url} "
+                f"--unsafe --from {old} --data-dir {new} --snapshots {self.flags.store.address} "
                 f"--member {member.name}={member.peer},{member.client_url}"
             )
             result = self.command(recover, line)

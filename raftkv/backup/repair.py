@@ -1,0 +1,131 @@
+"""Finds damage in the backups of one store, and repairs it from any other copy.
+
+The catalogue connects the two halves: whoever finds damage records it there, be it the scrub, an upload, a
+drill or `raftkv backup verify`. What no store has any more stays recorded until it expires.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.backup.catalogue import Catalogue, Extent, Upload, encode_with_locations
+from raftkv.backup.failures import unless_full
+from raftkv.backup.schedule import Batch, next_batch
+from raftkv.backup.snapshots import PublishedSnapshots
+from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore
+from raftkv.backup.stored_log import StoredLog
+from raftkv.snapshot.codec import Chunk
+
+ROUND_BYTES_MAX: Final = 64 << 20  # The mirror gets nothing new while it is being read.
+_REST: Final = 0  # the scrub's number for the ranges that are in no section
+
+
+class Repair:
+    """Its methods block, and raise StoreUnavailable. `step` is called before each transfer."""
+
+    def __init__(self, store: BackupStore, cluster: str, step: Callable[[], None] = lambda: None) -> None:
+        self._store = store
+        self._cluster = cluster
+        self._step = step
+        self._snapshots = PublishedSnapshots(store.with_object_errors(), cluster)
+        self._log = StoredLog(store, cluster)
+        self._scrubbed_ms = 0  # A full store can't record it.
+
+    def scrub(self, catalogue: Catalogue, interval_ms: int) -> Batch:
+        """Reads the snapshots and sections that are due. Their numbers are their last log indexes."""
+        sections = {each.last: each.raw_bytes for stretch in catalogue.log for each in stretch.sections}
+        sizes = (
+            ({_REST: 0} if catalogue.log else {})
+            | sections
+            | {each.index: each.bytes for each in catalogue.intact}
+        )
+        until_ms = max(catalogue.scrubbed_ms, self._scrubbed_ms)
+        batch = next_batch(sizes, until_ms, self._store.now_ms(), interval_ms, ROUND_BYTES_MAX)
+        if batch.until_ms != until_ms:
+            self._verify(
+                lambda snapshot: snapshot.index in batch.numbers,
+                lambda part: (part.last if part.last in sections else _REST) in batch.numbers,
+            )
+            self._scrubbed_ms = batch.until_ms
+            with unless_full():
+                self._store.change(self._cluster, lambda known: replace(known, scrubbed_ms=batch.until_ms))
+        return batch
+
+    def verify_unlisted(self) -> None:
+        """Reads the snapshots that a listing shows to be incomplete, and the log after the newest one."""
+        intact, listed = self._snapshots.catalogue().intact, set(self._store.bucket.names(""))
+        self._verify(
+            lambda snapshot: bool(set(snapshot.objects()) - listed - {snapshot.pin_object}),
+            lambda part: not intact or part.last > intact[-1].index,
+        )
+
+    def verify_state(self, index: int) -> None:
+        """Reads what a restore of this log index needs."""
+        base = max(
+            (each.index for each in self._snapshots.catalogue().intact if each.index <= index), default=0
+        )
+        self._verify(lambda snapshot: snapshot.index == base, lambda part: part.overlaps(base + 1, index))
+
+    def _verify(self, snapshots: Callable[[Upload], object], parts: Callable[[Extent], bool]) -> None:
+        catalogue = self._snapshots.catalogue()
+        for snapshot in filter(snapshots, catalogue.snapshots):
+            self._snapshots.confirm(catalogue, snapshot, self._step)
+        for part in filter(parts, self._log.sealed(catalogue)):
+            with unless_full():
+                self._log.verify(part, self._step)
+
+    def restore_snapshots(self, sources: Sequence[BackupStore]) -> None:
+        """A chunk is known by its hash, so any snapshot may have a copy of it, also in this very store."""
+        readers = [
+            self._snapshots,
+            *(PublishedSnapshots(each.with_object_errors(), self._cluster) for each in sources),
+        ]
+        for snapshot in self._snapshots.catalogue().snapshots:
+            if snapshot.damage:
+                self._store.bucket.write(self._replacements(snapshot, readers))
+                self._snapshots.confirm(self._snapshots.catalogue(), snapshot, self._step)
+
+    def _replacements(
+        self, snapshot: Upload, readers: Sequence[PublishedSnapshots]
+    ) -> Iterator[tuple[str, bytes]]:
+        copies = [(reader, upload, manifest) for reader in readers for upload, manifest in reader.manifests()]
+        manifest = next((manifest for _, _, manifest in copies if manifest.id == snapshot.snapshot), None)
+        if manifest is None:
+            return
+
+        def find(chunk: Chunk) -> bytes | None:
+            for reader, upload, other in copies:
+                for number, candidate in enumerate(other.chunks):
+                    if candidate.sha256 == chunk.sha256 and (
+                        data := reader.sound_chunk(upload, number, chunk)
+                    ):
+                        return data
+            return None
+
+        for number, chunk in enumerate(manifest.chunks):
+            self._step()
+            if not self._snapshots.sound_chunk(snapshot, number, chunk) and (data := find(chunk)):
+                for part, name in enumerate(snapshot.chunk_objects(number)):
+                    yield name, data[part * OBJECT_BYTES_MAX :][:OBJECT_BYTES_MAX]
+        encoded = encode_with_locations(manifest, snapshot.shared)
+        has_manifest = any(upload.name == snapshot.name for _, upload, _ in copies)
+        if not has_manifest and hashlib.sha256(encoded).hexdigest() == snapshot.manifest_sha256:
+            yield snapshot.manifest_object, encoded
+
+    def restore_log(self, sources: Sequence[BackupStore]) -> None:
+        """The `sources` must have this store's history."""
+        known = self._snapshots.catalogue()
+        self._verify(lambda _: False, lambda part: known.has_lost(*part))  # The objects may be back.
+        for source in sources:
+            log = StoredLog(source, self._cluster)
+            for lost in self._snapshots.catalogue().lost:
+                newest = log.newest()
+                for found in log.ranges_after(source.catalogue(self._cluster), lost.first - 1, newest):
+                    if found.head.first > lost.last:
+                        break
+                    self._step()
+                    self._log.patch(lost, found)

@@ -1,0 +1,140 @@
+"""The one job that gives a store what it should have, from any other store.
+
+The cluster's store, its mirror and the target of a move are all replicas. One that is new, was lost or went
+back to an older copy is simply behind:
+
+    catch_up   copies the values, and then the snapshots and the log that refer to them
+    heal       reads the backups that are due, and repairs those that are damaged (`backup/repair.py`)
+
+Neither deletes anything. `scrub.py` reads the values, since it compares their copies with the keys' digests.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property, partial
+from typing import NamedTuple
+
+from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.failures import unless_full
+from raftkv.backup.mirror import BackupMirror, Point
+from raftkv.backup.repair import Repair
+from raftkv.backup.schedule import Batch
+from raftkv.backup.snapshots import PublishedSnapshots
+from raftkv.backup.store import BackupStore
+from raftkv.backup.stores import LIST_LEVEL
+from raftkv.errors import ValueLost
+from raftkv.values.backed_up import BackedUp
+from raftkv.values.copying import supply_part
+from raftkv.values.jobs import RELIST_S, Job, Member
+from raftkv.values.objects import Inventory, Objects, parts_in
+
+log = logging.getLogger("raftkv.values")
+
+
+class Healed(NamedTuple):
+    scrubbed: Batch
+    losses: tuple[str, ...]  # what is still lost
+
+
+class Replica:
+    """It remembers what `store` has, so replace it once it `is_stale`, and after an error of the store.
+
+    `origin` is the store whose backups it gets, if any. Without `trusts_listing`, a part counts only once it
+    was read, as it must before another store is given up. The methods raise StoreUnavailable or StoreFenced.
+    """
+
+    def __init__(
+        self,
+        store: BackupStore,
+        cluster: str,
+        member: Member,
+        job: Job,
+        *,
+        origin: BackupStore | None = None,
+        trusts_listing: bool = True,
+    ) -> None:
+        self.store = store
+        self.origin = origin
+        self.backups = BackupMirror(origin or store, store, cluster, job.step)
+        self._objects = Objects(store.bucket, cluster)
+        self._member = member
+        self._job = job
+        self._trusts_listing = trusts_listing
+        self._pinned = BackedUp(PublishedSnapshots((origin or store).with_object_errors(), cluster))
+        self._repair = Repair(store, cluster, job.step)
+        self._made_at = time.monotonic()
+        self._tried: object = None  # the losses that the last repair left, and its sources
+
+    @property
+    def is_stale(self) -> bool:
+        return time.monotonic() > self._made_at + RELIST_S
+
+    @cached_property
+    def parts(self) -> dict[int, set[int]]:
+        """The parts that the store is known to have, by object. The first use blocks."""
+        return self._objects.list_parts() if self._trusts_listing else {}
+
+    async def point(self) -> Point:
+        return await self._job.call(partial(self.backups.read, lambda: self._member.machine.applied_index))
+
+    async def catch_up(
+        self, sources: Sequence[BackupStore], inventory: Inventory, point: Point | None
+    ) -> list[int]:
+        """Copies the values, and the origin's backups up to `point`, which must be older than `inventory`.
+        Returns the objects that no store has."""
+
+        def copy() -> list[int]:
+            needed = inventory if point is None else self._pinned.with_pinned(inventory, point.catalogue)
+            missing = self._fill(
+                needed.sizes, [Objects(each.bucket, self._objects.cluster) for each in sources]
+            )
+            if point is not None:
+                self.backups.copy(point)
+            return [number for number in missing if number in inventory.sizes]
+
+        return await self._job.call(copy)
+
+    def _fill(self, sizes: Mapping[int, int], sources: Sequence[Objects]) -> list[int]:
+        missing = set()
+        for number, size in sizes.items():
+            present = self.parts.setdefault(number, set())
+            for part in range(parts_in(size)):
+                if part not in present:
+                    self._job.step()
+                    try:
+                        supply_part(self._objects, sources, number, part, size)
+                        present.add(part)
+                    except ValueLost:
+                        missing.add(number)
+        return sorted(missing)
+
+    def remove(self, numbers: Iterable[int]) -> None:
+        """Blocks."""
+        for number in numbers:
+            self._job.step()
+            self._objects.remove_parts((number, part) for part in self.parts[number])
+            del self.parts[number]
+
+    def heal(self, sources: Sequence[BackupStore], interval_s: float, level: int) -> Healed:
+        """Blocks. The `sources` must have this cluster's history. `level` is its protocol level."""
+        if self._tried is None:
+            self._repair.verify_unlisted()
+        catalogue = self._catalogue()
+        scrubbed = self._repair.scrub(catalogue, int(interval_s * 1000))
+        found = left = (self._catalogue() if scrubbed.numbers else catalogue).losses
+        if found and self._tried != (found, sources):
+            with unless_full():
+                self._repair.restore_snapshots(sources)
+                self._repair.restore_log(sources if level >= LIST_LEVEL else ())
+            left = self._catalogue().losses
+            log.warning(
+                "backup_damaged store=%s found=%s left=%d", self.store.url, ", ".join(found), len(left)
+            )
+        self._tried = left, sources
+        return Healed(scrubbed, left)
+
+    def _catalogue(self) -> Catalogue:
+        return self.store.catalogue(self._objects.cluster)
