@@ -10,6 +10,7 @@ The first key encrypts and any key decrypts, so keys can be rotated while the cl
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NoReturn
 
 from raftkv.backup.bucket import Bucket, Register
@@ -74,6 +75,13 @@ class EncryptedBucket(WrappedBucket):
         self._bucket.create(name, self._encrypted(name, data))
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
+        """A read can take several requests, between which `rekey` may replace the object. So only a second
+        failure shows damage."""
+        with suppress(SnapshotDamaged):
+            return self._read(name, offset, size)
+        return self._read(name, offset, size)
+
+    def _read(self, name: str, offset: int, size: int | None) -> bytes:
         if size is None:
             return self._decrypted(name, self._bucket.read(name))[offset:]
         # Most partial reads are small and near the start, so fetch the first piece with the header.

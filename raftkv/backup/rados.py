@@ -15,6 +15,8 @@ The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Its pitfalls
 - A handle hangs in a forked child. It is used only in the process that made it.
 - `open_ioctx` on a missing pool hangs while the monitor is down, despite every timeout. Connecting has its
   own thread, which is abandoned after a while.
+- An ioctx is bound to its pool's id. Once the pool is deleted, every object seems missing, even if a new pool
+  has that name. So a missing object is believed only while the pool exists.
 - A write that timed out may happen later. Object names are unique to an attempt, and registers use
   compare-and-swap, so late writes do no harm.
 """
@@ -32,7 +34,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from raftkv.backup.bucket import Register, version_of
@@ -65,9 +67,72 @@ OPTIONS: Final = {
 }
 CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margin
 
-# The handle survives these errors. After any other, including a timeout, it is replaced: if all monitors and
-# OSDs have new addresses, as containers may after a restart, an old handle retries the old ones forever.
-_HARMLESS_ERRNOS = frozenset({errno.ENOENT, errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.ECANCELED})
+
+class Handling(NamedTuple):
+    """After most errors, including a timeout, the handle is replaced. An old one keeps its blocklisted
+    address and its former capabilities. If all daemons have new addresses, it never finds them."""
+
+    reason: str  # of the StoreUnavailable
+    advice: str
+    reconnects: bool = True
+
+
+_FULL: Final = Handling(
+    "full",
+    "pool {pool} is full: free some space, raise its quota, or shorten the retention (--backup-window)",
+    reconnects=False,
+)
+_SILENT: Final = Handling(
+    "timed_out", "Ceph did not respond in time: are its monitors and OSDs up? (`ceph -s`)"
+)
+_TOO_LARGE: Final = Handling(
+    "too_large", "osd_max_write_size and osd_max_object_size must allow objects of 9 MiB", reconnects=False
+)
+_WRONG_KEY: Final = Handling(
+    "wrong_key",
+    "Ceph doesn't know client.{user} by this key: `ceph auth get client.{user}` says which one is right; "
+    "keyring: {keyring}",
+)
+_ERRORS: Final = {
+    **dict.fromkeys((errno.ETIMEDOUT, errno.EINTR, errno.EAGAIN, errno.ENOTCONN, errno.ENXIO), _SILENT),
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), _FULL),
+    **dict.fromkeys((errno.EFBIG, errno.EMSGSIZE), _TOO_LARGE),
+    errno.ESHUTDOWN: Handling(
+        "blocklisted", "Ceph has blocklisted this client: if that lasts, see `ceph osd blocklist ls`"
+    ),
+    errno.EIO: Handling(
+        "io", "an OSD can't read or write the object: `ceph health detail` says more", reconnects=False
+    ),
+    errno.ENOENT: Handling("no_pool", "there is no pool {pool}: `ceph osd pool create {pool}`"),
+    errno.EOPNOTSUPP: Handling(
+        "erasure_coded",
+        "pool {pool} is erasure-coded, so it has no omap, which a store needs. Use a replicated pool, or "
+        "reach this one through Ceph's S3 gateway (s3://)",
+    ),
+    # Only an administrator can see the user's other capabilities, so a complete command would remove them.
+    errno.EPERM: Handling(
+        "no_caps",
+        "client.{user} may not use {place}: it needs mon 'allow r' and osd 'allow rwx {scope}', or 'allow r "
+        "{scope}' for a restore. `ceph auth caps` replaces all capabilities, so repeat those that `ceph auth "
+        "get client.{user}` shows",
+    ),
+    errno.EACCES: _WRONG_KEY,
+}
+# These mean something else before there is a connection.
+_CONNECT_ERRORS: Final = {
+    errno.ENOENT: Handling(
+        "no_conf", "{conf} or its keyring can't be found: give ?conf= and ?keyring= in the URL"
+    ),
+    errno.EINVAL: Handling("no_conf", "{conf} is malformed, or names no monitor that can be resolved"),
+    errno.EIO: Handling("bad_keyring", "the keyring can't be read: {keyring}"),
+    errno.EOPNOTSUPP: _WRONG_KEY,
+}
+_NEW_KEY_TYPE: Final = Handling(
+    "bad_keyring",
+    "the key in {keyring} has the key type aes256k, which this librados is too old to read. Install "
+    "python3-rados 19.2.6, 20.2.4 or later. Or give raftkv a key of the older type aes: docs/ceph.md "
+    "shows how",
+)
 
 _KEY: Final = re.compile(rb"^\s*key\s*=\s*(\S+)", re.MULTILINE)
 _BARE_KEY: Final = re.compile(rb"([A-Za-z0-9+/]{20,}=*)\s*")
@@ -179,6 +244,7 @@ class RadosBucket:
                     parts.append(bytes(io.read(name, READ_BYTES, offset)))
                 return b"".join(parts)
             except self._rados.ObjectNotFound as error:
+                self._check_pool(io)
                 raise SnapshotMissing(f"there is no {name!r} in {self.url}") from error
 
     def remove(self, names: Iterable[str]) -> None:
@@ -245,6 +311,7 @@ class RadosBucket:
                 io.operate_write_op(operation, name)
             except self._rados.Error as error:
                 if error.errno in (errno.ECANCELED, errno.EEXIST, errno.ENOENT):
+                    self._check_pool(io)
                     return None
                 raise
         return new
@@ -313,11 +380,15 @@ class RadosBucket:
         try:
             yield handle.io
         except (self._rados.Error, _Failed) as error:
-            if getattr(error, "errno", None) not in _HARMLESS_ERRNOS:
+            if explain(error, self._location, connecting=False).reconnects:
                 self._drop(handle)
             self._raise_unavailable(error, "")
         finally:
             self._release(handle)
+
+    def _check_pool(self, io: Any) -> None:
+        """Raises ObjectNotFound if the client's copy of the OSD map no longer has the pool."""
+        io.get_pool_name()
 
     @contextlib.contextmanager
     def _write_op(self, io: Any) -> Iterator[Any]:
@@ -383,7 +454,7 @@ class RadosBucket:
                 self._handle = None
 
     def _raise_unavailable(self, error: Exception, action: str) -> NoReturn:
-        reason, advice = explain(error, self._location, connecting=bool(action))
+        reason, advice, _ = explain(error, self._location, connecting=bool(action))
         raise StoreUnavailable(f"{self.url}: {action}{advice} [{error}]", reason=reason) from error
 
 
@@ -455,50 +526,20 @@ def _has_new_key_type(keyring: str | None) -> bool:
         return False
 
 
-def explain(error: Exception, location: Location, *, connecting: bool = True) -> tuple[str, str]:
-    """Returns a reason code, and a message that says what is wrong and how to fix it."""
-    code = getattr(error, "errno", None)
+def explain(error: Exception, location: Location, *, connecting: bool = True) -> Handling:
+    """Looks the error up, and fills in the advice."""
+    code, pool, namespace = getattr(error, "errno", 0), location.pool, location.namespace
+    table = _ERRORS | _CONNECT_ERRORS if connecting and "opening pool" not in str(error) else _ERRORS
+    handling = table.get(code, Handling("error", f"Ceph refused with error {code}"))
+    if handling.reason == "bad_keyring" and _has_new_key_type(location.keyring):
+        handling = _NEW_KEY_TYPE
     conf = location.conf or "/etc/ceph/ceph.conf"
-    keyring = location.keyring or f"as {conf} says"
-    text = str(error)
-    match code:
-        case errno.ETIMEDOUT:
-            return "timed_out", "Ceph did not respond in time: are its monitors and OSDs up? (`ceph -s`)"
-        case errno.ENOSPC | errno.EDQUOT:
-            return "full", (
-                f"pool {location.pool} is full: free some space, raise its quota, or shorten the retention "
-                "(--backup-window)"
-            )
-        case errno.EOPNOTSUPP:
-            return "erasure_coded", (
-                f"pool {location.pool} is erasure-coded, so it has no omap, which a store needs. Use a "
-                "replicated pool, or reach this one through Ceph's S3 gateway (s3://)"
-            )
-        case errno.EPERM:
-            return "no_caps", (
-                f"client.{location.user} may not use pool {location.pool}"
-                + (f", namespace {location.namespace}" if location.namespace else "")
-                + f": `ceph auth caps client.{location.user} mon 'allow r' osd "
-                f"'allow rwx pool={location.pool}'`"
-            )
-        case errno.EACCES:
-            return "wrong_key", (
-                f"Ceph doesn't know client.{location.user} by this key: `ceph auth get "
-                f"client.{location.user}` says which one is right; keyring: {keyring}"
-            )
-        case errno.ENOENT if "opening pool" in text:
-            return "no_pool", f"there is no pool {location.pool}: `ceph osd pool create {location.pool}`"
-        case errno.ENOENT:
-            return "no_conf", f"{conf} or its keyring can't be found: give ?conf= and ?keyring= in the URL"
-        case errno.EIO if not connecting:
-            return "io", "an OSD can't read or write the object: `ceph health detail` says more"
-        case errno.EIO if _has_new_key_type(location.keyring):
-            return "bad_keyring", (
-                f"the key in {keyring} has the key type aes256k, which this librados is too old to read. "
-                "Install python3-rados 19.2.6, 20.2.4 or later. Or give raftkv a key of the older type aes: "
-                "docs/ceph.md shows how"
-            )
-        case errno.EIO:
-            return "bad_keyring", f"the keyring can't be read: {keyring}"
-        case _:
-            return "error", f"Ceph refused with error {code}"
+    advice = handling.advice.format(
+        pool=pool,
+        user=location.user,
+        conf=conf,
+        keyring=location.keyring or f"as {conf} says",
+        place=f"pool {pool}, namespace {namespace}" if namespace else f"pool {pool}",
+        scope=f"pool={pool} namespace={namespace}" if namespace else f"pool={pool}",
+    )
+    return handling._replace(advice=advice)

@@ -33,16 +33,10 @@ from typing import Any, Final, Self, TypeVar
 
 import boto3
 from botocore.config import Config
-from botocore.exceptions import (
-    BotoCoreError,
-    ClientError,
-    ConnectTimeoutError,
-    EndpointConnectionError,
-    HTTPClientError,
-    SSLError,
-)
+from botocore.exceptions import BotoCoreError, ClientError
 
 from raftkv.backup.bucket import Register
+from raftkv.backup.s3_errors import Remedy, handling_of
 from raftkv.backup.s3_settings import harmful_rules, keeps_old_versions
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 from raftkv.system.threads import DaemonExecutor
@@ -71,11 +65,6 @@ _CONFIG: Final = Config(
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
 # NoSuchKey is the response to If-Match on a missing object.
 _PRECONDITION_CODES: Final = frozenset({"PreconditionFailed", "NoSuchKey"})
-_WRONG_KEY: Final = frozenset(
-    {"ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "SignatureDoesNotMatch", "TokenRefreshRequired"}
-)
-_THROTTLED: Final = frozenset({"RequestLimitExceeded", "SlowDown", "Throttling", "ThrottlingException"})
-_FULL: Final = frozenset({"InsufficientStorage", "QuotaExceeded", "XMinioStorageFull"})
 
 
 class S3Bucket:
@@ -86,7 +75,7 @@ class S3Bucket:
         self._prefix = f"{prefix}/" if prefix else ""
         self._lock = threading.Lock()
         self._client: Any = None
-        self._bare_etags: bool | None = None  # whether If-Match needs ETags without quotes; None until probed
+        self._bare_etags = False  # whether If-Match needs ETags without quotes
 
     @classmethod
     def at(cls, url: str) -> Self:
@@ -143,7 +132,8 @@ class S3Bucket:
     def _unsafe_conditions(self) -> StoreUnavailable:
         return StoreUnavailable(
             f"{self.url}: the server doesn't honour If-None-Match and If-Match as S3 does, so two "
-            "leaders could destroy each other's backup there. Upgrade the server, or use another one",
+            "leaders could destroy each other's backup there. radosgw 16 does that in a bucket with "
+            "versioning: move to a bucket without it. Otherwise upgrade the server, or use another one",
             reason="no_conditions",
         )
 
@@ -206,17 +196,17 @@ class S3Bucket:
         return self._get(name)
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
-        bare_etags = self._bare_etags
-        written = self._put_if(name, data, version, bare_etags=bool(bare_etags))
-        if written is not None or version is None or bare_etags is not None:
-            return written
-        # Only the process that creates a store calls `prepare`. Every other one probes the server when it
-        # first rejects the current version.
-        current = self.load(name)
-        if current is None or current.version != version:
-            return None
-        self.prepare()
-        return self.swap(name, data, version)
+        """A rejection counts as a conflict only if the register really has another version. Otherwise the
+        server needs the other form of ETag, or its conditions have stopped working."""
+        for is_probed in (False, True):
+            if is_probed:
+                self.prepare()
+            written = self._put_if(name, data, version, bare_etags=self._bare_etags)
+            if written is not None or version is None:
+                return written
+            if (current := self.load(name)) is None or current.version != version:
+                return None
+        raise self._unsafe_conditions()
 
     # --- settings ----------------------------------------------------------------------------------
 
@@ -296,8 +286,14 @@ class S3Bucket:
             try:
                 return work(self._connected())
             except (BotoCoreError, ClientError) as error:
-                if not _may_retry(error, once) or time.monotonic() + pause_s > until:
-                    raise self._translate(error) from error
+                reason, remedy, advice = handling_of(error, _code(error), _status(error))
+                if remedy is Remedy.RECONNECT:
+                    with self._lock:
+                        self._client = None
+                may_retry = remedy is Remedy.RETRY or (remedy is Remedy.RETRY_IF_HARMLESS and not once)
+                if not may_retry or time.monotonic() + pause_s > until:
+                    advice = advice.format(status=_status(error), bucket=self._bucket)
+                    raise StoreUnavailable(f"{self.url}: {advice} [{_code(error)}]", reason=reason) from error
             time.sleep(pause_s)
             pause_s *= 2
 
@@ -312,13 +308,6 @@ class S3Bucket:
                     ) from error
             return self._client
 
-    def _translate(self, error: BotoCoreError | ClientError) -> StoreUnavailable:
-        reason, advice = explain(error, self._bucket)
-        if reason == "wrong_key":
-            with self._lock:
-                self._client = None
-        return StoreUnavailable(f"{self.url}: {advice} [{_code(error)}]", reason=reason)
-
 
 def _code(error: BotoCoreError | ClientError) -> str:
     """Returns an error code such as "NoSuchKey" or "ReadTimeoutError"."""
@@ -332,50 +321,3 @@ def _status(error: BotoCoreError | ClientError) -> int:
     if isinstance(error, ClientError):
         return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     return 0
-
-
-def _is_throttled(error: BotoCoreError | ClientError) -> bool:
-    return _status(error) == 429 or _code(error) in _THROTTLED
-
-
-def _may_retry(error: BotoCoreError | ClientError, once: bool) -> bool:
-    """With `once`, only a request that certainly had no effect may be retried: one that was throttled, that
-    conflicted with another (409), or whose body did not arrive in time."""
-    if _is_throttled(error) or _status(error) in (408, 409) or _code(error) == "RequestTimeout":
-        return True
-    return not once and (_status(error) >= 500 or isinstance(error, HTTPClientError))
-
-
-def explain(error: BotoCoreError | ClientError, bucket: str) -> tuple[str, str]:
-    """Returns a reason code, and a message that says what is wrong and how to fix it."""
-    match error:
-        case SSLError():
-            return "bad_certificate", "the server's certificate is not trusted: AWS_CA_BUNDLE names a CA file"
-        case HTTPClientError() | ConnectTimeoutError():
-            return "timed_out", "the server did not respond in time"
-        case EndpointConnectionError():
-            return "unreachable", "there is no connection to the server: is AWS_ENDPOINT_URL right?"
-        case BotoCoreError():
-            return "wrong_key", "the AWS settings can't be used: `aws sts get-caller-identity` says more"
-    code, status = _code(error), _status(error)
-    if code in _WRONG_KEY:
-        return "wrong_key", "the server doesn't accept these credentials, or they have expired"
-    if code in _FULL:
-        return (
-            "full",
-            "it is full: free some space, raise its quota, or shorten the retention (--backup-window)",
-        )
-    if code == "NoSuchBucket":
-        return "no_bucket", f"there is no bucket {bucket}: `aws s3 mb s3://{bucket}`"
-    if status == 403:
-        return "refused", (
-            "these credentials need s3:ListBucket for the bucket, and s3:GetObject, s3:PutObject and "
-            "s3:DeleteObject for its objects"
-        )
-    if status == 409:
-        return "contended", "other writers keep changing the same object"
-    if _is_throttled(error):
-        return "busy", "the server is throttling requests"
-    if status >= 500:
-        return "timed_out", f"the server failed with status {status}"
-    return "error", f"the server refused with status {status}"

@@ -16,9 +16,12 @@ from botocore import exceptions
 from raftkv.backup import directory, rados, s3
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.failures import Failures
 from raftkv.backup.rados import Location
+from raftkv.encryption import PIECE_BYTES
 from raftkv.errors import ConfigError, SnapshotDamaged, StoreUnavailable
+from tests.sim.bucket import MemoryBucket
 
 URL = "http://127.0.0.1"
 
@@ -59,6 +62,22 @@ class FailingClient:
         (refusal(500), "timed_out", "status 500", "if harmless"),
         (refusal(408), "error", "status 408", "always"),
         (refusal(400, "RequestTimeout"), "error", "status 400", "always"),
+        (
+            exceptions.IncompleteReadError(actual_bytes=1, expected_bytes=2),
+            "timed_out",
+            "broke",
+            "if harmless",
+        ),
+        (exceptions.SSLError(endpoint_url=URL, error="EOF occurred"), "timed_out", "broke", "if harmless"),
+        (exceptions.ProxyConnectionError(proxy_url=URL), "unreachable", "proxy", "never"),
+        (refusal(507, "InsufficientCapacity"), "full", "--backup-window", "never"),
+        (refusal(400, "XMinioAdminBucketQuotaExceeded"), "full", "--backup-window", "never"),
+        (refusal(400, "BadDigest"), "error", "intact", "always"),
+        (refusal(403, "RequestTimeTooSkewed"), "clock", "clock", "never"),
+        (refusal(403, "InvalidObjectState"), "io", "lifecycle rule", "never"),
+        (refusal(403, "UserSuspended"), "suspended", "administrator", "never"),
+        (refusal(301, "PermanentRedirect"), "wrong_region", "AWS_DEFAULT_REGION", "never"),
+        (refusal(501, "NotImplemented"), "error", "status 501", "never"),
         (refusal(499), "error", "status 499", "never"),
         (exceptions.ClientError({}, ""), "error", "status 0 [no code]", "never"),
     ],
@@ -72,6 +91,14 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
         try:
             bucket.create("name", b"") if conditional else bucket.write([("name", b"")])
         except StoreUnavailable as failure:
+            is_about_settings = reason in (
+                "wrong_key",
+                "refused",
+                "suspended",
+                "wrong_region",
+                "bad_certificate",
+            )
+            assert (bucket._client is None) == is_about_settings
             return failure
         return None
 
@@ -90,8 +117,13 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
         (errno.ETIMEDOUT, "", "timed_out", "`ceph -s`"),
         (errno.ENOSPC, "", "full", "pool backups is full"),
         (errno.EDQUOT, "", "full", "pool backups is full"),
-        (errno.EOPNOTSUPP, "", "erasure_coded", "replicated pool"),
-        (errno.EPERM, "", "no_caps", "client.raftkv may not use pool backups: `ceph auth caps"),
+        (errno.EOPNOTSUPP, "writing", "erasure_coded", "replicated pool"),
+        (errno.EOPNOTSUPP, "", "wrong_key", "ceph auth get"),
+        (errno.ENOENT, "writing", "no_pool", "ceph osd pool create backups"),
+        (errno.ESHUTDOWN, "writing", "blocklisted", "ceph osd blocklist ls"),
+        (errno.EMSGSIZE, "writing", "too_large", "osd_max_write_size"),
+        (errno.EINVAL, "", "no_conf", "malformed"),
+        (errno.EPERM, "", "no_caps", "`ceph auth caps` replaces all capabilities"),
         (errno.EACCES, "", "wrong_key", "keyring: as /etc/ceph/ceph.conf says"),
         (errno.ENOENT, "error opening pool", "no_pool", "ceph osd pool create backups"),
         (errno.ENOENT, "", "no_conf", "/etc/ceph/ceph.conf or its keyring"),
@@ -100,9 +132,12 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
     ],
 )
 def test_a_ceph_error_is_explained(code: int, text: str, reason: str, advice: str) -> None:
-    found, message = rados.explain(OSError(code, text), Location("backups"))
+    found, message, reconnects = rados.explain(
+        OSError(code, text), Location("backups"), connecting=text != "writing"
+    )
 
     assert (found, advice in message) == (reason, True)
+    assert reconnects == (reason not in ("full", "too_large"))
 
 
 def test_advice_about_ceph_names_the_configured_namespace_and_files() -> None:
@@ -268,3 +303,22 @@ def test_a_register_in_s3_is_swapped_with_the_form_of_etag_that_the_server_match
     first = bucket.swap("register", b"", None)
     assert [bucket.swap("register", b"", first) for _ in range(2)] == ['"2"', None]
     assert list(versions) == ["register"]
+
+    matches = "nothing, as in radosgw 16 once versioning is on"
+    with pytest.raises(StoreUnavailable, match="versioning"):
+        bucket.swap("register", b"", '"2"')
+
+
+def test_a_read_that_overlaps_a_change_of_the_key_succeeds(monkeypatch) -> None:
+    stored, old, new, data = MemoryBucket(), b"o" * 32, b"n" * 32, os.urandom(3 * PIECE_BYTES)
+    EncryptedBucket(stored, [old]).write([("name", data)])
+    bucket = EncryptedBucket(stored, [new, old])
+
+    def read_and_rekey(*arguments: object) -> bytes:
+        monkeypatch.undo()
+        header = stored.read(*arguments)
+        assert bucket.rekey("name")
+        return header
+
+    monkeypatch.setattr(stored, "read", read_and_rekey)
+    assert bucket.read("name", 2 * PIECE_BYTES, 9) == data[2 * PIECE_BYTES :][:9]
