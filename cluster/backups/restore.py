@@ -8,7 +8,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ from raftkv.backup.moments import text_of
 from raftkv.backup.recovery import Recovered, Target, recover
 from raftkv.backup.store import BackupStore
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
-from raftkv.errors import BadRequest, Fatal
+from raftkv.errors import BadRequest, Fatal, StoreUnavailable
 from raftkv.model import Member, Membership
 from raftkv.node.restore import Restored, membership_of, refuse_unless_empty, restore
 from raftkv.peers.identity import draw_id, unfinished_claimant
@@ -60,10 +60,10 @@ def restore_from(
     """`keys` decrypt the store, and determine how the directories are encrypted. `report` receives reports of
     what was read and how long it took. A terminal also shows a progress bar. Raises RaftkvError.
 
-    With `new_cluster`, other machines may restore other members of the same cluster. The store therefore
+    With `new_cluster`, other machines may restore other members of the same cluster. Its store therefore
     holds a shared plan, and records which members have been restored (`restore_plan`).
 
-    Values in the store are copied to `values`, by default within the store at `url`.
+    `values` names the new cluster's store, by default the one at `url`. Nothing is written anywhere else.
     """
     for directory in directories.values():  # fail before spending minutes on reading
         refuse_unless_empty(directory, alone=len(directories) == 1)
@@ -74,20 +74,27 @@ def restore_from(
             recovered = read_snapshot(path, target, bar.report)
             cluster = new_cluster and _id_for_state(new_cluster, recovered)
             return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
-    with open_store(url, keys.keys) as remote, ProgressBar(report) as bar:
+    values = values or Destination(url)
+    with open_store(url, keys.keys) as remote, ProgressBar(report) as bar, ExitStack() as stores:
+        shared = remote
         if new_cluster:
+            # Earlier releases kept the plan in the source, and its claims must still count.
+            if values.url != url and not restore_plan.read_plan(
+                remote.bucket, membership_of(new_cluster, members), target
+            ):
+                shared = stores.enter_context(open_store(values.url, keys.keys))
             for name, directory in directories.items():
                 claimant = unfinished_claimant(directory)
-                restore_plan.refuse_if_claimed(remote.bucket, new_cluster, name, claimant)
-            recovered = _read_as_planned(remote, target, membership_of(new_cluster, members), bar)
+                restore_plan.refuse_if_claimed(shared.bucket, new_cluster, name, claimant)
+            recovered = _read_as_planned(remote, shared, target, membership_of(new_cluster, members), bar)
         else:
             recovered = _read(remote, target, bar)
 
         def claim(name: str, claimant: str) -> None:
             if new_cluster:
-                restore_plan.claim_member(remote.bucket, new_cluster, name, claimant, directories[name])
+                restore_plan.claim_member(shared.bucket, new_cluster, name, claimant, directories[name])
 
-        cluster = prepare_store(recovered, url, values or Destination(url), keys.keys, bar, new_cluster)
+        cluster = prepare_store(recovered, url, values, keys.keys, bar, new_cluster)
         return recovered, _write(
             recovered, directories, members, bar, cluster=cluster, disk_keys=keys, claim=claim
         )
@@ -120,13 +127,20 @@ def _id_for_state(new_cluster: str, recovered: Recovered) -> str:
 
 
 def _read_as_planned(
-    remote: BackupStore, requested: Target, membership: Membership, bar: ProgressBar
+    remote: BackupStore, shared: BackupStore, requested: Target, membership: Membership, bar: ProgressBar
 ) -> Recovered:
-    plan = restore_plan.read_plan(remote.bucket, membership, requested)
+    plan = restore_plan.read_plan(shared.bucket, membership, requested)
     if plan is None:
-        _refuse_used_id(remote, membership.cluster)
+        for store in (remote, shared):
+            _refuse_used_id(store, membership.cluster)
         recovered = _read(remote, requested, bar)
-        plan = restore_plan.make_plan(remote.bucket, membership, requested, recovered)
+        try:
+            if shared is not remote:
+                shared.bucket.prepare()
+            plan = restore_plan.make_plan(shared.bucket, membership, requested, recovered)
+        except StoreUnavailable as error:
+            advice = "the machines agree on the state in the new cluster's store, which --snapshots can name"
+            raise StoreUnavailable(f"{advice}: {error}", reason=error.reason) from error
         if plan.target == recovered.target:
             return recovered
     bar.report("another machine is also restoring this cluster: reading the state that it found")

@@ -101,8 +101,8 @@ store can't be reached, 1 this state can't be restored, or anything else."""
 @click.option(
     "--snapshots",
     metavar="URL",
-    help="The new cluster's store, to which values in the store are copied. [default: that of --from; for "
-    "`raftkv up`, DATA_DIR/store]",
+    help="The new cluster's store. It gets the values in the store, and the records of a restore with "
+    "--only. [default: that of --from; for `raftkv up`, DATA_DIR/store]",
 )
 @skip_lost_option
 def restore(

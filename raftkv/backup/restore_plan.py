@@ -1,4 +1,4 @@
-"""Coordinates machines that each restore one member of a cluster, through two kinds of objects in the store.
+"""Coordinates machines that each restore one member of a cluster, through two kinds of objects in its store.
 
     <new cluster>.restore            Plan: which state, and who the members are. The first machine decides;
                                      the others follow, even if the store has grown meanwhile

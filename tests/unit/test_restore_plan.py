@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.backups.restore import restore_from
+from cluster.backups.values import Destination
 from raftkv.backup.catalogue import Newest
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.recovery import Target
@@ -28,7 +29,13 @@ def source(tmp_path: Path) -> Source:
 
 
 def restore_one(
-    source: Source, name: str, directory: Path, target: Target | None = None, *, cluster: str = NEW
+    source: Source,
+    name: str,
+    directory: Path,
+    target: Target | None = None,
+    *,
+    cluster: str = NEW,
+    store: Path | None = None,
 ) -> Restored:
     _, restored = restore_from(
         source.store.url,
@@ -36,6 +43,7 @@ def restore_one(
         {name: directory},
         MEMBERS,
         new_cluster=cluster,
+        values=store and Destination(store.as_uri()),
         report=lambda _: None,
     )
     return restored
@@ -145,3 +153,21 @@ def test_prune_keeps_plans_and_claims(source: Source, tmp_path: Path) -> None:
     source.snapshots.prune(Newest(1))
     with pytest.raises(MemberExists):
         restore_one(source, "n1", tmp_path / "again")
+
+
+def test_a_restore_into_another_store_only_reads_its_source(source: Source, tmp_path: Path) -> None:
+    newest, new = source.archive(15), tmp_path / "new"
+    first = restore_one(source, "n1", tmp_path / "n1", store=new)
+    source.archive(20, newest=newest)
+
+    assert restore_one(source, "n2", tmp_path / "n2", store=new).manifest.index == first.manifest.index
+    assert source.bucket.names(NEW) == []
+    with pytest.raises(MemberExists):
+        restore_one(source, "n1", tmp_path / "again", store=new)
+
+
+def test_a_claim_in_the_source_still_counts(source: Source, tmp_path: Path) -> None:
+    restore_one(source, "n1", tmp_path / "n1")
+
+    with pytest.raises(MemberExists):
+        restore_one(source, "n1", tmp_path / "again", store=tmp_path / "new")
