@@ -33,7 +33,7 @@ from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.moments import Moment, NotRestorable, text_of
 from raftkv.backup.move_record import load_move, save_move
 from raftkv.backup.ranges import object_name
-from raftkv.backup.recovery import History, Target, choose_cluster
+from raftkv.backup.recovery import History, Target, choose_cluster, clusters_in
 from raftkv.backup.store import BackupStore
 from raftkv.client import SyncClient
 from raftkv.client.responses import key_text
@@ -93,10 +93,13 @@ def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output
     Without --from, it uses the running cluster's store.
     """
     with opened(url or _store_of_cluster(endpoints, timeout_s)) as store:
-        clusters = store.clusters()
-        if not clusters:
-            raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
-        documents = [_describe(store, cluster) for cluster in clusters]
+        if not url and store.is_new():
+            raise StoreUnavailable(
+                f"this machine can't see the cluster's store {store.url}. Run this command on a member, or "
+                "mount the store here. `raftkv snapshot list` asks the cluster instead",
+                reason="no_store",
+            )
+        documents = [_describe(store, cluster) for cluster in clusters_in(store)]
     for document in documents:
         if output == "json":
             print_json(document)
@@ -301,10 +304,8 @@ def rekey(url: str) -> None:
     with opened(url) as store:
         if not isinstance(store.bucket, EncryptedBucket):
             raise click.UsageError("give the new and the old keys with --backup-key-file")
-        if not store.clusters():
-            raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
-        names = _names(store)
-        for cluster in store.clusters():
+        clusters, names = clusters_in(store), _names(store)
+        for cluster in clusters:
             try:
                 names |= _value_object_names(store, cluster, names)
             except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:

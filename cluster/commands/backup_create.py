@@ -9,6 +9,7 @@ import click
 from click.core import ParameterSource
 
 from cluster.commands.connection import with_client
+from cluster.commands.long_work import showing_progress
 from cluster.commands.snapshot import download
 from cluster.commands.store import store_option
 from raftkv.client import SyncClient
@@ -45,7 +46,8 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
         raise click.UsageError(
             f"{node['name']} has no backup store: give a DIRECTORY, or start the nodes with --snapshots URL"
         )
-    name = client.create_snapshot()["id"]
+    with showing_progress("taking the backup") as on_progress:
+        name = client.create_snapshot(on_progress=on_progress)["id"]
     if directory is None:
         click.echo(f"{name}: now in {node['archive']['store']}")
         return

@@ -20,6 +20,7 @@ from cluster.backups.progress import ProgressBar
 from cluster.backups.values import state_with_values
 from cluster.commands.connection import EXIT_OTHER, confirm, output_option, with_client, yes_option
 from cluster.commands.group import Group
+from cluster.commands.long_work import showing_progress
 from cluster.commands.output import escaped, print_json, print_table
 from cluster.commands.store import (
     backup_key_option,
@@ -103,7 +104,11 @@ class _NodeSnapshots:
         return self._client.snapshot(self._resolved(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        return self._client.verify_snapshot(self._resolved(name))
+        return self._verify(self._resolved(name))
+
+    def _verify(self, name: str, node: str | None = None) -> Mapping[str, Any]:
+        with showing_progress("verifying the snapshot") as on_progress:
+            return self._client.verify_snapshot(name, node, on_progress=on_progress)
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         reader = NodeReader(self._client)
@@ -143,7 +148,7 @@ class _NodeSnapshots:
         intact = [str(snapshot["id"]) for snapshot in self.list() if not snapshot.get("damage")]
         while len(intact) > keep:
             try:
-                self._client.verify_snapshot(intact[keep - 1], self._client.node)
+                self._verify(intact[keep - 1], self._client.node)
                 return intact[keep:]
             except ClientError as error:
                 if error.problem.code != "snapshot_failed":
@@ -273,9 +278,11 @@ def list_(output: str, snapshots: _Snapshots) -> None:
 @output_option
 @with_client
 def create(wait: bool, output: str, client: SyncClient) -> None:
-    """Take a snapshot now. The leader publishes it."""
+    """Take a snapshot now. The leader publishes it. Without --timeout, wait while the work advances."""
     if wait:
-        _print_snapshots([client.create_snapshot()], output)
+        with showing_progress("taking the snapshot") as on_progress:
+            created = client.create_snapshot(on_progress=on_progress)
+        _print_snapshots([created], output)
     else:
         print_json(client.start_snapshot())
 

@@ -124,6 +124,10 @@ class Backup:
         return 0 if self._log_shipper is None else self._log_shipper.setbacks
 
     @property
+    def chunks_done(self) -> int:
+        return self._snapshot_shipper.chunks_done
+
+    @property
     def is_idle(self) -> bool:
         return not (self._snapshot_shipper.running or (self._log_shipper and self._log_shipper.running))
 

@@ -110,14 +110,22 @@ def read_history(
     raise AssertionError("unreachable")
 
 
+def clusters_in(store: BackupStore) -> list[str]:
+    """Raises SnapshotMissing if there is none."""
+    if clusters := store.clusters():
+        return clusters
+    if store.id() is None:
+        raise SnapshotMissing(
+            f"this machine can't see a store at {store.url}, so it finds no snapshot and no log: is that the "
+            "store, and is it mounted?"
+        )
+    raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
+
+
 def choose_cluster(store: BackupStore, prefix: str) -> str:
     """Returns the one cluster whose id starts with `prefix`. Raises SnapshotMissing or BadRequest."""
-    clusters = store.clusters()
+    clusters = clusters_in(store)
     matching = [cluster for cluster in clusters if cluster.startswith(prefix)]
-    if not clusters:
-        raise SnapshotMissing(
-            f"there is no snapshot and no log in {store.url}: is that the store, and is it mounted?"
-        )
     if not matching:
         raise SnapshotMissing(
             f"{store.url} holds nothing of a cluster {prefix}; it has {', '.join(clusters)}"

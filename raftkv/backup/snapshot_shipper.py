@@ -132,6 +132,7 @@ class SnapshotShipper:
         self._retired_index = self._released_index = 0
         self.restorable = Restorable()
         self.published: Upload | None = None
+        self.chunks_done = 0  # those that the last or running job has sent or confirmed
         self.uploads = 0
         self.uploaded_bytes = 0
         self.upload_seconds_last: float | None = None
@@ -265,7 +266,7 @@ class SnapshotShipper:
     def _start(self, term: int, newest: Manifest | None) -> None:
         requested = [manifest for manifest, _ in self._waiting]
         target = max([*requested, *([newest] if newest is not None else [])], key=_sort_key, default=None)
-        self._progress_at, self._check_due = self._clock(), False
+        self._progress_at, self._check_due, self.chunks_done = self._clock(), False, 0
         self._run(lambda: self._work(target, term, bool(requested)), lambda result: self._ended(term, result))
 
     def _work(self, target: Manifest | None, term: int, requested: bool) -> _Outcome | None:
@@ -334,6 +335,7 @@ class SnapshotShipper:
 
     def _should_continue(self, term: int) -> bool:
         self._progress_at = self._clock()
+        self.chunks_done += 1
         return self._term == term and not self._stopped
 
     def _ended(self, term: int, result: _Outcome | BaseException | None) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -246,12 +246,21 @@ class Administration:
         """
         return await self._get_document(f"/v1/snapshots/{name}", endpoint, timeout_s)
 
-    async def create_snapshot(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
+    async def create_snapshot(
+        self,
+        endpoint: str | None = None,
+        *,
+        timeout_s: float | None = None,
+        on_progress: Callable[[float], None] | None = None,
+    ) -> Json:
         """Creates a snapshot. Returns when it is on disk, and also in the shared store if there is one.
+
+        `on_progress` is called repeatedly with the share that is done. With it, the timeout applies to each
+        request instead of the whole work, and the callback can give up by raising.
 
         >>> (await client.create_snapshot())["id"]
         """
-        return await self._operation("/v1/snapshots", endpoint, timeout_s)
+        return await self._operation("/v1/snapshots", endpoint, timeout_s, on_progress)
 
     async def start_snapshot(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Starts a snapshot and returns the operation without waiting for it to finish.
@@ -263,15 +272,21 @@ class Administration:
         return (await self._requests.send(request, self._requests.deadline(timeout_s), only=endpoint)).json()
 
     async def verify_snapshot(
-        self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
+        self,
+        name: str,
+        endpoint: str | None = None,
+        *,
+        timeout_s: float | None = None,
+        on_progress: Callable[[float], None] | None = None,
     ) -> Json:
-        """Makes a node read a snapshot and check all its hashes. Returns the result.
+        """Makes a node read a snapshot and check all its hashes. Returns the result. `on_progress` is as for
+        `create_snapshot`.
 
         >>> created = await client.create_snapshot()
         >>> (await client.verify_snapshot(created["id"]))["verified"]
         True
         """
-        return await self._operation(f"/v1/snapshots/{name}/verify", endpoint, timeout_s)
+        return await self._operation(f"/v1/snapshots/{name}/verify", endpoint, timeout_s, on_progress)
 
     async def delete_snapshot(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
@@ -306,7 +321,13 @@ class Administration:
         path = f"/v1/snapshots/{name}/chunks/{number}"
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).body
 
-    async def _operation(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
+    async def _operation(
+        self,
+        path: str,
+        endpoint: str | None,
+        timeout_s: float | None,
+        on_progress: Callable[[float], None] | None = None,
+    ) -> Json:
         """Starts a long-running operation and polls for its result."""
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
         response = await requests.send(Request("POST", path), deadline, only=endpoint)
@@ -316,6 +337,9 @@ class Administration:
         document = response.json()
         while document.get("state") == "running":
             await asyncio.sleep(OPERATION_POLL_SECONDS)
+            if on_progress is not None:
+                on_progress(float(document.get("progress", 0)))
+                deadline = requests.deadline(timeout_s)
             document = (await requests.send(Request("GET", location.path), deadline, only=node)).json()
         if document.get("state") == "failed":
             detail = str(document.get("detail", ""))

@@ -220,7 +220,7 @@ class _Backups:
     scrub_interval: float = _setting(
         duration(1, 365 * _DAY, or_zero=True),
         7.0 * _DAY,
-        "Read all values in the store once in this time, and raise an alarm if one is lost. 0 disables that.",
+        "Read all backups and values in the stores once in this time, and repair damage. 0 disables that.",
     )
     snapshot_interval_seconds: int = _setting(
         whole_duration(0, 365 * _DAY),

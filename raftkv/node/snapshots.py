@@ -81,6 +81,16 @@ class Snapshots:
         self.advance_backup(self._running())
         return await sent
 
+    def progress(self) -> float:
+        """Returns how far `create` has come, from 0 to 1. With a store, the upload is the second half."""
+        compaction, backup = self._running().compaction, self.backup
+        written = min(compaction.progress, 1.0)
+        if backup is None:
+            return written
+        if compaction.running or compaction.manifest is None:
+            return written / 2
+        return (1 + min(backup.chunks_done / max(len(compaction.manifest.chunks), 1), 1.0)) / 2
+
     async def listed(self) -> Sequence[Listed]:
         """Lists the snapshots in the backup store, or the local ones without a store, oldest first.
 

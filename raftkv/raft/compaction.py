@@ -107,6 +107,7 @@ class Compaction:
         self._limits = limits
         self._lull = Lull()
         self._image: Image | None = None
+        self.progress = 0.0  # the share of the last or running snapshot that has been written
         self._writer: SnapshotWriter | None = None
         self._waiting: list[Done] = []  # for the next snapshot
         self._requesters: list[Done] = []  # for the current one
@@ -328,6 +329,7 @@ class Compaction:
             membership=core.membership_at(index),
             image=self._image,
         )
+        self.progress = 0.0
         self._step(None)
 
     def _step(self, result: Any) -> None:
@@ -343,6 +345,7 @@ class Compaction:
             return
         page = image.next_page(PAGE_RECORDS)
         self._records_left -= len(page)
+        self.progress += len(page) / max(image.records_total, 1)
         if page:
             self._ports.run("snapshot", lambda: writer.write(page), self._step)
         else:

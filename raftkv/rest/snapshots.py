@@ -109,6 +109,8 @@ class Operations:
             raise NoSuchOperation(
                 f"no operation {quoted(name)} on this node; the last {OPERATIONS_MAX} are kept"
             )
+        if (operation["kind"], operation["state"]) == ("snapshot", "running"):
+            operation["progress"] = request.service.consensus.snapshots.progress()
         return json_response(200, operation)
 
     async def close(self) -> None:

@@ -17,7 +17,8 @@ its value or a reference to it, and the node that responds to a client resolves 
     copying.py    copies and verifies a state's values, for restores and drills
     digests.py    verifies objects against the digests in their keys
     scrub.py      finds and repairs damage
-    mirror.py     copies objects to a second store; `mirroring.py` runs its rounds
+    replica.py    gives a store what it lacks, from any other; `mirroring.py` does that for the mirror
+    retention.py  the backup window that the members agree on
     backed_up.py  decides which objects a mirror still needs for its own backups
     move.py       moves the cluster to another store
     maintenance.py   runs the scrub, the mirror and moves on the leader, as the jobs of `jobs.py`

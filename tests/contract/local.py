@@ -281,6 +281,9 @@ class LocalSnapshots:
         self.reader: Reader | None = None
         self.publishes = False
 
+    def progress(self) -> float:
+        return 0.0
+
     async def create(self) -> Manifest:
         await self._node._released.wait()
         if self._node.read_error is not None:

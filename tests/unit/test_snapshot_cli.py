@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.commands import backup
+from cluster.commands import backup, long_work
 from raftkv.backup import snapshots as snapshots_module
 from raftkv.backup import store as backup_store
 from raftkv.backup import stored_log
@@ -515,3 +515,26 @@ def test_doctor_reports_whether_a_store_is_encrypted(
     result = run("doctor", "--snapshots", url, "--backup-key-file", str(file))
     assert (result.exit_code, "is not encrypted, but a backup key is set" in result.stdout) == (1, True)
     assert sorted((tmp_path / "shared" / "objects").iterdir()) == before
+
+
+@pytest.mark.parametrize(("shares", "code"), [((0.1, 0.2, 0.3), 0), ((0.1, 0.2, 0.2), 5)])
+def test_without_a_timeout_a_snapshot_is_awaited_while_it_advances(monkeypatch, shares, code: int) -> None:
+    monkeypatch.setattr(long_work, "STALL_S", -1)
+    states = [
+        *({"state": "running", "progress": share} for share in shares),
+        {"state": "done", "result": {"id": "s9"}},
+    ]
+    with node(
+        *(Reply(202, json.dumps(each).encode(), {"Location": "/v1/operations/s"}) for each in states)
+    ) as fake:
+        result = run("snapshot", "create", "--endpoints", fake.url)
+
+    assert (result.exit_code, ("no progress" if code else "s9") in result.output) == (code, True)
+
+
+def test_a_store_that_this_machine_lacks_is_not_called_empty(tmp_path: Path) -> None:
+    status = {"name": "n1", "archive": {"store": (tmp_path / "only on the members").as_uri()}}
+    with node(Reply(200, json.dumps(status).encode())) as fake:
+        result = run_against(fake, "backup", "list")
+
+    assert (result.exit_code, "can't see the cluster's store" in result.output) == (5, True)
