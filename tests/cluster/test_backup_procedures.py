@@ -51,7 +51,7 @@ def test_backups_are_taken_tested_and_downloaded(tmp_path: Path, stores: str) ->
         with under_writes(site):
             snapshot = site.manual("raftkv backup create").partition(":")[0]
             assert snapshot in site.manual("raftkv backup list")
-            site.manual("raftkv snapshot create")
+            site.manual("raftkv backup create")
             assert "sound" in site.manual("raftkv backup verify")
             assert "sound" in site.manual("raftkv backup verify --from URL")
             drilled = site.manual("raftkv backup drill --from rados://raftkv/prod", "--nodes", 1)
@@ -92,6 +92,25 @@ def test_deleted_keys_are_found_and_reverted(tmp_path: Path, stores: str) -> Non
         site.check("app/large", "app/small")
 
 
+@follows(
+    "backup-and-restore.md: Damage and repair",
+    "backup-and-restore.md: How long backups are kept",
+    "operations.md: Alert: RaftkvBackupDamaged",
+)
+@soak
+def test_damage_that_a_command_finds_is_repaired_from_the_mirror(tmp_path: Path, stores: str) -> None:
+    with running(tmp_path, stores=stores) as site, under_writes(site):
+        pinned = site.wait_mirrored(site.url("mirror"))
+        site.manual("raftkv backup pin ID --from URL", names={"ID": pinned})
+        with site.bucket("store") as bucket:
+            bucket.write(
+                (name, b"damaged") for name in bucket.names("") if pinned in name and name.endswith(".0")
+            )
+        site.manual("raftkv backup verify --from URL", pinned, code=1)
+        wait_until(lambda: "DAMAGED" not in site.manual("raftkv backup list"))
+        site.manual("raftkv backup verify --from URL", pinned)
+
+
 @follows("operations.md: Alert: RaftkvValuesLost")
 @soak
 def test_lost_values_are_listed_and_reverted_and_block_no_others(tmp_path: Path, stores: str) -> None:
@@ -111,7 +130,7 @@ def test_lost_values_are_listed_and_reverted_and_block_no_others(tmp_path: Path,
         site.restart(site.flags["n1"])
         with under_writes(site):
             site.alarm("values_lost")
-            site.manual("raftkv snapshot create")
+            site.manual("raftkv backup create")
             listed = site.manual("raftkv backup verify --from rados://raftkv/prod", code=1)
             lost = set(re.findall(r"(?m)^lost: (.*)", listed))
             assert {"first", "cold/0"} <= lost

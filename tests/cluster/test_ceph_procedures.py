@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.ceph import Ceph
+from raftkv.backup.rados import Location, RadosBucket
+from raftkv.errors import StoreUnavailable
+from tests.ceph import Ceph, running_ceph
 from tests.cluster.manual import follows, quoted
-from tests.cluster.store_site import running, under_writes
+from tests.cluster.store_site import COLD_BYTES, Site, running, under_writes
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.soak
@@ -80,3 +83,74 @@ def test_a_pool_and_a_user_are_set_up_and_used(
         assert len(site.raftkv("snapshot", "list", "--from", store, "-o", "json").splitlines()) == 2
         for url in (store, mirror):
             assert "sound" in site.raftkv("backup", "verify", "--from", url)
+
+
+def url_for(ceph: Ceph, user: str, namespace: str, caps: str = "allow rwx pool=raftkv namespace=twin") -> str:
+    return ceph.url(Location("raftkv", namespace, str(ceph.conf), str(ceph.user(user, caps)), user))
+
+
+@follows("ceph.md: A second Ceph")
+def test_a_cluster_moves_between_two_cephs_and_survives_the_loss_of_one(tmp_path: Path, ceph: Ceph) -> None:
+    """Both have the same pool and namespace, and the users have only the capabilities of the manual."""
+    with running_ceph() as doomed, Site(tmp_path, 3) as site:
+        lasting, lost = url_for(ceph, "twin", "twin"), url_for(doomed, "twin", "twin")
+
+        def has_moved(url: str) -> bool:
+            status = site.raftkv("backup", "status", "--from", url, code=None)
+            return "is finished" in status and "same URL" in status and not site.alarms()
+
+        site.flags = dict.fromkeys(site.names, ("--snapshots", lasting))
+        site.start_all()
+        site.wait_ready()
+        wait_until(lambda: site.status("n1").get("scrub"))
+        site.put("first")
+        with under_writes(site):
+            old = (
+                f"--ceph-conf={ceph.conf}",
+                f"--ceph-keyring={ceph.directory}/twin.keyring",
+                "--ceph-user=twin",
+            )
+            site.restart(("--snapshots", lost, *old))
+            wait_until(lambda: has_moved(lost))
+            site.restart(site.flags_for(lost, lasting))
+        site.wait_mirrored(lasting)
+
+        # A large value can't be written while the store is down. Everything else can.
+        for number in range(3):
+            site.put(f"load/{number}", COLD_BYTES)
+        with under_writes(site, COLD_BYTES):
+            doomed.run("kill-osd")
+            doomed.run("kill-mon")
+            site.restart(("--snapshots", lasting))
+            wait_until(lambda: has_moved(lasting))
+        site.put("after the loss")
+        site.is_well()
+        site.raftkv("backup", "create")
+        staging = site.successor("staging")
+
+    caps = "allow r pool=raftkv namespace=twin, allow rwx pool=raftkv namespace=staging"
+    source, own = (url_for(ceph, "staging", namespace, caps) for namespace in ("twin", "staging"))
+    member = ("--member", *staging.members, "--only", "n1", "--data-dir", staging.node_dir("n1"))
+    staging.raftkv(
+        "backup", "restore", "--from", source, "--snapshots", own, *member, "--new-cluster-id", "ab" * 16
+    )
+    staging.starts_well("--snapshots", own)
+
+
+def test_a_pool_that_is_deleted_and_created_again_is_found_without_a_restart(ceph: Ceph) -> None:
+    keyring = ceph.user("reborn", "allow rwx pool=reborn")
+    ceph.admin("osd", "pool", "create", "reborn", "1")
+    with closing(RadosBucket(Location("reborn", "", str(ceph.conf), str(keyring), "reborn"))) as bucket:
+        assert bucket.swap("register", b"", None)
+
+        def state() -> object:
+            try:
+                return bucket.load("register")
+            except StoreUnavailable as error:
+                return error.reason
+
+        ceph.admin("osd", "pool", "rm", "reborn", "reborn", "--yes-i-really-really-mean-it")
+        wait_until(lambda: state() == "no_pool")
+        ceph.admin("osd", "pool", "create", "reborn", "1")
+        wait_until(lambda: state() is None)
+        assert bucket.swap("register", b"", None)

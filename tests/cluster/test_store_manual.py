@@ -16,8 +16,9 @@ WITHOUT_PROCEDURE = {
     "ceph.md: Snapshots in Ceph",
 }
 FENCED = {"ceph.md: Try it"}  # `test_readme.py` runs it.
-NEEDS_KUBERNETES = {
-    "kubectl logs -l app.kubernetes.io/instance=kv,app.kubernetes.io/component=drill --tail=50"
+NEEDS_OTHER_MACHINES = {
+    "kubectl logs -l app.kubernetes.io/instance=kv,app.kubernetes.io/component=drill --tail=50",
+    "sudo apt-get install --no-install-recommends ceph-mon ceph-osd python3-rados",
 }
 
 
@@ -32,4 +33,4 @@ def test_every_section_is_followed_by_a_test() -> None:
 
 
 def test_every_command_is_quoted_by_a_test() -> None:
-    assert COMMANDS - strings_in_tests() == NEEDS_KUBERNETES
+    assert COMMANDS - strings_in_tests() == NEEDS_OTHER_MACHINES
