@@ -106,6 +106,8 @@ class Customer(User):
     async def work(self) -> None:
         while True:
             await self.pause(0.12)
+            if self.cluster.pauses_customer:
+                continue
             is_large = self.rng.random() < 0.35 and not self.cluster.pauses_uploads
             key = self.rng.choice(LARGE_KEYS if is_large else SMALL_KEYS)
             (operation,) = self.rng.choices((self.write, self.read, self.delete), (55, 42, 3))

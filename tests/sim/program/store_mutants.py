@@ -33,6 +33,7 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="move",
+        seed=6,
     ),
     Mutant(
         "mirror-reflects-the-store",
@@ -41,11 +42,12 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 mirror.BackupMirror,
                 "prune",
-                "self.snapshots.prune(keep,",
-                "self.snapshots.prune(type(keep)(0),",
+                "keep, now_log_ms=now_log_ms",
+                "type(keep)(0), now_log_ms=now_log_ms",
             ),
         ),
         episode="lose_the_store",
+        seed=50,
     ),
     Mutant(
         "old-disks-reuse-numbers",
@@ -56,6 +58,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
         ),
         episode="old_disks",
+        seed=7,
     ),
     Mutant(
         "mover-ignores-the-mirror",
@@ -65,12 +68,14 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(mover.Mover, "_pack", "self._store.stores.mirror is not None", "False"),
         ),
         episode="lose_the_store_while_the_mirror_is_down",
+        seed=25,
     ),
     Mutant(
         "leader-forgets-the-mirror",
         "a node without --mirror takes no notice of the other members' mirror",
         (Edit(store.ValueStore, "missing_mirrors", "self.stores.mirror is not None", "True"),),
         episode="forget_the_mirror",
+        seed=104,
     ),
     Mutant(
         "one-node-moves-the-cluster",
@@ -90,42 +95,49 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="move_and_forget_a_node",
+        seed=9,
     ),
     Mutant(
         "unreadable-part-is-an-outage",
         "a part that can't be read counts as a failure of the whole store",
         (Edit(objects.Objects, "__init__", "ObjectErrors(bucket)", "bucket"),),
         episode="bad_sectors",
+        seed=206,
     ),
     Mutant(
         "full-store-frees-nothing",
         "a deleted value is freed only after a newer snapshot is in the store",
         (Edit(restorable.Restorable, "has_expired", "retired.time_ms < self.expired_ms", "False"),),
         episode="fill_the_store",
+        seed=0,
     ),
     Mutant(
         "backup-shares-lost-chunks",
         "a new snapshot shares chunks without confirming that the store still has them",
         (Edit(snapshots.PublishedSnapshots, "_claim", "other is not None and not all(", "False and all("),),
         episode="back_up_after_a_loss",
+        seed=20,
     ),
     Mutant(
         "leader-applies-its-own-window",
         "a member with a shorter --backup-window deletes backups when it leads",
         (Edit(retention.AgreedRetention, "update", "longest(list(by_member.values()))", "self.own"),),
         episode="shorten_one_window",
+        seed=4,
     ),
     Mutant(
         "url-identifies-a-store",
         "a node takes its own store for the cluster's if the two have one URL",
         (Edit(stores.Stores, "_routes", "sorted(routes,", "sorted(routes[:1],"),),
         episode="fail_over_to_a_twin",
+        seed=1,
     ),
     Mutant(
         "quiet-log-never-expires",
         "a range is sealed only when it is full",
         (Edit(stored_log.StoredLog, "add", "addition.snapshot", "None"),),
         episode="expire",
+        seed=29,
     ),
 )
 read_sources(MUTANTS)

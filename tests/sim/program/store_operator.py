@@ -417,13 +417,21 @@ class StoreOperator(User):
     async def back_up_after_a_loss(self) -> None:
         """The store loses the chunks of its snapshots, and the operator takes backups right away."""
         store = self.cluster.flags.store
+
+        async def back_up_thrice() -> None:
+            for _ in range(3):
+                await self.send("DELETE", "/v1/kv/absent")  # a new log entry, and so a new snapshot
+                await self._back_up()
+
+        self.cluster.pauses_customer = True  # Snapshots share only chunks that don't change.
+        await asyncio.sleep(1.0)
+        await back_up_thrice()
         await self._both_have_the_offers()
-        await self._back_up()
         for name in filter(_CHUNK.search, store.intact.names(self.cluster.cluster)):
             self._spoil(store, name)
         await asyncio.sleep(0.3)  # A request would join an upload that began before the loss.
-        for _ in range(3):
-            await self._back_up()
+        await back_up_thrice()
+        self.cluster.pauses_customer = False
         await self._heals_by_itself(store)
 
     async def damage_one_object(self) -> None:

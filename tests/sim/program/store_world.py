@@ -136,6 +136,7 @@ class StoreWorld(World):
         self.allowed_stores = {self.flags.store.url}
         self.is_rolled_back = False
         self.pauses_uploads = False
+        self.pauses_customer = False
         self.checked_operations = 0
         self.oracle = self.committed_log.values = Recoverability(self, self.committed_log.machine)
         for name, node in self.nodes.items():
