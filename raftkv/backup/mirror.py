@@ -199,7 +199,9 @@ class BackupMirror:
     def prune(self, point: Point, keep: Retention, now_log_ms: int, *, has_values: bool) -> Catalogue:
         """Returns what is left. Snapshots that the store still has stay, or they would be copied again."""
         spared = {upload.snapshot for upload in point.catalogue.intact}
-        log_index = self.snapshots.prune(keep, now_log_ms=now_log_ms, spared=spared).log_index
+        log_index = self.snapshots.prune(
+            keep, now_log_ms=now_log_ms, spared=spared, step=self._step
+        ).log_index
         with unless_full():
             self._mirror_log.enter_sections()
         if not has_values:

@@ -277,7 +277,9 @@ class SnapshotShipper:
         if requested and target is not None:  # A snapshot that is there already must be confirmed too.
             for stored in catalogue.intact:
                 if stored.index >= target.index:
-                    catalogue = self._snapshots.confirm(catalogue, stored)
+                    catalogue = self._snapshots.confirm(
+                        catalogue, stored, lambda: self._should_continue(term)
+                    )
         outcome = _Outcome(next(reversed(catalogue.intact), None), catalogue, self.restorable)
         try:
             if target is not None:
@@ -315,7 +317,9 @@ class SnapshotShipper:
     def _prune(self, outcome: _Outcome, term: int) -> _Outcome:
         keep, now_log_ms = self._keep(), self._log_time_ms
         try:
-            pruned = self._snapshots.prune(keep, term=term, now_log_ms=now_log_ms)
+            pruned = self._snapshots.prune(
+                keep, term=term, now_log_ms=now_log_ms, step=lambda: self._should_continue(term)
+            )
             outcome = replace(outcome, pruned=pruned)
             if self._retired_index:
                 floor = max(pruned.log_index, self._released_index)

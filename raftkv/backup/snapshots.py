@@ -149,7 +149,7 @@ class PublishedSnapshots:
             should_continue() and self.sound_chunk(requested, number, manifest.chunks[number])
             for number in numbers
         ):
-            self.confirm(self.catalogue(), other)
+            self.confirm(self.catalogue(), other, should_continue)
             requested = upload
         after = self._change(lambda known: decisions.claim(known, requested, self._store.now_ms()))
         shared = next(other.shared for other in after.uploads if other.name == upload.name)
@@ -229,10 +229,11 @@ class PublishedSnapshots:
         term: int | None = None,
         now_log_ms: int = 0,
         spared: Container[str] = (),
+        step: Callable[[], object] = lambda: None,
     ) -> Pruned:
         """Removes everything that `keep` doesn't need: snapshots, the log before them, and unfinished
         uploads. With `term`, the caller is the leader of that term and has no upload in progress. The
-        snapshots with the ids in `spared` stay."""
+        snapshots with the ids in `spared` stay. `step` is as for `confirm`."""
         if term is not None:
             decisions.check_leads(self.catalogue(), term, "this node")
         unfinished: list[str] = []
@@ -241,7 +242,7 @@ class PublishedSnapshots:
         removed: list[Upload] = []
         log_index = 0
         if keep is not None:
-            removed, log_index = self._prunable(keep, now_log_ms, spared)
+            removed, log_index = self._prunable(keep, now_log_ms, spared, step)
             with unless_full():  # Only both removals together may make room to record either.
                 self._remove(removed)
             StoredLog(self._store, self.cluster).prune(log_index)
@@ -262,7 +263,9 @@ class PublishedSnapshots:
         self._sweep(decisions.to_sweep(self.catalogue(), now_ms))
         return unfinished
 
-    def _prunable(self, keep: Retention, now_log_ms: int, spared: Container[str]) -> tuple[list[Upload], int]:
+    def _prunable(
+        self, keep: Retention, now_log_ms: int, spared: Container[str], step: Callable[[], object]
+    ) -> tuple[list[Upload], int]:
         """Returns what to remove, after reading back every snapshot that replaces others or the log."""
         catalogue, log = self.catalogue(), StoredLog(self._store, self.cluster)
         now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
@@ -276,7 +279,7 @@ class PublishedSnapshots:
             successor = next((each for each in successors if each.name not in confirmed), None)
             if successor is None:
                 return [each.upload for each in prunable], log_index
-            catalogue = self.confirm(catalogue, successor)
+            catalogue = self.confirm(catalogue, successor, step)
             confirmed.add(successor.name)
 
     def verify(self, snapshot: str) -> str:
@@ -285,7 +288,7 @@ class PublishedSnapshots:
         return self.confirm(catalogue, catalogue.snapshot(snapshot)).snapshot(snapshot).damage
 
     def confirm(
-        self, catalogue: Catalogue, upload: Upload, step: Callable[[], None] = lambda: None
+        self, catalogue: Catalogue, upload: Upload, step: Callable[[], object] = lambda: None
     ) -> Catalogue:
         """Reads a snapshot back, and records the result unless the store is full. Returns `catalogue` with
         that result in any case. `step` is called before each read."""

@@ -110,6 +110,8 @@ class Maintenance:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
         may_run = self._values.ready or job is self._moving  # Backups can move at any protocol level.
         job.begin(self._member.leading_term() if may_run else None)
+        if job.term is not None and (membership := self._member.committed_membership()) is not None:
+            self._values.retention.update(self._name, membership, self._member.machine.objects)
         if self._mirror is None and self._member.leading_term() is None:
             self._values.unmirrored_bytes = 0  # The next leader copies them, or reports that it can't.
         pause_s = period_s if job.term is not None and self._values.is_confirmed else POLL_S

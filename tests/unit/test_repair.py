@@ -252,6 +252,17 @@ def test_the_longest_retention_of_the_present_members_applies(
     assert (here.agreed, here.mismatch()) == (own, "")
 
 
+async def test_the_mirror_applies_the_agreed_window_from_a_leaders_first_round(tmp_path: Path) -> None:
+    leader = Leader(tmp_path, voters=("n1", "n2"), mirror=MIRROR)  # n2 has the default of a week.
+    states = await write_history(leader)
+    leader.now_s += 2 * KEEP.seconds
+    leader.restart(OLD, MIRROR)
+
+    await leader.run("mirror")
+
+    assert offered(leader.store(MIRROR)) >= states.keys()
+
+
 def test_a_window_and_a_count_keep_what_either_keeps(tmp_path: Path) -> None:
     source = Source(tmp_path)
     for index in (10, 15, 20, 25, 30):

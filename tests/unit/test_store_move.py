@@ -455,3 +455,16 @@ async def test_at_the_stores_own_url_only_a_copy_can_take_its_place(tmp_path: Pa
     else:
         assert (leader.membership.store.id, files) == (recorded, before)
     assert leader.maintenance.move_status() is None
+
+
+async def test_a_move_that_began_below_level_7_is_finished_from_its_record(leader: Leader) -> None:
+    leader.membership = replace(leader.membership, level=6)
+    early = leader.apply(ReserveObject(5, 1 << 40)).object
+    leader.restart(NEW)
+    assert (await status_after_round(leader), leader.membership.leaving) == (FINISHING, ())
+    leader.membership, leader.term = replace(leader.membership, level=7), 2
+    leader.restart(NEW)
+    leader.upload(b"a", number=early, url=OLD)
+
+    assert await leader.read(b"a") == b"value"
+    assert (await status_after_round(leader), leader.numbers_in(NEW)) == (None, [early])
