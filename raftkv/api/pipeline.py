@@ -67,7 +67,7 @@ from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import seconds_until
 from raftkv.values.cache import Read, Values, when_read
 from raftkv.values.resolver import filled, has_cold_value
-from raftkv.wire.content import CLAIMS, BodyDigests, refuse_partial
+from raftkv.wire.content import CLAIMS, BodyClaims
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import parse_timeout, split_target
 from raftkv.wire.problems import PROBLEM, problem, problem_headers
@@ -405,9 +405,7 @@ class Pipeline(RequestPipeline):
         request.parsed = self.router.query(request.endpoint, query)
         refuse_conditions(request)
         if method in ("PUT", "POST") and not CLAIMS.isdisjoint(request.headers):
-            if method == "PUT":
-                refuse_partial(request.headers, request.body.length)
-            request.body.expect(BodyDigests(request.headers))
+            request.body.expect(BodyClaims(method, request.headers, request.body.length))
 
     async def _authenticate(self, request: Request) -> None:
         connection = request.connection

@@ -18,7 +18,7 @@ from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.system.futures import wake
-from raftkv.wire.content import BodyDigests
+from raftkv.wire.content import BodyClaims
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import HEADER
@@ -158,7 +158,7 @@ class Body:
         self.failed = False  # if so, the start of the next request is unknown
         self._failure: Exception | None = None
         self._client_ended = False
-        self._digests: BodyDigests | None = None
+        self._claims: BodyClaims | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._read: bytes | None = b"" if length == 0 else None
 
@@ -197,8 +197,8 @@ class Body:
 
     def _add(self, pieces: list[bytes]) -> None:
         if not self._skipped:
-            if self._digests is not None:
-                self._digests.update(b"".join(pieces))
+            if self._claims is not None:
+                self._claims.update(b"".join(pieces))
             self._buffered += pieces
             self._buffered_bytes += sum(map(len, pieces))
             self._account_memory()
@@ -291,15 +291,15 @@ class Body:
         if self.length is not None and self.length > limit:
             raise too_large(self.length)
 
-    def expect(self, digests: BodyDigests) -> None:
-        """Makes the reader fail at the end of the body, unless that has these digests. Raises BadRequest if
+    def expect(self, claims: BodyClaims) -> None:
+        """Makes the reader fail at the end of the body, unless these claims hold. Raises BadRequest if
         the body is known already."""
         if self._read is None:
-            digests.update(b"".join(self._buffered))
-            self._digests = digests
+            claims.update(b"".join(self._buffered))
+            self._claims = claims
         else:
-            digests.update(self._read)
-            digests.check()
+            claims.update(self._read)
+            claims.check()
 
     def send_continue(self) -> None:
         """Sends 100 Continue if the client waits for it. Call this before the response begins."""
@@ -351,8 +351,8 @@ class Body:
             elif self._failure is not None:
                 raise self._failure
             elif self.ended:
-                if self._digests is not None:
-                    self._digests.check()
+                if self._claims is not None:
+                    self._claims.check()
                 return
             else:
                 self._waiter = loop.create_future()

@@ -18,36 +18,33 @@ from raftkv.wire.parsing import DIGEST_HEADERS, quoted
 CLAIMS: Final = frozenset({"Content-Range", "Content-MD5", *DIGEST_HEADERS})
 # The RFCs let a server ignore other algorithms.
 _ALGORITHMS: Final = {"sha-256": "sha256", "sha-512": "sha512", "sha": "sha1", "md5": "md5"}
-_WHOLE: Final = re.compile(r"bytes 0-([0-9]{1,18})/([0-9]{1,18})", re.ASCII | re.IGNORECASE)
+# `curl -C -` describes an empty file as `0--1/0`, and other clients as `*/0`.
+_FROM_START: Final = re.compile(
+    r"(bytes[ =]+)?(0-(?P<last>-1|[0-9]{1,18})|\*(?=/0))/(?P<size>[0-9]{1,18}|\*)", re.ASCII | re.IGNORECASE
+)
 
 
-def refuse_partial(headers: Mapping[str, str], length: int | None) -> None:
-    """Raises BadRequest if a PUT's body, of `length` bytes, is not the whole value."""
-    claimed = headers.get("Content-Range")
-    if claimed is None:
-        return
-    whole = _WHOLE.fullmatch(claimed)
-    if whole is None or not int(whole[1]) + 1 == int(whole[2]) == length:
-        raise BadRequest(
-            f"header Content-Range: {quoted(claimed)} is not the whole value. A PUT replaces the value and "
-            "can't be resumed: send all of it, without this header"
-        )
+class BodyClaims:
+    """Checks a body against the headers. `length` is None if the body's end will tell it.
 
+    The constructor raises BadRequest if a header is malformed, or is already known to be wrong.
+    """
 
-class BodyDigests:
-    """Checks a body against every digest in the headers. The constructor raises BadRequest if one is
-    malformed."""
-
-    def __init__(self, headers: Mapping[str, str]) -> None:
+    def __init__(self, method: str, headers: Mapping[str, str], length: int | None) -> None:
+        self._range = headers.get("Content-Range") if method == "PUT" else None
         self._claims = list(_claims(headers))
         self._hashes = {name: hashlib.new(name, usedforsecurity=False) for _, name, _ in self._claims}
+        self._received_bytes = 0
+        _refuse_partial(self._range, length)
 
     def update(self, piece: bytes) -> None:
+        self._received_bytes += len(piece)
         for each in self._hashes.values():
             each.update(piece)
 
     def check(self) -> None:
         """Call this at the end of the body. Raises BadRequest."""
+        _refuse_partial(self._range, self._received_bytes)
         for header, name, expected in self._claims:
             actual = self._hashes[name].digest()
             if actual != expected:
@@ -57,24 +54,38 @@ class BodyDigests:
                 )
 
 
+def _refuse_partial(content_range: str | None, length: int | None) -> None:
+    """Raises BadRequest if the header shows that the value has other bytes than those of the body."""
+    if content_range is None:
+        return
+    if found := _FROM_START.fullmatch(content_range):
+        size = int(found["last"]) + 1 if found["size"] == "*" else int(found["size"])
+        if length in (None, size):
+            return
+    raise BadRequest(
+        f"header Content-Range: {quoted(content_range)} is not the whole value. A PUT replaces the value and "
+        "can't be resumed: send all of it, without this header"
+    )
+
+
 def _claims(headers: Mapping[str, str]) -> Iterator[tuple[str, str, bytes]]:
     """Yields the header, hashlib's name of the algorithm, and the digest."""
     if "Content-MD5" in headers:
         yield "Content-MD5", "md5", _decoded("Content-MD5", "md5", headers["Content-MD5"])
     for header in DIGEST_HEADERS:
         for member in filter(str.strip, headers.get(header, "").split(",")):
-            algorithm, equals, text = member.partition(";")[0].strip().partition("=")
-            if not equals:
-                raise BadRequest(f"header {header}: {quoted(member)} is not of the form sha-256=:BASE64:")
+            algorithm, _, text = member.partition(";")[0].strip().partition("=")
             if (name := _ALGORITHMS.get(algorithm.lower())) is not None:
-                yield header, name, _decoded(header, name, text.strip(":"))
+                yield header, name, _decoded(header, name, text.strip(':"'))
 
 
 def _decoded(header: str, name: str, text: str) -> bytes:
-    """Also accepts hexadecimal, which is what `md5sum` prints."""
+    """Accepts base64 in either alphabet, and the hexadecimal that `md5sum` prints, also within base64."""
     size = hashlib.new(name, usedforsecurity=False).digest_size
     try:
-        digest = bytes.fromhex(text) if len(text) == 2 * size else base64.b64decode(text, validate=True)
+        digest = text.encode() if len(text) == 2 * size else base64.urlsafe_b64decode(text + "==")
+        if len(digest) >= 2 * size:
+            digest = bytes.fromhex(digest[: 2 * size].decode())
     except ValueError:
         digest = b""
     if len(digest) != size:

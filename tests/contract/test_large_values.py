@@ -296,6 +296,37 @@ async def test_a_part_of_a_value_or_a_wrong_digest_changes_nothing(http, value):
     assert (await http("GET", "/v1/kv/a")).body == value
 
 
+@pytest.mark.parametrize(
+    ("header", "text", "value"),
+    [
+        ("Content-Range", "bytes 0-2/*", b"abc"),
+        ("Content-Range", "bytes=0-2/3", b"abc"),
+        ("Content-Range", "bytes 0-3/3", b"abc"),
+        ("Content-Range", "bytes */0", b""),
+        ("Content-Range", "bytes 0--1/0", b""),
+        ("Content-MD5", "kAFQmDzST7DWlj99KOF/cg==", b"abc"),
+        ("Content-MD5", "kAFQmDzST7DWlj99KOF_cg", b"abc"),
+        ("Content-MD5", "900150983cd24fb0d6963f7d28e17f72", b"abc"),
+        ("Content-MD5", base64.b64encode(b"900150983cd24fb0d6963f7d28e17f72  -\n").decode(), b"abc"),
+        ("Digest", 'other:1234, md5="kAFQmDzST7DWlj99KOF/cg=="', b"abc"),
+    ],
+)
+async def test_a_claim_is_checked_however_it_is_spelled(http, header, text, value):
+    assert (await http("PUT", "/v1/kv/a", value, [(header, text)])).status == 201
+    assert (await http("PUT", "/v1/kv/a", value + b"x", [(header, text)])).status == 400
+
+
+@pytest.mark.parametrize("value", [b"small", LARGE], ids=["small", "large"])
+@pytest.mark.parametrize(("missing", "statuses"), [(0, (201, 200)), (1, (400, 404))])
+async def test_the_range_of_a_chunked_body_is_checked_at_its_end(http, value, missing, statuses):
+    size = len(value) + missing
+    headers = [("Transfer-Encoding", "chunked"), ("Content-Range", f"bytes 0-{size - 1}/{size}")]
+    async with http.connect() as connection:
+        connection.send(request("PUT", "/v1/kv/a", headers) + b"%x\r\n%s\r\n0\r\n\r\n" % (len(value), value))
+        reply = await connection.reply()
+    assert (reply.status, (await http("GET", "/v1/kv/a")).status) == statuses
+
+
 # --- idempotency keys --------------------------------------------------------------------------------------
 
 
