@@ -188,6 +188,8 @@ def campaigns() -> list[Campaign]:
         Campaign("etcd", 0.01, pytest("-m", "soak", "tests/etcd")),
         Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster"), overrun_s=3 * 3600),
         Campaign("objects", 0.01, pytest("-m", "soak", "tests/embedded")),
+        Campaign("releases", 0.01, pytest("-m", "soak", "tests/releases"), overrun_s=2 * 3600),
+        Campaign("dependencies", 0.005, pytest("-m", "soak", "tests/campaigns/test_dependencies.py")),
         Campaign("siege", 0.05, siege),
         Campaign("failover", 0.10, failover),
         Campaign("planned-work", 0.05, planned_work),

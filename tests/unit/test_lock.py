@@ -53,6 +53,13 @@ def locked(name: str, machine: dict[str, str]) -> dict[str, str]:
     return {requirement.name: str(requirement.specifier)[2:] for requirement in applicable(lines, machine)}
 
 
+def test_protobuf_is_no_older_than_the_generated_code() -> None:
+    (version,) = re.findall(
+        r"Protobuf Python Version: (\S+)", (ROOT / "raftkv/etcd/messages_pb2.py").read_text()
+    )
+    assert any(requirement.startswith(f"protobuf>={version},") for requirement in NODE)
+
+
 def test_client_dependencies_are_a_subset_of_raftkv_dependencies() -> None:
     client = tomllib.loads((ROOT / "raftkv" / "client" / "pyproject.toml").read_text())
     assert set(client["project"]["dependencies"]) < set(NODE)
