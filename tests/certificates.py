@@ -130,6 +130,15 @@ def reissue(cluster: LocalCluster, name: str, *, seconds: float = 86_400.0) -> N
     replace_private(directory / f"{name}.pem", pair.certificate)
 
 
+def authority_without_key_usage() -> Authority:
+    """Returns a CA like that of `openssl req -x509`, which strict verification rejects."""
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=plain CA")
+    now, day = datetime.now(UTC), timedelta(days=1)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day)
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+    return Authority(builder.sign(key, hashes.SHA256()), key)
+
+
 def old_tls() -> ssl.SSLContext:
     """Returns a client context that offers only TLS 1.1."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing
+from http.client import HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -22,6 +25,8 @@ from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.api.telemetry.spans import OtlpSpans
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
+from raftkv.net.tls.contexts import system_context
+from tests.certificates import Certificates, authority_without_key_usage
 from tests.contract.conftest import EXTERNAL_URL, Node, start_node
 from tests.waiting import wait_until
 
@@ -34,7 +39,7 @@ TRACEPARENT = f"00-{TRACE_ID}-{CALLER}-01"
 class Collector:
     """An OTLP/HTTP collector. `spans` holds (node, span) pairs in arrival order."""
 
-    def __init__(self) -> None:
+    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
         self.spans: list[tuple[str, Any]] = []
         self.paths: set[str] = set()
         collector = self
@@ -58,9 +63,11 @@ class Collector:
                 pass
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        if tls:
+            self._server.socket = tls.wrap_socket(self._server.socket, server_side=True)
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.05,))
         self._thread.start()
-        self.url = f"http://127.0.0.1:{self._server.server_port}"
+        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self._server.server_port}"
 
     def take(self, path: str, request: ExportTraceServiceRequest) -> None:
         self.paths.add(path)
@@ -220,6 +227,22 @@ async def test_slow_and_failed_requests_are_logged(
     assert "code=commit_timeout" in line
     assert f"trace_id={TRACE_ID}" in line
     assert "secret-key" not in caplog.text
+
+
+def test_a_ca_without_a_key_usage_is_trusted_with_every_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificates = Certificates(tmp_path, authority_without_key_usage())
+    for variable in ("OTEL_EXPORTER_OTLP_CERTIFICATE", "SSL_CERT_FILE"):
+        monkeypatch.setenv(variable, str(certificates.ca))
+    with closing(Collector(certificates.api().server)) as collector:
+        with closing(exporter_for("n1", collector)) as spans:
+            spans.begin("GET", "/v1/kv/{key}", None)[0].end()
+        wait_until(lambda: collector.spans, "a span")
+        # Clients without a CA file use this context. The cached one has the machine's CAs.
+        context = system_context.__wrapped__()
+        with closing(HTTPSConnection(collector.url.removeprefix("https://"), context=context)) as client:
+            client.connect()
 
 
 def test_tracestate_cannot_flood_the_log(collector: Collector, caplog: pytest.LogCaptureFixture) -> None:

@@ -95,6 +95,7 @@ LIBRARIES = {
     "botocore": ("raftkv.backup.s3",),
     "hpack": ("raftkv.wire.http2.header_blocks", "raftkv.wire.http2.huffman"),
     "opentelemetry": ("raftkv.api.telemetry.spans",),
+    "requests": ("raftkv.api.telemetry.spans",),
     "google": ("raftkv.etcd",),  # protobuf
     "cryptography": (
         "raftkv.net.tls",

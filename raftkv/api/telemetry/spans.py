@@ -9,9 +9,12 @@ as OTEL_TRACES_SAMPLER, OTEL_EXPORTER_OTLP_HEADERS and OTEL_RESOURCE_ATTRIBUTES.
 from __future__ import annotations
 
 import logging
+import os
+import ssl
 import threading
 import time
 from collections.abc import Callable
+from typing import Any
 from urllib.parse import urlsplit
 
 from opentelemetry import trace
@@ -22,6 +25,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, SpanKind, Status, StatusCode, TraceFlags
 from opentelemetry.trace.span import TraceState
+from requests import Session
+from requests.adapters import HTTPAdapter
 
 from raftkv.api.telemetry.request_log import Ended
 from raftkv.api.telemetry.trace import TraceContext, trace_context
@@ -52,7 +57,9 @@ class OtlpSpans:
         )
         self._provider = TracerProvider(resource=resource, shutdown_on_exit=False)
         url = endpoint if urlsplit(endpoint).path.strip("/") else endpoint.rstrip("/") + TRACES_PATH
-        self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(endpoint=url)))
+        self._provider.add_span_processor(
+            BatchSpanProcessor(OTLPSpanExporter(endpoint=url, session=_session()))
+        )
         self._tracer = self._provider.get_tracer("raftkv", version)
 
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[Span, TraceContext]:
@@ -106,6 +113,23 @@ class OtlpSpans:
         closing = threading.Thread(target=self._provider.shutdown, name="raftkv-spans", daemon=True)
         closing.start()
         closing.join(CLOSE_S)
+
+
+def _session() -> Session | None:
+    """Returns None if a plugin of the library is to provide the session."""
+    if any(name.startswith("OTEL_") and name.endswith("_CREDENTIAL_PROVIDER") for name in os.environ):
+        return None
+    session = Session()
+    session.mount("https://", _OwnTlsContext())
+    return session
+
+
+class _OwnTlsContext(HTTPAdapter):
+    """Verifies certificates as the rest of raftkv does. From Python 3.13 on, urllib3's own context rejects
+    private CAs that worked before, such as one without a key usage. The library still chooses the CAs."""
+
+    def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
+        super().init_poolmanager(*arguments, **options, ssl_context=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
 
 def _context(parent: TraceContext | None) -> Context:

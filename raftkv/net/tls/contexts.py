@@ -40,6 +40,8 @@ def system_context() -> ssl.SSLContext:
     """Returns Python's default context for HTTP/1.1, which trusts the system's CAs. Loading them takes about
     30 ms, so call this only for an https URL."""
     context = ssl.create_default_context()
+    # Python 3.13 turned this on, which rejects private CAs that worked, such as one without a key usage.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(["http/1.1"])
     return context
 
