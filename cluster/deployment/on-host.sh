@@ -219,9 +219,9 @@ survey() {
         fi
     done
     if [ $others -gt 0 ] || { [ $running = yes ] && probe readyz "$own_url"; }; then serving=yes; fi
-    # A single member has no alternative to a pause, and a cluster that is down has no quorum to lose.
+    # One or two voters have no alternative to a pause, and a cluster that is down has no quorum to lose.
     case $running-$votes-$serving in
-        yes-yes-yes) [ $count -eq 1 ] || [ $others -gt $((count / 2)) ] || needed=yes ;;
+        yes-yes-yes) [ $count -le 2 ] || [ $others -gt $((count / 2)) ] || needed=yes ;;
     esac
 }
 

@@ -407,3 +407,16 @@ def test_an_upgrade_corrects_the_service_and_keeps_the_administrators_changes(
         admin.machines["kv2"].boot()
         admin.wait_booted("kv2")
         assert list(tmp_path.glob("prod/*/bootstrap-token")) == []
+
+
+@pytest.mark.soak
+def test_a_cluster_of_two_restarts_without_force(tmp_path: Path) -> None:
+    with workstation(tmp_path, NAMES[:2]) as admin:
+        admin.run("raftkv init --dir prod kv1.example.com kv2.example.com")
+        admin.install(NAMES[:2])
+        admin.run("raftkv put hello world --timeout 1m")
+        pid = admin.show("kv1", "MainPID")
+        admin.append("prod/kv1/raftkv.toml", "list_items_max = 500")
+        admin.install(["kv1"])
+        assert admin.show("kv1", "MainPID") != pid
+        assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
