@@ -1,8 +1,8 @@
 """The public surface of a build, as a JSON document, and the rules for comparing two of them.
 
 `python -m tests.releases.surface ROOT` prints the surface of the build in ROOT, whose nodes are running at
-RAFTKV_ENDPOINTS. The same code must work for every release, so it uses only the `raftkv` command, the client
-package, HTTP and the files of the chart.
+RAFTKV_ENDPOINTS. The same code must work for every release, so it uses only the `raftkv` command, the public
+packages, HTTP and the files of the chart.
 
 A surface is compatible with a recorded one if it only adds to it:
 
@@ -13,6 +13,7 @@ A surface is compatible with a recorded one if it only adds to it:
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import json
 import os
@@ -129,6 +130,7 @@ def collect(root: Path) -> dict[str, Any]:
         "limits": sorted(_shape(json.loads(_get(_endpoints()[0], "/v1/limits")))),
         "metrics": _metrics(root),
         "client": {name: _signature(getattr(raftkv.client, name)) for name in raftkv.client.__all__},
+        "embedding": embedding() if (root / "raftkv/embedded").exists() else None,
         "chart": _accepted(json.loads((root / "helm/raftkv/values.schema.json").read_text()))["accepts"],
     }
 
@@ -331,6 +333,31 @@ def _facts(
 
 
 # --- the client ------------------------------------------------------------------------------------------
+
+
+def embedding() -> dict[str, Any]:
+    """Describes `raftkv.embedded` and `raftkv.objects`, which exist since 0.2.0."""
+    embedded, objects = map(importlib.import_module, ("raftkv.embedded", "raftkv.objects"))
+    names = {
+        name: _signature(getattr(module, name)) for module in (embedded, objects) for name in module.__all__
+    }
+    return {**names, "keywords of Node": _node_keywords(embedded)}
+
+
+def _node_keywords(embedded: Any) -> list[str]:
+    """`Node` takes `**settings`, so its signature doesn't name them. This tries each option of `serve`."""
+
+    def refusal(**keywords: None) -> str:
+        try:
+            with embedded.Node(**keywords):
+                raise AssertionError("a node has started without a data directory")
+        except (embedded.ConfigError, TypeError) as error:
+            return str(error)
+
+    options = [option.name for option in cli.get_command(click.Context(cli), "serve").params]
+    candidates, lacks_data_dir = (*options, "secret", "bootstrap_token", "backup_key"), refusal()
+    assert refusal(no_such_setting=None) != lacks_data_dir
+    return sorted(name for name in candidates if refusal(**{name: None}) == lacks_data_dir)
 
 
 def _signature(obj: Any) -> dict[str, Any]:

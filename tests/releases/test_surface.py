@@ -31,7 +31,10 @@ DELIBERATE = {
         # Problem has the first release's order again, and also accepts this one: see test_deprecated.py.
         r"Problem > accepts > (settled|request_id|fields) at position \d is gone",
     ],
-    "347a8e21": [],
+    "347a8e21": [
+        # Only the package's own decorators called it, and the manual never named it.
+        r"Replica > \.check_may_block is gone",
+    ],
     "a7144801": [],
 }
 
