@@ -52,6 +52,7 @@ from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.membership import Change, Remove
 from raftkv.raft.messages import Message
 from raftkv.raft.proposals import Done
+from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import Deadline, deadline_in, now_s, seconds_until
@@ -664,7 +665,13 @@ class RaftNode:
         for defect in self.engine.fitness.defects:
             if not defect.serves:
                 return defect.detail
-        return self.engine.why_behind()
+        if behind := self.engine.why_behind():
+            return behind
+        # A new cluster can serve reads one entry before it can serve watches and leases.
+        expects_history = not self._was_ready and self.engine.core.committed_membership.level >= WITH_HISTORY
+        if expects_history and self.engine.machine.history.window is None:
+            return "the cluster's first leader has yet to start the history"
+        return ""
 
     def samples(self) -> Iterable[Sample | Distribution]:
         """Yields this member's metrics for `Metrics.source`. The service layer reports those of the data."""

@@ -141,6 +141,28 @@ async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
         await n1.stop()
 
 
+@pytest.mark.interpreted
+async def test_a_new_cluster_is_not_ready_before_it_can_serve_watches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.raft.first_commands.FirstCommands.entries", lambda *_: ())
+    n1 = RaftNode(
+        NodeSettings("n1", tmp_path, UNREACHABLE[:1], (SECRET,), ("127.0.0.1", 0)),
+        open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),
+        on_fatal=pytest.fail,
+    )
+    try:
+        await n1.start()
+        await until(lambda: n1.status().applied_index > 0)
+        assert "has yet to start the history" in n1.status().ready_reason
+        monkeypatch.undo()
+        n1.engine.wall_clock_stepped()  # logs the first commands again
+        await n1.wait_ready()
+        assert n1.machine.history.window is not None
+    finally:
+        await n1.stop()
+
+
 def form(directory: Path, name: str, founding: Membership) -> None:
     """Creates the disk of a member of a newly founded cluster."""
     identity.adopt(directory, name, founding)
