@@ -206,7 +206,7 @@ class Replica:
 
     # --- for the objects, on any thread ---------------------------------------------------------------------
 
-    def submit(self, encoded: bytes, call: Call, origin: str | None) -> None:
+    def submit(self, encoded: bytes, call: Call, origin: str | None = None) -> None:
         self.home.check_not_forked()
         self._outbox.add(Outgoing(encoded, call, origin))
 
