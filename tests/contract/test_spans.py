@@ -233,7 +233,7 @@ def test_a_ca_without_a_key_usage_is_trusted_with_every_python(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certificates = Certificates(tmp_path, authority_without_key_usage())
-    for variable in ("OTEL_EXPORTER_OTLP_CERTIFICATE", "SSL_CERT_FILE"):
+    for variable in ("OTEL_EXPORTER_OTLP_CERTIFICATE", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"):
         monkeypatch.setenv(variable, str(certificates.ca))
     with closing(Collector(certificates.api().server)) as collector:
         with closing(exporter_for("n1", collector)) as spans:
