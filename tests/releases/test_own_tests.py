@@ -9,7 +9,11 @@ from tests.releases.history import RELEASES, Release
 
 pytestmark = pytest.mark.needs("git history")
 
-MISSING_IN_0_1 = ("import", "objects", "embedding")
+MISSING = {
+    # The runner of this manual was a part of the product. `test_readmes.py` runs its README.
+    "e1de67b": ("import", "objects", "embedding", "manual"),
+    "683bbb5": ("import", "objects", "embedding"),
+}
 
 
 @pytest.mark.parametrize(
@@ -18,7 +22,7 @@ MISSING_IN_0_1 = ("import", "objects", "embedding")
         pytest.param(release, part, marks=() if release is RELEASES[-1] else pytest.mark.soak)
         for release in RELEASES
         for part in own_tests.PARTS
-        if release.version != "0.1.0" or part not in MISSING_IN_0_1
+        if part not in MISSING.get(release.commit, ())
     ],
     ids=str,
 )

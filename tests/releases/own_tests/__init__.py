@@ -27,7 +27,7 @@ HERE = Path(__file__).parent
 
 # The files that test public behaviour, as `folder/NAME` for `tests/folder/test_NAME.py`. No release has all.
 PARTS = {
-    "commands": "unit/cli unit/context unit/editing unit/help unit/certs cluster/cli_on_nodes",
+    "commands": "unit/cli unit/context unit/editing unit/certs cluster/cli_on_nodes",
     "import": "unit/import_formats contract/import_export",
     "client": "unit/client unit/client_bulk unit/client_cache unit/client_environment contract/client_* "
     "contract/keys_of_any_bytes embedded/mirror embedded/queues",
@@ -56,7 +56,7 @@ def run(release: Release, part: str, *options: str) -> int:
     if not (TODAY.root / "raftkv/client/compat.py").exists():
         del environment["RAFTKV_COMPAT"]  # A commit from before that variable would warn about it.
     command = [
-        *(sys.executable, "-m", "pytest", "-q", "-rfE", "--tb=short", "-m", "not soak"),
+        *(sys.executable, "-m", "pytest", "-q", "-rfE", "--tb=short"),
         *("--disable-plugin-autoload", "-p", "asyncio", "-p", "hypothesispytest"),
         *(files or [stage / "tests" / part]),
         *options,

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import builtins
 import os
-import pkgutil
 import re
 import signal
 import tomllib
-from collections.abc import Iterator
+import traceback
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
@@ -36,12 +36,14 @@ settings.load_profile("release")
 
 
 def excuse(field: str, subject: str) -> str | None:
-    """Returns the reason of the exception whose `tests` or `names` match the subject."""
+    """Returns the reason of the exception whose `tests`, `names` or `failures` match the subject."""
     commit = os.environ["RELEASE_COMMIT"]
     for kind in ("corrected", "internal"):
         for entry in EXCEPTIONS[kind]:
             patterns = (re.escape(pattern).replace(r"\*", ".*") for pattern in entry.get(field, ()))
-            if commit in entry["releases"] and any(re.fullmatch(each, subject) for each in patterns):
+            if commit in entry["releases"] and any(
+                re.fullmatch(each, subject, re.DOTALL) for each in patterns
+            ):
                 return f"{kind}: {entry['reason']}"
     return None
 
@@ -74,8 +76,8 @@ def _import(module: str, globals: Any = None, locals: Any = None, fromlist: Any 
 
 
 def _find(module: str, name: str) -> object:
-    if moved := EXCEPTIONS["moved"].get(f"{module}.{name}"):
-        return pkgutil.resolve_name(moved)
+    moved = EXCEPTIONS["moved"]
+    module = moved.get(f"{module}.{name}", moved.get(module, module))
     try:
         return getattr(_original_import(module, fromlist=[name]), name)
     except (ModuleNotFoundError, AttributeError):
@@ -88,8 +90,21 @@ _original_import, builtins.__import__ = builtins.__import__, _import
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         test = item.nodeid.removeprefix("tests/")
-        if reason := excuse("tests", test) or excuse("tests", test.partition("[")[0]):
+        if item.get_closest_marker("soak"):  # `-m` would fail where the marker doesn't exist yet.
+            item.add_marker(pytest.mark.skip(reason="a soak test"))
+        elif reason := excuse("tests", test) or excuse("tests", test.partition("[")[0]):
             item.add_marker(pytest.mark.skip(reason=reason))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, object, object]:
+    try:
+        return (yield)
+    except Exception as error:
+        statement = traceback.extract_tb(error.__traceback__)[-1].line or ""
+        if reason := excuse("failures", statement) or excuse("failures", str(error)):
+            pytest.skip(reason)
+        raise
 
 
 @pytest.fixture(scope="session", autouse=True)
