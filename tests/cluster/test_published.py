@@ -16,6 +16,7 @@ from raftkv.backup.rados import Location, RadosBucket
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.client import ClientError, SyncClient
+from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.loader import verify
 from tests.ceph import Ceph
 from tests.waiting import wait_until
@@ -183,7 +184,12 @@ def kill_while_publishing(published: Published) -> None:
     wait_until(lambda: published.archive(leader).get("state") == "publishing", "and again")
     nodes.kill(leader)
     for manifest in store.list():
-        verify(store, manifest.manifest.id)
+        try:
+            verify(store, manifest.manifest.id)
+        except (SnapshotMissing, SnapshotDamaged):
+            # The next leader may have pruned it meanwhile. Whatever is still listed must be whole.
+            if manifest.manifest.id in [listed.manifest.id for listed in store.list()]:
+                raise
     newest = store.list()[-1].manifest.index
     successor = nodes.wait_leader()
     wait_until(lambda: published.archive(successor).get("index", 0) > newest, "the next leader publishes")

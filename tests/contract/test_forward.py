@@ -409,10 +409,14 @@ async def test_a_batch_without_100_continue_from_the_leader_is_not_applied(
     read = bytearray()
 
     async def serve_as_leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        read.extend(await reader.readuntil(b"\r\n\r\n"))
-        if not closes:
-            read.extend(await reader.read())
-        writer.transport.abort()
+        try:
+            read.extend(await reader.readuntil(b"\r\n\r\n"))
+            if not closes:
+                read.extend(await reader.read())
+        except asyncio.IncompleteReadError:
+            pass  # The follower gave up before it sent the request.
+        finally:
+            writer.transport.abort()
 
     async with await asyncio.start_server(serve_as_leader, "127.0.0.1", 0) as leader:
         follower.consensus.follow("n1", f"http://127.0.0.1:{leader.sockets[0].getsockname()[1]}")
