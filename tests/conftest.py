@@ -119,6 +119,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.skip(reason="needs the interpreted build"))
 
 
+def pytest_collection_finish() -> None:
+    """Keeps the collected tests out of later garbage collections, which would each pause a test's node."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def fail_on_hang() -> Generator[None, object, object]:
     """Fails a test that hangs and dumps the stacks of all threads. The remaining tests still run."""

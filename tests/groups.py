@@ -24,7 +24,6 @@ FIRST_GROUP_FILES = (
     "cluster/test_loadtest.py",
     "cluster/test_main_job.py",
     "cluster/test_readme.py",
-    "sim/test_mutants.py",
     "sim/test_some_seeds.py",
 )
 

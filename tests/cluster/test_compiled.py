@@ -51,17 +51,6 @@ def test_assertions_survive_compiling(compiled: Build) -> None:
     assert "AssertionError" in result.stderr
 
 
-@pytest.mark.parametrize(
-    "options", [["--seeds", "20", "--members"], ["--seeds", "10", "--program"]], ids=" ".join
-)
-def test_the_simulation_finds_no_violation_in_the_compiled_build(options: list[str]) -> None:
-    """Faults reach the rare paths, where compiled code could reject a value that its annotation excludes."""
-    command = [ROOT / "scripts/compiled", ROOT / "scripts/simulate.py", *options]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert " 0 violations" in result.stdout
-
-
 async def test_compiled_and_interpreted_members_form_one_cluster(compiled: Build, tmp_path: Path) -> None:
     """Under load, a member of each build leads, and then restarts as the other build with the same data."""
     with MixedCluster(tmp_path, TODAY) as cluster:

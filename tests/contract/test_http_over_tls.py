@@ -30,6 +30,8 @@ from tests.contract.plain import DEADLINE_S, Http, multi_get_request, request
 from tests.contract.test_http import *  # noqa: F403
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def credentials(tmp_path_factory: pytest.TempPathFactory) -> tuple[Credentials, ssl.SSLContext]:

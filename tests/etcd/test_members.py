@@ -107,6 +107,7 @@ async def test_an_idle_keepalive_stream_that_requires_a_leader_ends_without_one(
         assert await call.details() == errors.NO_LEADER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_a_member_responds_to_the_update_of_its_own_address(tmp_path, role):
     base = find_base_port(4)
@@ -134,6 +135,7 @@ async def test_a_member_responds_to_the_update_of_its_own_address(tmp_path, role
         assert refused[1] in (errors.TOO_FEW_STARTED, errors.UNHEALTHY)
 
 
+@pytest.mark.slow
 async def test_member_is_added_by_address_and_keeps_its_id(tmp_path):
     base = find_base_port(4)
     api, raft = f"127.0.0.1:{base + 30}", f"127.0.0.1:{base + 31}"

@@ -30,6 +30,7 @@ LEASE_SECONDS = 600
 pytestmark = pytest.mark.needs("etcd")
 
 
+@pytest.mark.needs("namespaces")
 def test_the_documented_migration_from_etcd_works(tmp_path: Path) -> None:
     """Runs in a network namespace, where etcd's port is free."""
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": PATH}) as walk:

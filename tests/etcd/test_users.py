@@ -305,6 +305,7 @@ async def test_both_apis_show_one_model():
         assert await client.status("DELETE", f"/v1/tokens/{tokens['alice']['id']}") == 403
 
 
+@pytest.mark.slow
 async def test_auth_enable_holds_on_every_node_and_after_a_restart(tmp_path):
     with LocalCluster(tmp_path, base_port=find_base_port(3)) as local:
         local.start_all()
@@ -441,6 +442,7 @@ def is_permitted(caller, operation):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 async def test_users_may_do_exactly_what_an_oracle_says(seed):
     random, machine, oracle, hasher = Random(seed), Machine(), Oracle(), Hasher()

@@ -9,6 +9,8 @@ import pytest
 
 from tests.campaigns import churn, nemesis
 
+pytestmark = pytest.mark.needs("namespaces")
+
 HANG_S = 60.0
 OPERATIONS_MIN = 50  # the minimum for a meaningful run
 
@@ -18,7 +20,9 @@ SECURE_SEED = 16536  # kill the leader, let its successor's certificate expire, 
 MINUTES = 0.15
 
 
-@pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls-tokens"])
+@pytest.mark.parametrize(
+    "secure", [pytest.param(False, marks=pytest.mark.soak), True], ids=["plain", "tls-tokens"]
+)
 def test_guarantees_hold_under_overlapping_faults(tmp_path: Path, secure: bool) -> None:
     report = nemesis.run(
         tmp_path, nodes=3, seed=SECURE_SEED if secure else SEED, minutes=MINUTES, secure=secure

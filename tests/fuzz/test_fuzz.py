@@ -10,7 +10,7 @@ from tests.fuzz.mutation import inputs
 from tests.fuzz.targets import TARGETS, Target
 from tests.fuzz.watch import Watch
 
-INPUTS = 8_000  # multiplied by a target's share
+INPUTS = 2_000  # multiplied by a target's share; scripts/soak tries many more
 
 
 @pytest.mark.parametrize("target", TARGETS.values(), ids=TARGETS)

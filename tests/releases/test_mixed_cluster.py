@@ -90,7 +90,11 @@ class Upgrade:
         }
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize(
+    "release",
+    [*(pytest.param(release, marks=pytest.mark.soak) for release in RELEASES[:-1]), RELEASES[-1]],
+    ids=str,
+)
 @pytest.mark.advice("release_too_old")
 async def test_upgrade_and_rollback_fail_no_request_and_no_backup(release: Release, tmp_path: Path) -> None:
     await upgrade_and_roll_back(checkout(release), tmp_path, f"file://{tmp_path}/store")

@@ -42,6 +42,7 @@ def test_nothing_is_missed_and_no_lease_ends_early() -> None:
         assert f" {event}" in output
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("mutant", START_SEEDS)
 def test_a_planted_bug_is_found(mutant: str) -> None:
     assert "1 mutants, 1 found" in simulate(

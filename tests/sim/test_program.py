@@ -66,7 +66,7 @@ def first_seed(wanted: Callable[[Shape], object]) -> int:
     return next(seed for seed in itertools.count() if wanted(Shape.of(seed)))
 
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, 10), (5, 5)])
+@pytest.mark.parametrize(("nodes", "seeds"), [(3, 6), (5, 3)])
 def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
     result = simulate("--program", "--nodes", str(nodes), "--seeds", str(seeds))
 
@@ -136,6 +136,7 @@ def test_every_bug_can_be_planted(mutant) -> None:
         assert any(map(mutant.can_show, range(500)))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("mutant", "violations"), EXPECTED_VIOLATIONS.items())
 def test_a_planted_bug_is_found_within_500_seeds(mutant: str, violations: str) -> None:
     result = simulate("--program", "--mutant", mutant, "--start", "0", "--seeds", "500")

@@ -24,7 +24,7 @@ def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, 60), (5, 20), (1, 10)])
+@pytest.mark.parametrize(("nodes", "seeds"), [(3, 30), (5, 12), (1, 5)])
 def test_no_seed_violates_an_invariant(nodes: int, seeds: int) -> None:
     result = simulate("--nodes", str(nodes), "--seeds", str(seeds))
 

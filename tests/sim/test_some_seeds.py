@@ -1,4 +1,8 @@
-"""A few seeds of each simulation, for the first group. The other files run more, from seed 0."""
+"""A few seeds of each simulation, for the first group. The other files run more, from seed 0.
+
+They also run on the compiled build. Faults reach the rare paths, where compiled code could reject a value
+that its annotation excludes.
+"""
 
 import pytest
 
