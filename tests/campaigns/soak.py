@@ -1,7 +1,8 @@
-"""Long-running campaigns that find what a single test run does not. `scripts/test` runs a little of each.
+"""Long-running campaigns that find what a single test run does not.
 
     simulation   scripts/simulate.py with 3 and 5 nodes: membership changes, the whole program, and
                  watches and leases in turn
+    planted-bugs tests/sim: the simulations must find each bug that is planted for them
     backups      scripts/simulate.py --backups: restores from a faulty store after all disks are lost
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/nemesis.py: real processes under load are killed, paused, partitioned, added,
@@ -24,6 +25,8 @@
 Each campaign gets a share of the time and runs in rounds. Each round's seeds are derived from --seed, so the
 same seed runs the same cases, as far as time allows. The output of every round is saved in build/soak/, and a
 failed round is printed with the command that reproduces it. Exits 1 if any round failed.
+
+Many campaigns need the programs that `scripts/test --all` installs.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ SIMULATIONS = (
     ("--program", "--slow"),
     ("--program", "--slow", "--read-lease", "--nodes", "5"),
 )
+WITH_SOAK_TESTS = ("-m", "soak or not soak")
 NEMESIS_MINUTES_MAX = 5.0
 FUZZ_INPUTS_PER_MINUTE = 60_000  # on a busy machine
 FUZZ_INPUTS_MAX = 1_000_000
@@ -157,7 +161,7 @@ def mutation(rng: random.Random, _number: int, minutes_left: float) -> list[str]
 def pytest(*arguments: str) -> Callable[[random.Random, int, float], list[str]]:
     def command(rng: random.Random, _number: int, _minutes_left: float) -> list[str]:
         seed = str(rng.randrange(1 << 31))
-        options = ["--hypothesis-profile=soak", f"--hypothesis-seed={seed}"]
+        options = ["--all", "--hypothesis-profile=soak", f"--hypothesis-seed={seed}"]
         return ["env", f"{FIRST_SEED}={seed}", sys.executable, "-m", "pytest", "-q", *options, *arguments]
 
     return command
@@ -179,6 +183,7 @@ def compiled(
 def campaigns() -> list[Campaign]:
     return [
         Campaign("simulation", 0.20, simulation),
+        Campaign("planted-bugs", 0.01, pytest("-m", "soak", "tests/sim")),
         Campaign("backups", 0.10, backups),
         Campaign("load", 0.05, load),
         Campaign("nemesis", 0.15, nemesis),
@@ -194,8 +199,8 @@ def campaigns() -> list[Campaign]:
         Campaign("failover", 0.10, failover),
         Campaign("planned-work", 0.05, planned_work),
         Campaign("fuzz", 0.10, fuzz),
-        Campaign("crashes", 0.10, pytest("tests/fault")),
-        Campaign("examples", 0.10, pytest("tests/unit")),
+        Campaign("crashes", 0.10, pytest(*WITH_SOAK_TESTS, "tests/fault")),
+        Campaign("examples", 0.10, pytest(*WITH_SOAK_TESTS, "tests/unit")),
         Campaign("mutation", 0.10, mutation),
         Campaign("compiled-simulation", 0.10, compiled(simulation)),
         Campaign("compiled-nemesis", 0.15, compiled(nemesis)),

@@ -1,0 +1,61 @@
+"""Each campaign of `scripts/soak` runs for a moment, so that none breaks unnoticed."""
+
+import random
+import shlex
+import subprocess
+
+import pytest
+
+from tests.campaigns.soak import ROOT, campaigns
+
+CAMPAIGNS = {campaign.name: campaign for campaign in campaigns()}
+
+# These build large Go programs first.
+LONG_BUILDS = {"robustness", "kubernetes", "etcd-suite", "planned-work"}
+
+
+def moment(name, arguments, *needs):
+    """The arguments follow those of the campaign's first round, and so override them."""
+    return pytest.param(name, shlex.split(arguments), marks=pytest.mark.needs(*needs), id=name)
+
+
+MOMENTS = [
+    moment("simulation", "--seeds 2"),
+    moment("planted-bugs", "-k half-a-revision"),
+    moment("backups", "--seeds 1 --jobs 1"),
+    moment("load", "--seconds 2 --mib-per-second 1 --round-trip 60"),
+    moment("nemesis", "--minutes 0.05", "namespaces"),
+    moment("npm", "-- --ignore=**/!(crud).test.js", "npm", "namespaces"),
+    moment("python", "-- -k test_get_unknown_key", "etcdctl", "namespaces"),
+    moment("etcd", "--collect-only"),  # Its tests build etcd first.
+    moment("cluster", "-k test_a_new_idempotency_key_is_used"),
+    moment("objects", "-m 'not soak' -k test_random_hooks"),
+    moment("siege", "--each --only every_route --times 1"),
+    moment("failover", "--fault kill-store-leader", "patroni", "pg_lsclusters", "namespaces"),
+    moment("fuzz", "--inputs 100 --target handshake_acceptor"),
+    moment("crashes", "-k test_kill_at_every_operation"),
+    moment("examples", "-k test_a_damaged_file_is_ignored"),
+    moment("mutation", "--mutants 2 --score 0 --only raftkv/peers/identity.py tests/unit/test_identity.py"),
+]
+
+
+@pytest.mark.parametrize(("name", "arguments"), MOMENTS)
+def test_a_campaign_runs(name, arguments):
+    command = CAMPAIGNS[name].command(random.Random(0), 0, 0.0)
+
+    result = subprocess.run([*command, *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_no_campaign_is_forgotten():
+    names = {name.removeprefix("compiled-") for name in CAMPAIGNS}
+    assert names == LONG_BUILDS | {each.id for each in MOMENTS}
+
+
+def test_every_soak_test_belongs_to_a_campaign():
+    paths = {ROOT / word for each in CAMPAIGNS.values() for word in each.command(random.Random(0), 0, 0.0)}
+    files = {file for file in ROOT.glob("tests/**/test_*.py") if "mark.soak" in file.read_text()} - {
+        ROOT / __file__
+    }
+    assert [file for file in files if paths.isdisjoint({file, *file.parents})] == []
