@@ -11,16 +11,21 @@ from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.raft import engine as engine_module
 from raftkv.raft.compaction import CompactionLimits
+from raftkv.raft.entries import NO_OP
 from raftkv.raft.messages import (
+    AppendEntries,
     AppendReply,
+    Entry,
+    Heartbeat,
     PreVoteReply,
+    RequestVote,
     SnapshotFetch,
     SnapshotInstalled,
     SnapshotOffer,
     SnapshotPart,
     VoteReply,
 )
-from tests.unit.core_bench import Bench
+from tests.unit.core_bench import Bench, instance_of
 from tests.unit.test_compaction import Solo
 from tests.unit.test_engine import Trio, leader_with_lagging_follower
 from tests.unit.test_fitness import Cluster
@@ -149,3 +154,25 @@ def test_an_unreadable_offer_and_a_request_for_a_missing_snapshot_stop_nobody() 
     cluster.settle()
     assert (leader.name, follower.name, SnapshotPart(manifest.id, 2, 3, b"")) in cluster.seen
     assert (leader.fatals, follower.fatals, follower.engine.why_behind()) == ([], [], "")
+
+
+def test_a_refusal_does_not_wait_for_the_disk() -> None:
+    bench = Bench()
+    bench.receive("n2", Heartbeat(5, 1))
+    for stale, refusal in (
+        (RequestVote(4, 9, 4), VoteReply(5, False)),
+        (Heartbeat(4, 7), AppendReply(5, 7, False, 1)),
+    ):
+        bench.receive("n3", stale)
+        assert bench.sent[-1] == ("n3", refusal, 0)
+
+
+def test_a_snapshot_that_matches_the_log_keeps_the_acknowledged_entries_after_it() -> None:
+    solo = Solo()
+    [manifest] = solo.request()
+    follower = Trio().nodes["n1"]
+    entries = (Entry(manifest.term, NO_OP),) * 3
+    follower.engine.receive("n2", instance_of("n2"), AppendEntries(manifest.term, 1, 1, 0, 1, entries))
+    follower.work()
+    follower.engine.replace_state(solo.engine.machine, manifest)
+    assert [index for _, index, _ in follower.engine.wal.entries] == [2, 3, 4]

@@ -9,6 +9,7 @@ from raftkv.kv.operations import Put
 from raftkv.raft.fitness import SLOW_SYNCS_S_MAX, STORE_SILENCE_S_MAX, Condition, assess
 from raftkv.raft.fitness_monitor import ASSESS_S
 from raftkv.raft.messages import FitnessReport, SnapshotOffer
+from tests.unit.test_compaction import Solo
 from tests.unit.test_fitness import NO_ROOM, Cluster, afflict
 
 
@@ -59,6 +60,13 @@ def test_only_news_is_reported_before_the_next_report_is_due(condition: Conditio
         cluster.wait(2 * ASSESS_S)
     link = [cluster.second.name, cluster.leader.name]
     assert sum(ends == link and type(message) is FitnessReport for *ends, message in cluster.seen) == reports
+
+
+def test_a_node_without_peers_assesses_itself() -> None:
+    solo = Solo()
+    afflict(solo.node, NO_ROOM)
+    solo.tick(ASSESS_S)
+    assert solo.engine.fitness.defects == assess(NO_ROOM)
 
 
 def test_a_report_counts_until_its_sender_has_missed_several() -> None:

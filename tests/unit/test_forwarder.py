@@ -75,6 +75,14 @@ def test_the_bytes_in_flight_are_bounded(follower: Follower, monkeypatch) -> Non
     assert [(type(error), str(error)) for error in outcomes[0]] == [(Overloaded, "why")]
 
 
+def test_nothing_is_forwarded_while_a_snapshot_might_hide_the_results(follower: Follower) -> None:
+    follower.receive("n2", AppendEntries(1, 2, 9, 1, 9, ()))
+    follower.write()
+    assert follower.advance() == []
+    follower.follow(term=1)
+    assert follower.advance() == [[1]]
+
+
 def test_an_overdue_write_is_neither_sent_nor_sent_again(follower: Follower) -> None:
     _, unsent, sent = follower.write(), follower.write(timeout_s=1), follower.write(timeout_s=2)
     follower.clock.now += 1

@@ -148,6 +148,15 @@ def test_a_segment_takes_only_a_share_of_a_low_disk(
     assert Wal.open(disk, 64 << 10).disk_bytes == disk.used_bytes == segment_kib << 10
 
 
+def test_a_journal_that_starts_on_a_full_disk_uses_the_rest_of_its_segment(disk: MemoryDisk) -> None:
+    Wal.open(disk, 4096).close()
+    disk.capacity_bytes = disk.used_bytes
+    wal = Wal.open(disk, 4096)
+    wal.add(b"a delete", 1, 1)
+    sync(wal)
+    assert wal.durable_index == 1
+
+
 def test_a_probe_of_the_disk_keeps_the_vote(disk: MemoryDisk) -> None:
     wal = Wal.open(disk, 4096)
     wal.setCurrentTerm(3, "n2")

@@ -87,4 +87,5 @@ def test_a_lease_ends_on_time_among_many_that_were_revoked_or_renewed() -> None:
         timers.run(EndLease(3))
     assert timers.wait(1) == []
     timers.run(RenewLeases((1,)))
+    assert [timers.deadlines.left_ms(lease) for lease in (1, 2)] == [2000, 1000]
     assert timers.wait(5) == [2, 3]
