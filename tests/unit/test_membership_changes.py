@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.errors import BadRequest, CommitTimeout, NoSuchMember, QuorumAtRisk
-from raftkv.model import Member, StoreIdentity
+from raftkv.model import Member, StoreIdentity, StoreList
 from raftkv.raft.membership import MEMBERS_MAX, Add, Introduce, Move, Redirect, Remove, Reserve, changed
 from raftkv.raft.protocol import PROTOCOL, WITH_PLACEHOLDERS
 from tests.unit.core_bench import membership_of
@@ -73,7 +73,7 @@ def test_automatic_changes_are_made_one_by_one_and_an_impossible_one_blocks_no_o
     due = {"n1": Move(Member("n1", "n2:1", "")), "n3": Move(moved := Member("n3", "new:1", ""))}
     for steps in (1, 2, 3):
         for _ in range(2):
-            engine.maintain_members(due.get, level=PROTOCOL, store=store)
+            engine.maintain_members(due.get, level=PROTOCOL, store=StoreList(store))
         cluster.settle()
         now = engine.core.committed_membership
         done = [now.level == PROTOCOL, now.store == store, moved in now.members]
