@@ -28,6 +28,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from operator import add, lt
+from weakref import WeakSet
 
 BLOCK_KEYS_MAX = 340
 _BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2
@@ -40,7 +41,18 @@ Block = dict[bytes, bytes]
 class Table:
     """Values are never empty. In a view, an empty value means that the key didn't exist."""
 
-    __slots__ = ("_blocks", "_changes", "_lows", "_shared", "_views", "bytes", "count", "extra_bytes")
+    __slots__ = (
+        "__weakref__",
+        "_blocks",
+        "_changes",
+        "_family",
+        "_lows",
+        "_shared",
+        "_views",
+        "bytes",
+        "count",
+        "extra_bytes",
+    )
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         """Each change is also appended to `changes` as the key and its new value, which is empty for a
@@ -51,6 +63,7 @@ class Table:
         self._blocks: list[Block] = [{}]
         # Has the id of every block that another table may hold. A leftover id only causes a needless copy.
         self._shared: set[int] = set()
+        self._family: WeakSet[Table] | None = None  # the tables that may share blocks, including this one
         self._views: list[TableView] = []
         self.count = 0
         self.bytes = 0  # lengths of all keys and values
@@ -112,7 +125,9 @@ class Table:
         """Returns the block for `key`, which no other table holds afterwards."""
         at = bisect_right(self._lows, key) - 1
         block = self._blocks[at]
-        if id(block) in self._shared:
+        if self._family is not None and len(self._family) == 1:  # The others are gone.
+            self._family, self._shared = None, set()
+        elif id(block) in self._shared:
             self._shared.remove(id(block))
             block = self._blocks[at] = block.copy()
         return block
@@ -153,7 +168,7 @@ class Table:
 
     def blocks(self, start: bytes, end: bytes | None) -> Iterator[Block]:
         """Yields the pairs in [start, end) without sorting them. The blocks ascend, and none is empty.
-        Neither they nor the table may be changed while they are in use."""
+        They are read only, and valid while the table exists and does not change."""
         at = bisect_right(self._lows, start) - 1
         while at < len(self._blocks) and (end is None or self._lows[at] < end):
             block, entire, upper = self._segment(at, start, end, None)
@@ -343,22 +358,16 @@ class Table:
 
     def copy_from(self, other: Table) -> None:
         """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""
-        self._lows, self._blocks = list(other._lows), other._share_all()
-        self._shared = other._shared.copy()
+        self._lows, self._blocks = list(other._lows), other._share_with(self)
         self.count, self.bytes = other.count, other.bytes
         self.extra_bytes = other.extra_bytes
 
-    def _share_all(self) -> list[Block]:
+    def _share_with(self, copy: Table) -> list[Block]:
+        self._family = copy._family = self._family or WeakSet([self])
+        self._family.add(copy)
         self._shared = set(map(id, self._blocks))
+        copy._shared = self._shared.copy()
         return list(self._blocks)
-
-    def share(self, start: bytes, end: bytes | None) -> list[Block]:
-        """Like `blocks`, but later changes of the table don't affect the result."""
-        blocks = list(self.blocks(start, end))
-        first = bisect_right(self._lows, start) - 1
-        last = first + len(blocks)  # The first block may have no key of the range.
-        self._shared.update(map(id, self._blocks[first : last + 1]))
-        return blocks
 
     @property
     def viewed(self) -> bool:

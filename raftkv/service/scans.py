@@ -24,7 +24,7 @@ from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import Command, GetRange
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import Table
 from raftkv.model import Applied, Item
 from raftkv.service.past import count_at, table_at
 from raftkv.system.clock import Deadline
@@ -160,7 +160,7 @@ async def select(
     else:
         table = await table_at(machine, revision, start, end, ALL_KEYS)
     has_references = table.extra_bytes is not None
-    keys, records = await _filter_and_sort(query, table.share(start, end), rank if has_references else None)
+    keys, records = await _filter_and_sort(query, table, rank)
     return Selection(revision, keys, records, has_references=has_references), count
 
 
@@ -174,20 +174,21 @@ async def read_transaction(machine: Machine, command: Command) -> Applied:
     return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
 
 
-async def _filter_and_sort(
-    query: GetRange, blocks: list[Block], rank: Rank | None
-) -> tuple[list[Key], list[Record]]:
-    """`rank` is None if no value is in the store."""
-    is_short = sum(map(len, blocks)) <= KEYS_PER_STEP
+async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[list[Key], list[Record]]:
+    """Reads the items as they are now: a short range at once, and a long one from a copy."""
+    is_short = items.count_within(query.start, query.end) <= KEYS_PER_STEP
+    table = items if is_short else Table()
+    if not is_short:
+        table.copy_from(items)
 
     async def run(work: Callable[[], T]) -> T:
         """Sorting a million keys takes a second."""
         return work() if is_short else await asyncio.to_thread(work)
 
-    matching = await run(partial(query.matching, blocks))
+    matching = await run(partial(query.matching, table.blocks(query.start, query.end)))
     if (
         query.order != "value"
-        or rank is None
+        or table.extra_bytes is None
         or not await run(lambda: any(references(list(block.values())) for block in matching))
     ):
         return await run(partial(query.first, matching))

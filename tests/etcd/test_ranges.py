@@ -14,7 +14,8 @@ from raftkv.etcd import gateway, keys, ranges
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
-from raftkv.kv.operations import BeginTerm, Put, operation, transaction
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import BeginTerm, GetRange, Put, operation, transaction
 from raftkv.kv.operations import delete as delete_operations
 from raftkv.service import kv_service, scans
 from raftkv.system.clock import deadline_in
@@ -248,3 +249,20 @@ async def test_a_value_may_be_as_large_as_in_etcd_unless_the_limit_is_set(limits
     assert len((await node.http("GET", "/v1/kv/a")).body) == most
     await client.close()
     await node.close()
+
+
+async def test_a_sorted_range_does_not_see_writes_that_overtake_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = Machine()
+    for index, key in enumerate((b"b", b"a", b"c"), 1):
+        machine.apply(index, 0, Put(key, b""))
+
+    async def after_a_write(work):
+        machine.apply(machine.applied_index + 1, 0, Put(b"b", b""))
+        return work()
+
+    monkeypatch.setattr(scans, "KEYS_PER_STEP", 2)
+    monkeypatch.setattr("asyncio.to_thread", after_a_write)
+    query = GetRange(b"", None, 9, 0, "mod_revision")
+    selection, _ = await scans.select(lambda: machine, query, None, pause=None, rank=None)
+    assert machine.revision > selection.revision == 3
+    assert selection.keys == [b"b", b"a", b"c"]

@@ -111,15 +111,14 @@ def test_table_and_its_views_agree_with_a_dict(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_copies_and_shared_blocks_never_see_each_others_changes(seed: int) -> None:
+def test_copies_never_see_each_others_changes(seed: int) -> None:
     rng = random.Random(seed)
     tables: list[tuple[Table, dict[bytes, bytes]]] = [(Table(), {})]
-    shares: list[tuple[list[dict[bytes, bytes]], dict[bytes, bytes]]] = []
     for step in range(600):
         table, model = rng.choice(tables)
         key, end, value = b"%02d" % rng.randrange(80), b"%02d" % rng.randrange(100), b"%d" % step
         within = {k: model[k] for k in sorted(model) if key <= k < end}
-        match rng.choices(["set", "delete", "range", "extend", "copy", "share"], [30, 6, 1, 1, 1, 2])[0]:
+        match rng.choices(["set", "delete", "range", "extend", "copy", "drop"], [30, 6, 1, 1, 1, 2])[0]:
             case "set":
                 table.set(key, value)
                 model[key] = value
@@ -134,14 +133,24 @@ def test_copies_and_shared_blocks_never_see_each_others_changes(seed: int) -> No
             case "copy":
                 tables = [*tables[-2:], (Table(), dict(model))]
                 tables[-1][0].copy_from(table)
-            case "share":
-                shares.append((table.share(key, end), within))
+            case "drop" if len(tables) > 1:
+                del tables[rng.randrange(len(tables))]
+        assert [pair for block in table.blocks(key, end) for pair in sorted(block.items())] == sorted(
+            (k, v) for k, v in model.items() if key <= k < end
+        )
         assert pairs(table) == model
     for table, model in tables:
         check_structure(table)
         assert pairs(table) == model
-    for blocks, expected in shares:
-        assert [pair for block in blocks for pair in sorted(block.items())] == list(expected.items())
+
+
+def test_a_write_copies_no_block_once_the_copies_are_gone() -> None:
+    table, copy = Table(), Table()
+    copy.copy_from(table)
+    del copy
+    block = table.locate(b"a")
+    table.set(b"a", b"1")
+    assert table.locate(b"a") is block
 
 
 def check_next_page(
