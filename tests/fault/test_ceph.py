@@ -278,7 +278,7 @@ def test_a_permission_error_names_the_required_caps(
     capless = ceph.user("capless", "allow rwx pool=another")
     error = refusal(replace(location, keyring=str(capless), user="capless"))
     assert error.reason == "no_caps"
-    assert "osd 'allow rwx pool=raftkv'" in str(error)
+    assert "osd 'allow rwx pool=raftkv namespace=test" in str(error)
     reader = ceph.user("reader", "allow r pool=raftkv")
     bucket = RadosBucket(replace(location, keyring=str(reader), user="reader"))
     with pytest.raises(StoreUnavailable) as caught:
