@@ -150,9 +150,11 @@ check() {
             "by default can't see /home, /root or /tmp, and writes only to its ReadWritePaths."
 }
 
-# With several members, every release tries the host's directories and stores anyway.
+# With several members, every release tries the host's directories and stores anyway. A single member
+# can be forced to restart while its store is down.
 check_host() {
-    if [ "$(echo "$listed" | wc -w)" -le 1 ] && "$raftkv" serve --help | grep -q -e --check-storage; then
+    if [ "$force" = no ] && [ "$(echo "$listed" | wc -w)" -le 1 ] &&
+        "$raftkv" serve --help | grep -q -e --check-storage; then
         check --check-storage
     else
         check

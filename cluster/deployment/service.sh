@@ -48,8 +48,8 @@ $([ -z "$(store_directories)" ] || echo After=remote-fs.target)
 # The leading "-" lets a node start while its store is missing.
 $(writable_directories | directives ReadWritePaths -)
 # A node that finds this file doesn't make the boot wait for a quorum.
-RuntimeDirectory=raftkv
-ExecStartPre=+sh -c 'case \$\$(systemctl is-system-running) in initializing | starting) touch /run/raftkv/booting; esac'
+RuntimeDirectory=raftkv-start
+ExecStartPre=+sh -c 'case \$\$(systemctl is-system-running) in initializing | starting) touch /run/raftkv-start/booting; esac'
 EOF
     if grep -qx 'RestartPreventExitStatus=1 2' "$new_unit"; then
         echo "# Exit code 2 can also mean that an address or a file is not there yet."

@@ -291,7 +291,6 @@ def test_after_a_power_cut_two_of_three_hosts_serve_and_are_maintained(tmp_path:
         admin.wait_healthy(3)
 
 
-@pytest.mark.soak
 def test_a_refused_install_leaves_the_host_as_it_was(tmp_path: Path) -> None:
     with workstation(tmp_path, FOUNDERS) as admin:
         admin.follow("Create the cluster", wheels=False)
