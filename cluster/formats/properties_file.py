@@ -6,6 +6,7 @@ always escape. Spring Boot also lets a line of `#---` begin another document.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 
 import javaproperties
@@ -24,6 +25,8 @@ def read(text: str, warn: Warn, document: str | None) -> Iterator[Record]:
         for element in javaproperties.parse(text):
             if isinstance(element, javaproperties.KeyValue):
                 documents[-1].append(put(f"line {line}", element.key, element.value))
+                if re.fullmatch(r'"[^"]*"', element.value):
+                    warn(f"line {line}: as in Java, the quotes are part of the value of {element.key}")
             elif element.source.rstrip() in _DOCUMENT_STARTS:
                 documents.append([])
             line += element.source.count("\n")

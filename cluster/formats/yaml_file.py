@@ -6,6 +6,7 @@ and put no limit on aliases.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -34,7 +35,9 @@ def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
         documents = [document for document in _Builder(text).documents() if document is not None]
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
-        raise FormatError(f"line {line} is not YAML: {error.problem}") from None
+        has_tab = re.match(r" *\t", "".join(text.split("\n")[line - 1 : line]))
+        hint = "; indent with spaces, not tabs" if has_tab else ""
+        raise FormatError(f"line {line} is not YAML: {error.problem}{hint}") from None
     except yaml.YAMLError as error:
         raise FormatError(f"it is not YAML: {str(error).splitlines()[0]}") from None
     if wanted is None and not any(isinstance(document, dict) for document in documents):
