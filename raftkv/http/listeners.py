@@ -7,6 +7,7 @@ import logging
 import os
 import resource
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -73,8 +74,9 @@ class Listeners:
 
 def limit_unsent(listening: socket.socket) -> None:
     """Limits the kernel's unsent data for all connections accepted on this socket."""
-    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+    # A Python that was built for older Linux systems, such as conda's, lacks only the option's name.
+    if option := getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None):
+        listening.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
 
 
 def raise_open_files_limit() -> int:

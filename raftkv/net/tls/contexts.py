@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import ssl
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -112,10 +111,9 @@ def _for_openssl(flag: str, path: Path) -> Iterator[str | Path]:
 
 
 def _anonymous_file() -> IO[bytes]:
-    if sys.platform == "linux":
-        return open(os.memfd_create("pem"), "w+b")
-    else:
-        return tempfile.TemporaryFile()
+    # macOS lacks this call, and so does a Python that was built for older Linux systems, such as conda's.
+    create = getattr(os, "memfd_create", None)
+    return open(create("pem"), "w+b") if create else tempfile.TemporaryFile()
 
 
 def reason_of(error: ssl.SSLError) -> str:
