@@ -17,9 +17,9 @@ from tests import needs
 
 TESTS = Path(__file__).parent
 
-# The tests in these folders start processes, so they count as `slow` without a marker. The first group does
+# The tests in these places start processes, so they count as `slow` without a marker. The first group does
 # not even import them, because some use large packages that `scripts/test` does not install.
-SLOW_FOLDERS = ("campaigns", "chart", "cluster", "console", "releases", "sim")
+SLOW_PATHS = ("campaigns", "chart", "cluster", "console", "releases", "sim", "etcd/test_patroni.py")
 FIRST_GROUP_FILES = (
     "cluster/test_loadtest.py",
     "cluster/test_main_job.py",
@@ -64,8 +64,8 @@ def _is_first_group(config: pytest.Config) -> bool:
 
 @cache
 def _is_slow_path(path: Path) -> bool:
-    in_slow_folder = any(path.is_relative_to(TESTS / folder) for folder in SLOW_FOLDERS)
-    return in_slow_folder and not any((TESTS / file).is_relative_to(path) for file in FIRST_GROUP_FILES)
+    is_listed = any(path.is_relative_to(TESTS / slow) for slow in SLOW_PATHS)
+    return is_listed and not any((TESTS / file).is_relative_to(path) for file in FIRST_GROUP_FILES)
 
 
 def _needs_of(item: pytest.Item) -> set[str]:

@@ -441,7 +441,7 @@ TRANSACTIONS = [
     txn("keys_only of one key", '{"success": [{"get": {"key": "a", "keys_only": true}}]}', "only to ranges"),
     txn("limit of one key", '{"success": [{"delete": {"key": "a", "limit": 1}}]}', "delete.limit"),
     txn("not JSON", "put a 1", "JSON is malformed"),
-    txn("nested too deeply", '{"success": [{"put": {"key": "a", "json": ' + "[" * 5000, "nested too deeply"),
+    txn("nested too deeply", '{"success": [{"put": {"key": "a", "json": ' + "[" * 500_000, "nested too deeply"),
     txn("half of it", '{"success": [', "body:"),
     txn("two documents", '{"success": []} {}', "trailing"),
     txn("not UTF-8", b'{"success": [{"get": {"key": "\xff"}}]}', "UTF-8"),

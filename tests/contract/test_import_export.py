@@ -12,7 +12,6 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 
 from cluster.formats import EXPORT_FORMATS
-from tests.chart.rendering import CHART, render
 from tests.unit.test_cli import run
 from tests.unit.test_import_formats import DATA
 
@@ -188,7 +187,10 @@ def test_the_name_of_an_export_chooses_its_format(kv, client, tmp_path, name, st
     assert stored(client, "copy/") == {"a": b"1"}
 
 
+@pytest.mark.slow
 def test_helm_values_render_the_same_chart_after_an_import_and_an_export(kv):
+    from tests.chart.rendering import CHART, render  # The first group has no Helm.
+
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     values["image"]["repository"] = "registry.example.org/raftkv"
     values["podAnnotations"] = {"prometheus.io/scrape": "true"}

@@ -17,7 +17,7 @@ from raftkv.kv.operations import Put
 from raftkv.snapshot.codec import decode_manifest
 
 MANIFEST = next((Path(__file__).parents[1] / "golden" / "snapshot_1").glob("*.manifest")).read_bytes()
-NOT_UTF8, DEEP = b'"\x82"', b"[" * 5000
+NOT_UTF8, DEEP = b'"\x82"', b"[" * 500_000  # From Python 3.14 on, only the stack limits the depth.
 
 
 def with_checksum(text: bytes) -> bytes:
@@ -45,7 +45,7 @@ def test_malformed_catalogue_with_a_valid_checksum_is_corrupt(payload: bytes) ->
 
 def test_command_with_a_deeply_nested_field_is_rejected() -> None:
     put = msgspec.msgpack.decode(encode(Put(b"a", b"1")))
-    deep = msgspec.msgpack.encode([*put, None])[:-1] + b"\x91" * 5000 + b"\xc0"
+    deep = msgspec.msgpack.encode([*put, None])[:-1] + b"\x91" * 500_000 + b"\xc0"
     with pytest.raises(ValueError, match="unreadable command"):
         decode_entry(encode_entry(0, [deep]))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -567,7 +568,9 @@ def test_every_runbook_belongs_to_an_alert() -> None:
 
 
 def test_dashboard_matches_its_generator() -> None:
-    generated = subprocess.run([ROOT / "scripts" / "dashboard.py", "--check"], capture_output=True)
+    generated = subprocess.run(
+        [sys.executable, ROOT / "scripts" / "dashboard.py", "--check"], capture_output=True
+    )
     assert generated.returncode == 0, generated.stderr.decode()
 
 

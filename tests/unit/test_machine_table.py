@@ -35,6 +35,11 @@ def pairs(table: Table, start: bytes = b"", end: bytes | None = None) -> dict[by
     return dict(zip(keys, values, strict=True))
 
 
+def is_needlessly_tracked(part: object) -> bool:
+    """Python 3.14 tracks every dict, even an empty one."""
+    return gc.is_tracked(part) and not (isinstance(part, dict) and gc.is_tracked({}))
+
+
 def check_structure(table: Table) -> None:
     lows, blocks = table._lows, table._blocks
     assert lows[0] == b""
@@ -44,7 +49,7 @@ def check_structure(table: Table) -> None:
         assert len(block) <= table_module.BLOCK_KEYS_MAX
         assert block or len(blocks) == 1
         assert all(low <= key and (high is None or key < high) for key in block)
-        assert not gc.is_tracked(block)
+        assert not is_needlessly_tracked(block)
     assert table.count == sum(map(len, blocks))
     assert table.bytes == sum(len(k) + len(v) for block in blocks for k, v in block.items())
 
@@ -276,7 +281,9 @@ def test_many_keys_create_few_gc_tracked_objects() -> None:
         assert len(table._blocks) < 5_000 / 170 * 3  # Deletions merge blocks.
         assert pairs(table) == {key: key for key in keys[45_000:]}
         assert [
-            referent for referent in gc.get_referents(table._blocks, table._lows) if gc.is_tracked(referent)
+            referent
+            for referent in gc.get_referents(table._blocks, table._lows)
+            if is_needlessly_tracked(referent)
         ] == []
 
 

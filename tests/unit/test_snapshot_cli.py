@@ -110,7 +110,9 @@ def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, published:
         ("rados://", 2, "rados://POOL"),
         ("rados://p/n?pool=x", 2, "'pool'"),
         ("rados://p/n/m", 2, "rados://POOL"),
-        ("rados://p/n?conf=/nowhere/ceph.conf", 5, "/nowhere/ceph.conf"),
+        pytest.param(
+            "rados://p/n?conf=/nowhere/ceph.conf", 5, "/nowhere/ceph.conf", marks=pytest.mark.needs("ceph")
+        ),
         ("file:///proc/raftkv/nothing", 3, "no snapshot"),
     ],
 )
@@ -346,6 +348,7 @@ def test_doctor_checks_store_and_disk_and_cleans_up(
     assert not list(tmp_path.glob(".raftkv-doctor*"))
 
 
+@pytest.mark.needs("ceph")
 def test_doctor_reports_the_first_failure_and_stops(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     result = run("doctor", "--snapshots", (tmp_path / "file").as_uri())

@@ -120,7 +120,7 @@ async def test_a_hung_store_has_a_bounded_number_of_values_waiting(monkeypatch):
         await store.fetch(reference(3))
     assert raised.value.reason == "overloaded"
     store.resume()
-    await asyncio.gather(first, second)
+    await asyncio.wait([first, second])  # Unlike `gather`, this always lets their callbacks run first.
     await store.fetch(reference(3))
     assert store.cache.start_read(reference(1)) is None, "it is cached"
 
