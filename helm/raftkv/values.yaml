@@ -89,7 +89,7 @@ gateway:
   annotations: {}
 
 persistence:
-  # Size of each member's volume. Plan for three times the data, and 256Mi for the journal. Kubernetes reads this, the
+  # Size of each member's volume. Plan for three times the data, and 1Gi for the journal. Kubernetes reads this, the
   # class and the annotations only when it creates a volume; docs/kubernetes.md says how to enlarge one.
   size: 10Gi
   # StorageClass of the volumes. Empty: the cluster's default. A local SSD is best, because every write waits for a
