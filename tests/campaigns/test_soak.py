@@ -30,6 +30,8 @@ MOMENTS = [
     moment("etcd", "--collect-only"),  # Its tests build etcd first.
     moment("cluster", "-k test_a_new_idempotency_key_is_used"),
     moment("objects", "-m 'not soak' -k test_random_hooks"),
+    moment("releases", "-k 347a8e21-objects", "git history"),
+    moment("dependencies", "--collect-only"),  # Its tests install two environments first.
     moment("siege", "--each --only every_route --times 1"),
     moment("failover", "--fault kill-store-leader", "patroni", "pg_lsclusters", "namespaces"),
     moment("fuzz", "--inputs 100 --target handshake_acceptor"),
