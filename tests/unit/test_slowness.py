@@ -160,7 +160,7 @@ async def test_one_request_that_hangs_does_not_silence_the_store(monkeypatch: py
     monkeypatch.setattr(store_probe, "RETRY_S", 0.0)
     executors = SimpleNamespace(run=lambda thread, job, done: thread == "hung" or done(job()))
     store = SimpleNamespace(url="memory://", probe=lambda leads: True)
-    probe = store_probe.StoreProbe(store, executors, lambda: None, lambda store: True, "hung")
+    probe = store_probe.StoreProbe(store, executors, lambda store: False, lambda: True, "hung")
     assert await probe.step() == store_probe.INTERVAL_S
 
 
