@@ -82,7 +82,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader keeps its lease after it told its successor to campaign",
         (transfer.Transfer, "send_timeout_now", "core.timeout_now_sent = True", "pass"),
         read_lease=True,
-        seed=862,
+        seed=903,
     ),
     # --- commit and the log ---
     _mutant(
@@ -94,7 +94,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "min(message.commit_index, verified_index)",
             "message.commit_index",
         ),
-        seed=249,
+        seed=298,
     ),
     _mutant(
         "commit-notice-unverified",
@@ -116,19 +116,19 @@ MUTANTS: tuple[Mutant, ...] = (
         "acknowledge-last-index",
         "a follower acknowledges its last index instead of what was verified [2]",
         (core.Core, "_on_append_entries", "sequence, True, index)", "sequence, True, self.last_index)"),
-        seed=249,
+        seed=300,
     ),
     _mutant(
         "truncate-without-conflict",
         "an append truncates the entries after it even without a conflict [2]",
         (guards, "hide_unverified_entries", "raft.visible_index = verified_index", "pass"),
-        seed=17,
+        seed=49,
     ),
     _mutant(
         "skip-log-match",
         "a follower appends without checking the previous entry's term",
         (SyncObj, "_SyncObj__onMessageReceived", "if prevEntries[0][2] != prevLogTerm:", "if False:"),
-        seed=49,
+        seed=51,
     ),
     _mutant(
         "old-term-commit",
@@ -152,7 +152,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a duplicate vote is counted twice [6]",
         (guards, "is_new_vote", " and vote not in counted", ""),
         nodes=5,
-        seed=92,
+        seed=148,
     ),
     _mutant(
         "vote-twice",
@@ -169,6 +169,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "lastLogTerm = message['term']",
         ),
         (core.Core, "_on_pre_vote", ">= (self.last_term, self.last_index)", ">= (0, 0)"),
+        seed=6,
     ),
     _mutant(
         "stale-votes",
@@ -179,7 +180,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "'response_vote' and message['term'] == self.__raftCurrentTerm",
             "'response_vote'",
         ),
-        seed=125,
+        seed=133,
     ),
     _mutant(
         "stale-acknowledgements",
@@ -187,6 +188,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (guards, "is_for_this_term", " and message.term == raft.term", ""),
         (core.Core, "_on_acknowledgement", "if index > self.last_index:", "if False:"),
         nodes=5,  # With three nodes, the leader and the acknowledging follower are a majority.
+        seed=7,
     ),
     _mutant(
         "stale-leader-obeyed",
@@ -198,7 +200,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "'append_entries'",
         ),
         (core.Core, "_leader_accepted", "if term != self.term:", "if False:"),
-        seed=114,
+        seed=120,
     ),
     _mutant(
         "vote-forgotten",
@@ -271,7 +273,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a failed sync is treated as successful",
         (writer.Writer, "_sync", "file.sync()", "try: file.sync()\n    except OSError: pass"),
         (writer.Writer, "begin_append", "if error is None:", "if True:"),
-        seed=459,
+        seed=507,
     ),
     _mutant(
         "directory-not-synced",
@@ -342,7 +344,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         (core.Core, "installed", "assert index > self.last_applied", "pass"),
         (engine.Engine, "replace_state", "if core.term_at(index) == term:", "if False:"),
-        seed=130,
+        seed=166,
     ),
     _mutant(
         "offer-acknowledged",
@@ -386,7 +388,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "False",
         ),
         members=True,
-        seed=3,
+        seed=5,
     ),
     _mutant(
         "change-before-no-op",
@@ -401,7 +403,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the vote of a learner counts",
         (core.Core, "_read_membership", "membership.voters", "membership.names"),
         members=True,
-        seed=1,
+        seed=4,
     ),
     _mutant(
         "learner-acknowledges",
@@ -458,13 +460,14 @@ MUTANTS: tuple[Mutant, ...] = (
             'if known == hello.instance or (known == "" and not hello.cluster):',
         ),
         members=True,
+        seed=5,
     ),
     _mutant(
         "new-disk-votes-as-old",
         "a re-added node mistakes itself for the old voter in its lagging log",
         (core.Core, "is_voter", "and self.disks[self.name] == self.instance", ""),
         members=True,
-        seed=1,
+        seed=4,
     ),
     _mutant(
         "votes-by-name",
@@ -479,14 +482,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "a removed node keeps running although a majority rejects it",
         (known_members.KnownMembers, "refused_by_majority", ">= majority(len(others))", "< 0"),
         members=True,
-        seed=3,
+        seed=6,
     ),
     _mutant(
         "truncated-membership-stays",
         "a membership stays in effect after its entry was truncated",
         (core.Core, "_truncate_log", "if self.membership_index >= index:", "if False:"),
         members=True,
-        seed=9,
+        seed=25,
     ),
     _mutant(
         "membership-when-committed",
@@ -535,7 +538,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "respond(core.commit_index)",
         ),
         nodes=5,
-        seed=412,
+        seed=436,
     ),
     _mutant(
         "followers-read-before-no-op",
@@ -547,7 +550,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "read-before-no-op",
         "a new leader serves reads before its no-op is committed",
         (read_index.ReadIndex, "_start_round", "if core.last_applied < core.noop_index:", "if False:"),
-        seed=236,
+        seed=258,
     ),
     _mutant(
         "read-before-apply",
@@ -558,7 +561,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "and self._confirmed[0].index <= self._core.last_applied",
             "",
         ),
-        seed=58,
+        seed=62,
     ),
     _mutant(
         "proposed-refused",
@@ -572,7 +575,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "    self._proposed.clear()\n"
             "    waiting, self._waiting = self._waiting, deque()",
         ),
-        seed=54,
+        seed=65,
     ),
     _mutant(
         "callers-forgotten",
