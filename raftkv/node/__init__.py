@@ -7,6 +7,7 @@ its result to the loop as a callback. No code here needs a lock.
 **Where to start.**
 
     raft_node.py       `RaftNode` starts and stops a member, and is the service layer's interface to it
+    running_member.py  its checks, readiness and handovers, once the cluster has formed
     data_directory.py  opens its disk; `startup.py` reconciles the journal and the snapshot
     checkpoint.py      turns the start of a long journal into a snapshot, so that it need not fit in memory
     disk_space.py      keeps enough room on the disk for the next snapshot

@@ -1,7 +1,8 @@
 """Runs a member on the event loop: a thin shell that gives the engine real time, threads and sockets.
 
 A node opens its disk, listens for peers, forms or rejoins the cluster, and then runs the engine. Until then,
-it rejects every request with `NotReady`, which names the members it is waiting for.
+it rejects every request with `NotReady`, which names the members it is waiting for. What only a node
+with an engine can do is in `running_member.py`.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from raftkv.node.disk_space import DiskSpace
 from raftkv.node.drill_schedule import Drills
 from raftkv.node.links import Links
 from raftkv.node.measures import Measures
+from raftkv.node.running_member import RunningMember
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.store_probe import StoreProbe
@@ -49,10 +51,10 @@ from raftkv.peers.forming import Formed
 from raftkv.raft.engine import Engine
 from raftkv.raft.fitness import Condition
 from raftkv.raft.forwarding import ForwardedWrites
+from raftkv.raft.hooks import Hooks
 from raftkv.raft.membership import Change, Remove
 from raftkv.raft.messages import Message
 from raftkv.raft.proposals import Done
-from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import Deadline, deadline_in, now_s, seconds_until
@@ -65,8 +67,6 @@ log = logging.getLogger("raftkv.node")
 
 TICK_S = 0.02
 MEMBERS_TICKS = 10  # five times a second
-VERIFY_DISK_TICKS = 50
-CLOCK_STEP_S = 1.0
 READY_READ_S_MAX = 30.0  # The timeout of the first read doubles up to this, in case reads are merely slow.
 
 
@@ -74,12 +74,12 @@ class RaftNode:
     """Implements the service layer's `Consensus`. Calls `on_fatal` on the loop when the node must stop."""
 
     __slots__ = (  # see docs/profile.md
-        "__dict__", "_accept_forwarded", "_apply_callbacks", "_credentials", "_disk",
-        "_draining", "_drills", "_executors", "_exit", "_kernel_sync", "_led_until", "_links",
-        "_log_bytes_kept", "_loop", "_maintenance", "_measures", "_on_fatal", "_open_store", "_settings",
-        "_stopping", "_tick_due", "_tick_handle", "_ticks", "_verifying_disk", "_waiting",
-        "_wall_clock_offset_s", "_was_ready", "engine", "leadership", "machine", "snapshots", "supervisor",
-        "threads_left", "values",
+        "__dict__", "_accept_forwarded", "_apply_callbacks", "_credentials", "_disk", "_draining", "_drills",
+        "_executors", "_exit", "_kernel_sync", "_links", "_log_bytes_kept", "_loop", "_maintenance",
+        "_measures", "_member", "_on_fatal", "_on_removed", "_open_store", "_probes", "_settings",
+        "_stopping", "_tick_due", "_tick_handle", "_ticks", "_waiting", "_was_ready", "client_url_error",
+        "engine", "leadership", "machine", "snapshots", "supervisor", "surroundings", "threads_left",
+        "values",
     )  # fmt: skip
 
     def __init__(
@@ -94,15 +94,13 @@ class RaftNode:
     ) -> None:
         """`remote` is the cluster's backup store, and `credentials` enable peer TLS. `on_removed` replaces
         `on_fatal` if the node was removed, but can still finish its requests."""
-        self.engine: Engine | None = None  # once the cluster has formed
+        self._member: RunningMember | None = None  # None until the cluster has formed.
+        self.engine: Engine | None = None  # That member's, which every request needs.
         self.leadership = Leadership("follower", 0, None, None)
         self.threads_left = False  # set by `stop` if threads are still blocked on the backup store
         self.client_url_error = ""  # why this node's client URL does not lead to it; set by the server
-        self._led_until = float("-inf")  # when a majority was last known to follow this node
         self._settings = settings
         self._credentials = credentials
-        self._verifying_disk = False
-        self._wall_clock_offset_s = time.time() - now_s()
         self._open_store = open_store
         limits = settings.compaction  # a restart keeps as much of the log as the backup may still need
         self._log_bytes_kept = limits.log_bytes_max + (0 if remote is None else limits.backlog_bytes_max)
@@ -139,7 +137,6 @@ class RaftNode:
         self.surroundings: Callable[[], Condition] = Condition  # the part that only the server can observe
         self._drills: Drills | None = None
         self._disk: DataDirectory | None = None
-        self.disk_space: DiskSpace | None = None  # once the cluster has formed
         self._kernel_sync: KernelSync | None = None
         self._links: Links
         self._exit = AsyncExitStack()
@@ -220,10 +217,19 @@ class RaftNode:
             lasting_history=settings.lasting_history,
             unix_time=time.time,
             backup_store=self.snapshots.published(),
-            round_trip_s=lambda peer: links.transport.round_trip_s(peer) or 0.0,
+            hooks=Hooks(
+                on_applied=self._entries_applied,
+                on_role=self._note_leadership,
+                on_membership=links.membership_changed,
+                on_forwarded=lambda writes: self._accept_forwarded(writes),
+                condition=lambda: self._condition(self._running()),
+                member_of=links.known.member,
+                awaiting_move=links.known.awaiting_move,
+                round_trip_s=lambda peer: links.transport.round_trip_s(peer) or 0.0,
+            ),
         )
         self.machine = engine.machine
-        self.disk_space = DiskSpace(disk, engine)
+        self._member = RunningMember(engine, disk, links, self._executors, self._waiting, self._on_fatal)
         self.snapshots.begin_backup(
             engine,
             policy=settings.archive,
@@ -237,14 +243,7 @@ class RaftNode:
             self.supervisor.repeat("drill", self._drills.step)
         for role, probe in self._probes.items():
             self.supervisor.repeat(f"probe_{role}", probe.step)
-        engine.fitness.observe = lambda: self._condition(engine)
         engine.draining = self._draining
-        engine.on_role = self._note_leadership
-        engine.on_applied = self._entries_applied
-        engine.receiver.accept = lambda writes: self._accept_forwarded(writes)
-        engine.on_membership = links.membership_changed
-        engine.changes.awaiting_move = links.known.awaiting_move
-        engine.member_of = links.known.member  # the leader may be newer than this log knows
         links.membership_changed()
         log.info(
             "node_formed node=%s cluster=%s members=%s last_index=%d",
@@ -263,17 +262,11 @@ class RaftNode:
         self._tick_handle = self._loop.call_later(TICK_S, self._tick)
         engine, known = self.engine, self._links.known
         self._links.tick()
-        if engine is None:
+        if engine is None or self._member is None:
             return
-        self._check_wall_clock(engine)
-        engine.wal.allow_spaced_frames(engine.core.committed_membership.level > 1)
-        engine.tick()
-        if engine.core.is_leader:
-            self._led_until = now_s() - engine.core.timing.election_timeout_s_max
+        self._member.tick()
         self.snapshots.advance_backup(engine)
         self._ticks += 1
-        if self._ticks % VERIFY_DISK_TICKS == 0:
-            self._verify_disk(engine)
         if self._ticks % MEMBERS_TICKS == 0:
             engine.maintain_members(
                 known.change_due,
@@ -302,6 +295,10 @@ class RaftNode:
             condition = replace(condition, divergence=detail)
         return condition
 
+    @property
+    def disk_space(self) -> DiskSpace | None:
+        return None if self._member is None else self._member.disk_space
+
     def committed_membership(self) -> Membership | None:
         return None if self.engine is None else self.engine.core.committed_membership
 
@@ -321,29 +318,6 @@ class RaftNode:
     def first_index(self) -> int:
         """Returns the log index at which the journal begins."""
         return 0 if self.engine is None else self.engine.wal.entries[0][1]
-
-    def _check_wall_clock(self, engine: Engine) -> None:
-        """Log time is monotonic, so its mapping to wall time goes wrong when the system clock is set."""
-        offset_s = time.time() - now_s()
-        if abs(offset_s - self._wall_clock_offset_s) > CLOCK_STEP_S:
-            self._wall_clock_offset_s = offset_s
-            engine.wall_clock_stepped()
-
-    def _verify_disk(self, engine: Engine) -> None:
-        """Stops the node if its files were removed, or writes its snapshot again if only that was."""
-        disk, snapshot = self._disk, engine.compaction.manifest
-        assert disk is not None
-
-        def verified(result: bool | BaseException) -> None:
-            self._verifying_disk = False
-            if isinstance(result, Fatal):
-                self._on_fatal(result)
-            elif result is False and snapshot is not None:
-                engine.compaction.replace(snapshot.id)
-
-        if not self._verifying_disk:
-            self._verifying_disk = True
-            self._executors.run("snapshot-read", lambda: disk.verify(snapshot), verified)
 
     async def wait_ready(self, on_waiting: Callable[[str], None] = lambda reason: None) -> None:
         """Returns once the node is ready and a linearizable read succeeds. Reports each new reason why it
@@ -388,13 +362,8 @@ class RaftNode:
     async def leave(self, *, timeout_s: float) -> None:
         """Finishes the accepted writes, then transfers leadership. Waits at most `timeout_s`."""
         self.drain()
-        engine = self.engine
-        if engine is None:
-            return
-        deadline = asyncio.get_running_loop().time() + timeout_s
-        await self._waiting.until(lambda: not engine.proposals.outstanding, deadline)
-        if engine.core.is_leader and engine.transfer_leadership():
-            await self._waiting.until(lambda: not engine.core.is_leader, deadline)
+        if self._member is not None:
+            await self._member.leave(timeout_s)
 
     def halt(self) -> None:
         """Stops taking part in consensus, without waiting for anything. `stop` must still be called."""
@@ -518,15 +487,11 @@ class RaftNode:
 
     @property
     def leadership_moves(self) -> bool:
-        return self.engine is not None and not self.engine.stopped and self.engine.leadership_moves
+        return self._member is not None and self._member.leadership_moves
 
     async def wait_for_leader(self, *, deadline: Deadline) -> None:
-        """Waits while `leadership_moves`. No event reports that it has timed out, so this also polls."""
-        end = self._loop.time() + seconds_until(deadline)
-        until = -math.inf
-        while self.leadership_moves and until < end:
-            until = min(end, self._loop.time() + TICK_S)
-            await self._waiting.until(lambda: not self.leadership_moves, until)
+        if self._member is not None:
+            await self._member.wait_for_leader(deadline=deadline)
 
     def on_applied(self, callback: Callable[[], None]) -> None:
         """Registers a callback that runs right after each change to the state machine. It must not raise."""
@@ -545,15 +510,7 @@ class RaftNode:
         return self.engine is None or self.engine.core.expects_leader
 
     def staleness_ms(self) -> float:
-        """Returns the time since this node last heard from a leader or was one, or infinity if neither
-        happened. A leader returns 0, because it steps down when it loses its majority.
-        """
-        if self.engine is None:
-            return float("inf")
-        core = self.engine.core
-        if core.is_leader:
-            return 0.0
-        return (now_s() - max(core.last_leader_contact, self._led_until)) * 1000
+        return math.inf if self._member is None else self._member.staleness_ms()
 
     # --- Consensus: members -------------------------------------------------------------------------------
 
@@ -581,23 +538,9 @@ class RaftNode:
 
     async def transfer_leadership(self, to: str | None) -> None:
         """Returns once this node has stepped down. Raises NotReady or TransferFailed."""
-        engine = self._running()
-        if not engine.transfer_leadership(to):
-            raise TransferFailed(
-                f"{to or 'every other voter'} is not connected, or not a voter: leadership was not "
-                "transferred"
-            )
-        core = engine.core
-        # The successor may need this long once to catch up, and once more to be elected.
-        await self.wait_for_leader(deadline=deadline_in(2 * core.timing.lag_s_max))
-        if core.is_leader:
-            later = ". It may still take over when it responds" if core.timeout_now_sent else ""
-            defects = ", ".join(sorted(engine.fitness.reasons_of(to or "") or ()))
-            cause = f"it is unfit ({defects})" if defects else "it was not caught up or did not respond"
-            raise TransferFailed(
-                f"{to or 'no other member'} did not take over in time, since {cause}: "
-                f"{self._settings.name} remains the leader{later}"
-            )
+        self.check_formed()
+        assert self._member is not None
+        await self._member.transfer_leadership(to)
 
     # --- status and metrics -------------------------------------------------------------------------------
 
@@ -655,23 +598,9 @@ class RaftNode:
         """Returns why the node is not ready, or "" if it is."""
         if self._draining:
             return f"{self._settings.name} is stopping"
-        if self.engine is None:
+        if self._member is None:
             return self._links.not_formed()
-        if self.engine.core.leader is None:
-            refusals = (
-                f"; {peer}: {refused.refusal.reason}" for peer, refused in self._links.known.refusals.items()
-            )
-            return self.engine.core.why_no_leader() + "".join(refusals)
-        for defect in self.engine.fitness.defects:
-            if not defect.serves:
-                return defect.detail
-        if behind := self.engine.why_behind():
-            return behind
-        # A new cluster can serve reads one entry before it can serve watches and leases.
-        expects_history = not self._was_ready and self.engine.core.committed_membership.level >= WITH_HISTORY
-        if expects_history and self.engine.machine.history.window is None:
-            return "the cluster's first leader has yet to start the history"
-        return ""
+        return self._member.why_not_ready(was_ready=self._was_ready)
 
     def samples(self) -> Iterable[Sample | Distribution]:
         """Yields this member's metrics for `Metrics.source`. The service layer reports those of the data."""

@@ -25,7 +25,7 @@ from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Forwarded
 from raftkv.metrics import SHORT_BUCKETS, Histogram
-from raftkv.model import Applied, Member, Membership, Reconfigured, StoreList
+from raftkv.model import Applied, Membership, Reconfigured, StoreList
 from raftkv.raft.agreement import Agreement
 from raftkv.raft.catch_up import CatchUp, ChunkSource
 from raftkv.raft.compaction import Compaction, CompactionLimits
@@ -37,6 +37,7 @@ from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.fitness_monitor import FitnessMonitor
 from raftkv.raft.forwarding import Forwarder, Receiver
 from raftkv.raft.full_journal import FullJournal
+from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.log_catch_up import LogCatchUp
 from raftkv.raft.long_entries import LongEntries
@@ -120,7 +121,7 @@ class Engine:
         waiting_commands_max: int = 20_000,
         waiting_bytes_max: int = 64 << 20,
         backup_store: ChunkSource | None = None,
-        round_trip_s: Callable[[str], float] = lambda peer: 0.0,
+        hooks: Hooks = NO_HOOKS,
     ) -> None:
         self.name = name
         self.wal = wal
@@ -149,10 +150,10 @@ class Engine:
         self.campaigns = 0  # elections that this node has started since startup
         self.applied_commands = 0  # since startup
         self.apply_seconds = Histogram(SHORT_BUCKETS)  # per call of `_apply_batch`
-        self.on_applied: Callable[[], None] = lambda: None  # called before the results are reported
-        self.on_role: Callable[[], None] = lambda: None  # role, term or leader changed
-        self.on_membership: Callable[[], None] = lambda: None  # a new one is in effect or committed
-        self.member_of: Callable[[str], Member | None] = lambda name: self.membership.member(name)
+        self.on_applied = hooks.on_applied
+        self.on_role = hooks.on_role
+        self.on_membership = hooks.on_membership
+        self.member_of = hooks.member_of
         self.full_journal = FullJournal(name, clock)
         self._gate = DurabilityGate(wal, ports.send)
         self.core = Core(
@@ -168,7 +169,7 @@ class Engine:
             offer_snapshot=self._catch_up_peer,
             on_role=self._on_role,
             on_membership=self._on_membership,
-            round_trip_s=round_trip_s,
+            round_trip_s=hooks.round_trip_s,
         )
         self.core.start_from(1 if snapshot is None else snapshot.index)
         machine.advance(self.core.last_applied)
@@ -177,10 +178,12 @@ class Engine:
             self.core, clock, commands_max=waiting_commands_max, bytes_max=waiting_bytes_max
         )
         self.forwarder = Forwarder(self.core, clock, rng, self._send_or_deliver)
-        self.receiver = Receiver(self.core, self._send_or_deliver)
-        self.fitness = FitnessMonitor(self.core, self._syncs, clock)
+        self.receiver = Receiver(self.core, self._send_or_deliver, hooks.on_forwarded)
+        self.fitness = FitnessMonitor(self.core, self._syncs, clock, hooks.condition)
         self.transfer = Transfer(self.core, clock, self.fitness.reasons_of)
-        self.changes = MembershipChanges(self.core, self.proposals, self._check_leads, clock)
+        self.changes = MembershipChanges(
+            self.core, self.proposals, self._check_leads, clock, hooks.awaiting_move
+        )
         self.compaction = Compaction(
             self.core, wal, lambda: self.machine, store, ports, snapshot, compaction, clock, self.fail
         )
@@ -336,7 +339,9 @@ class Engine:
 
     def not_leading(self) -> RaftkvError:
         leader = self.core.leader
-        member = self.member_of(leader) if leader is not None and leader != self.name else None
+        member = None
+        if leader is not None and leader != self.name:
+            member = self.member_of(leader) or self.membership.member(leader)
         if member is not None:
             return NotLeader(
                 f"{leader} leads the cluster; {self.name} does not",

@@ -49,8 +49,10 @@ class _Report:
 class FitnessMonitor:
     """`observe` returns the node's condition. The monitor adds what it knows about the journal's syncs."""
 
-    def __init__(self, core: Core, syncs: SyncTimer, clock: Callable[[], float]) -> None:
-        self.observe: Callable[[], Condition] = Condition
+    def __init__(
+        self, core: Core, syncs: SyncTimer, clock: Callable[[], float], observe: Callable[[], Condition]
+    ) -> None:
+        self.observe = observe
         self.on_room: Callable[[], None] = lambda: None  # another member has reported the room on its disk
         self.defects: tuple[Defect, ...] = ()
         self._core = core

@@ -294,8 +294,8 @@ class _Incoming:
 class Receiver:
     """Passes each forwarded write to `accept` at most once."""
 
-    def __init__(self, core: Core, send: Send) -> None:
-        self.accept: Callable[[ForwardedWrites], None] = lambda writes: None
+    def __init__(self, core: Core, send: Send, accept: Callable[[ForwardedWrites], None]) -> None:
+        self.accept = accept
         self._core = core
         self._send = send
         self._sessions: dict[str, _Incoming] = {}  # the latest one of each peer

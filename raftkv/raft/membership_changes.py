@@ -46,10 +46,15 @@ class MembershipChanges:
     """`check_leads` raises an error if this node does not accept writes."""
 
     def __init__(
-        self, core: Core, proposals: Proposals, check_leads: Callable[[], None], clock: Callable[[], float]
+        self,
+        core: Core,
+        proposals: Proposals,
+        check_leads: Callable[[], None],
+        clock: Callable[[], float],
+        awaiting_move: Callable[[], set[str]],
     ) -> None:
         self.departures = Departures(core, clock)
-        self.awaiting_move: Callable[[], set[str]] = set  # members that may be lost until they restart
+        self.awaiting_move = awaiting_move  # members that may be lost until they restart
         self._core = core
         self._proposals = proposals
         self._check_leads = check_leads

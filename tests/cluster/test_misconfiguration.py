@@ -338,7 +338,7 @@ async def running(site: Site) -> AsyncIterator[dict[str, str]]:
         finally:
             for server in servers:
                 server.raft.halt()  # skips the leadership transfer
-                server.raft.engine = None
+                server.raft.engine = server.raft._member = None
                 server.stop()
 
 

@@ -149,8 +149,9 @@ class Leader(Bench):
         super().__init__()
         self.lead()
         self.accepted, self.rejections = [], []
-        self.receiver = Receiver(self.core, lambda _, message: self.rejections.append(message))
-        self.receiver.accept = self.accepted.append
+        self.receiver = Receiver(
+            self.core, lambda _, message: self.rejections.append(message), self.accepted.append
+        )
 
     def forward(
         self, first: int, owners: str, *, session: int = 5, term: int = 1, command: bytes = PUT

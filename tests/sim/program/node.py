@@ -142,7 +142,7 @@ class Node:
                 disk.kill()
         self.host.network.end_process(process, power_cut=power_cut)
         if self.raft is not None:
-            self.raft.engine = None  # Its queued work is hidden from the garbage collector.
+            self.raft.engine = self.raft._member = None  # The garbage collector can't see its queued work.
             self.raft = None
 
     def lose_disk(self) -> None:

@@ -194,7 +194,7 @@ class SlowOperator(Writer):
         links = [
             connector.link.transport
             for node in self._running
-            for name, connector in node.raft._links.transport._connectors.items()
+            for connector in node.raft._links.transport._connectors.values()
             if connector.link is not None and connector.link.transport.peer.process.alive
         ]
         yield

@@ -1,0 +1,35 @@
+"""What the engine tells its owner, and asks of it. Unlike `Ports`, it runs without any of these."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from raftkv.model import Member
+from raftkv.raft.fitness import Condition
+from raftkv.raft.forwarding import ForwardedWrites
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """None of them may block, and none is called before the engine's constructor has returned."""
+
+    # Entries were applied. Their results are reported afterwards.
+    on_applied: Callable[[], None] = lambda: None
+    # The role, the term or the leader has changed.
+    on_role: Callable[[], None] = lambda: None
+    # A new membership is in effect, or is committed.
+    on_membership: Callable[[], None] = lambda: None
+    # A follower has forwarded writes, which the owner must propose or reject.
+    on_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
+    # What the owner observes about the node's fitness.
+    condition: Callable[[], Condition] = Condition
+    # A member that the owner knows of. The leader may have joined after this log's last entry.
+    member_of: Callable[[str], Member | None] = lambda name: None
+    # The members that may be lost until they restart at their new addresses.
+    awaiting_move: Callable[[], set[str]] = set
+    # The recent round-trip time to a member, or 0 if it is unknown.
+    round_trip_s: Callable[[str], float] = lambda peer: 0.0
+
+
+NO_HOOKS = Hooks()
