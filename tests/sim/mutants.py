@@ -105,7 +105,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "raft.term_at(message.index) == message.index_term",
             "message.index <= raft.last_index",
         ),
-        seed=633,
+        seed=932,
     ),
     _mutant(
         "snapshot-acks-whole-log",
@@ -301,7 +301,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "case Action.CUT:",
             "case Action.CUT:\n                raise damaged(self.name, at, reason)",
         ),
-        seed=304,
+        seed=377,
     ),
     # --- snapshots ---
     _mutant(
@@ -475,7 +475,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (guards, "is_from_member", "disks.get(peer) == instance", "peer in disks"),
         nodes=5,
         members=True,
-        seed=120,
+        seed=308,
     ),
     _mutant(
         "removed-node-keeps-running",
@@ -544,7 +544,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "followers-read-before-no-op",
         "a new leader returns a read index to a follower before its no-op is committed",
         (read_index.ReadIndex, "on_request", " and core.last_applied >= core.noop_index", ""),
-        seed=108,
+        seed=170,
     ),
     _mutant(
         "read-before-no-op",
@@ -586,7 +586,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "self._proposed.setdefault(index, {})[self._core.term] = tickets",
             "self._proposed[index] = {self._core.term: tickets}",
         ),
-        seed=7,
+        seed=245,
     ),
     _mutant(
         "log-time-jumps",
