@@ -35,6 +35,9 @@ RENEW_SECONDS = 2.0
 
 # A larger payload is written separately from its header, which is cheaper than copying it.
 _JOIN_BYTES_MAX = 64 * 1024
+# A dying process closes its sockets one by one, so the first dial may come too early to show that it is gone.
+# Failover waits for that, so the backoff after a lost connection starts this many doublings lower.
+_QUICK_DIALS = 4
 _RIVALS_MAX = 16  # A clone that is restarted in a loop is a new process each time.
 
 
@@ -150,7 +153,7 @@ class Connector:
             self._disconnected()
         # Only a stable connection is dialed again at once, or two nodes with one name would thrash.
         if loop.time() - connected_at > self._context.limits.reconnect_seconds_max:
-            self._failures = 0
+            self._failures = -_QUICK_DIALS
             self.wake()
         return reason
 
