@@ -163,6 +163,8 @@ class CatchUp:
         if manifest.index <= core.commit_index:
             core.send(peer, SnapshotInstalled(core.term, core.commit_index), core.log.position)
             return
+        if peer not in core.connected:
+            return  # The leader keeps no log for a member that it can't hear, so this offer may go stale.
         if self._fetch is not None and (self._fetch.peer == peer or not self._fetch.abandon()):
             return  # a leader that takes snapshots quickly must not keep restarting the transfer
         log.info("snapshot_fetch node=%s peer=%s snapshot=%s", self._core.name, peer, manifest.id)

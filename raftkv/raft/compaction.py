@@ -428,7 +428,9 @@ class Compaction:
         They leave memory at once, and the disk as far as the latest snapshot covers them.
         """
         core, wal = self._core, self._wal
-        unneeded = min(self.archived(), core.matched_by_all)
+        # A follower that is cut off for a moment resumes its transfer, and then needs the log after it.
+        fetched = [manifest.index for manifest in self.kept if manifest.id in self.served()]
+        unneeded = min(self.archived(), core.matched_by_all, *fetched)
         backlog_bytes = self._limits.backlog_bytes_max
         if self._room_bytes is not None:
             backlog_bytes = min(backlog_bytes, max(0, self._room_bytes) // 2)

@@ -28,7 +28,7 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from tests.unit.core_bench import Clock, instance_of
-from tests.unit.test_engine import Node, Trio
+from tests.unit.test_engine import Node, Trio, leader_with_lagging_follower
 
 
 def tell(node: Node, peer: str, message: Any) -> None:
@@ -151,6 +151,24 @@ def test_each_chunk_arrives_once_whatever_is_lost_or_late(
                 arrived.append((fetch.chunk, chunk))
     assert sorted(arrived) == list(enumerate(chunks))
     assert sent_bytes <= 1.1 * sum(map(len, chunks))
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_follower_that_is_unheard_for_a_while_needs_only_one_snapshot(has_begun: bool) -> None:
+    trio, leader, lagging = leader_with_lagging_follower()
+    leader.held_lanes = {"snapshot-read"}
+    trio.reconnect()
+    trio.wait(0.2 if has_begun else 0.0)
+    lagging.engine.peer_disconnected(leader.name)
+    trio.reaches = lambda sender, _: sender != lagging.name
+    for number in range(30):
+        leader.put(b"more %d" % number)
+        trio.wait(0.1)
+    del trio.reaches
+    leader.held_lanes = set()
+    lagging.engine.peer_connected(leader.name)
+    trio.wait(3)
+    assert (lagging.engine.machine.keys, lagging.engine.catch_up.installed) == (70, 1)
 
 
 # --- the store, and the client -----------------------------------------------------------------------------

@@ -151,6 +151,8 @@ class SlowOperator(Writer):
             backlog_bytes = load_bytes * (self._world.scheduler.now - began)
             limit_s = self._time_s(2.0, trips=12, syncs=6, size_bytes=3 * backlog_bytes)
             await self._await_service("the log after a snapshot", limit_s)
+        last_index, limit_s = leader.core.commit_index, self._time_s(0.3, trips=2, size_bytes=2 * load_bytes)
+        await self._until("the last two writes", limit_s, lambda: node.core.last_applied >= last_index)
 
     async def _check_transfer(self, node: Node) -> None:
         catch_up, fetch = node.engine.catch_up, node.engine.catch_up._fetch
