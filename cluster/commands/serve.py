@@ -20,7 +20,7 @@ from raftkv.config.setting import Setting
 from raftkv.config.settings import SETTINGS
 from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
-from raftkv.server.systemd import is_journal, notify, with_priority
+from raftkv.server.systemd import exit_code_for_retry, is_journal, notify, with_priority
 
 # The settings that `--help` describes. It only names the others.
 COMMON = (
@@ -142,7 +142,7 @@ def serve(config_file: Path | None, check: bool, check_storage: bool, **flags: o
             _report(f"warning: {warning}", logging.WARNING)
         _report(str(error), logging.ERROR)
         notify(f"STATUS={error}")
-        sys.exit(2)
+        sys.exit(exit_code_for_retry() if isinstance(error.__cause__, OSError) else 2)
     from raftkv.server.main import run
 
     sys.exit(run(config))

@@ -75,16 +75,27 @@ create_user() {
     [ -e "$data" ] || install -d -m 700 -o raftkv -g raftkv "$data"
 }
 
+# Refuses a fault of the storage only if this install brings it. One that the host has already, such as a store
+# that is down, must not hold up an upgrade or a renewal.
+storage_fault() {
+    for setting_name in data_dir snapshots mirror audit_file; do
+        [ "$(setting $setting_name "$here/raftkv.toml")" = "$(setting $setting_name $etc/raftkv.toml 2>/dev/null)" ] ||
+            [ "$force" = yes ] || refuse "$* To go on anyway, add --force."
+    done
+    echo "install.sh: warning: $*" >&2
+}
+
 # The node would accept both of these mistakes, and a single member would then run without its data.
 check_directories() {
     if print_service | grep '^PrivateTmp=' | tail -n 1 | grep -q yes && ! print_service | grep -q '^BindPaths=' &&
         path=$(writable_directories | grep -E -m 1 '^(/var)?/tmp(/|$)'); then
-        refuse "The service has a /tmp of its own, so each stop would erase $path. Use /mnt or /srv."
+        storage_fault "The service has a /tmp of its own, so each stop would erase $path. Use /mnt or /srv."
     fi
-    [ -f $etc/raftkv.toml ] && [ "$force" = no ] && [ "${1:-}" != --restore ] || return 0
+    [ -f $etc/raftkv.toml ] && [ "${1:-}" != --restore ] || return 0
+    case " $voters" in *" $name="*) ;; *) return 0 ;; esac # a learner gets the data from the other members
     path=$(data_directory $etc/raftkv.toml)
     [ ! -f "$path/identity.json" ] || [ -f "$data/identity.json" ] ||
-        refuse "$name's data is in $path. Stop the node and move it to $data first, or add --force."
+        storage_fault "$name's data is in $path. Stop the node and move it to $data first."
 }
 
 # Sets $command to the path that systemd runs, and $raftkv to the program that should be there. A wheel gets a
@@ -137,27 +148,27 @@ stage() {
     rm -rf $staged
     cp -a $etc $staged
     each_file stage_file
-    for path in "$staged"/*.toml "$staged"/*.conf; do
-        [ ! -f "$path" ] || sed -i "s|$etc/|$staged/|g" "$path"
+    for path in "$staged"/*; do
+        ! grep -qsIF $etc/ "$path" || sed -i "s|$etc/|$staged/|g" "$path"
     done
 }
 
 stage_file() { install -m 640 -o root -g raftkv "$here/$1" $staged/ || refuse "$1 can't be installed."; }
 
-check() {
-    as_service "TimeoutStartSec=$start_seconds" "$raftkv" serve --config $staged/raftkv.toml --check "$@" >&2 ||
-        refuse "Correct $name's folder, and run its install.sh again. The check ran as the service, which" \
-            "by default can't see /home, /root or /tmp, and writes only to its ReadWritePaths."
-}
+passes() { as_service "TimeoutStartSec=$start_seconds" "" "$raftkv" serve --config $staged/raftkv.toml "$@" >&2; }
 
-# With several members, every release tries the host's directories and stores anyway. A single member
-# can be forced to restart while its store is down.
+as_checked="The check ran as the service, which has its own environment variables. By default it can't see /home,\
+ /root or /tmp, and writes only to its ReadWritePaths."
+
+check() { passes --check "$@" || refuse "Correct $name's folder, and run its install.sh again. $as_checked"; }
+
+# With several members, every release's check tries the host's directories and stores anyway.
 check_host() {
-    if [ "$force" = no ] && [ "$(echo "$listed" | wc -w)" -le 1 ] &&
-        "$raftkv" serve --help | grep -q -e --check-storage; then
-        check --check-storage
-    else
+    if [ "$(echo "$listed" | wc -w)" -gt 1 ] || ! "$raftkv" serve --help | grep -q -e --check-storage; then
         check
+    elif ! passes --check-storage; then
+        check
+        storage_fault "$name can't use its store or its data directory. $as_checked"
     fi
 }
 
@@ -168,8 +179,9 @@ restore() {
     fi
     [ $running = no ] || refuse "$name is running. Stop it and empty $data first."
     systemctl stop raftkv 2>/dev/null || true # it may be between two attempts to start
-    # The restore needs the service's credentials, but --from may name a place outside its sandbox.
-    as_service "ProtectSystem=no ProtectHome=no PrivateTmp=no" \
+    # The restore needs the service's credentials. But --from may name a place outside its sandbox, with
+    # credentials that only the caller's environment has.
+    as_service "ProtectSystem=no ProtectHome=no PrivateTmp=no" "$(unset HOME USER LOGNAME SHELL; export -p)" \
         "$raftkv" restore --config $staged/raftkv.toml --new-cluster-id "$@"
 }
 

@@ -7,6 +7,7 @@
 unit=/etc/systemd/system/raftkv.service
 drop_in=$unit.d/00-install.conf
 task=raftkv-install-$$.service
+task_script=/run/raftkv-install.sh
 
 # Prints a string from the TOML file $2. The host may have no Python but raftkv's own, so this reads only the
 # usual form. If it misses a directory, the node can't write there, and the install fails.
@@ -47,14 +48,11 @@ $([ -z "$(store_directories)" ] || echo After=remote-fs.target)
 [Service]
 # The leading "-" lets a node start while its store is missing.
 $(writable_directories | directives ReadWritePaths -)
-# A node that finds this file doesn't make the boot wait for a quorum.
+# A node that has this directory exits with 75 if it lacks an address or a file, and so is restarted.
 RuntimeDirectory=raftkv-start
+# A node that finds this file doesn't make the boot wait for a quorum.
 ExecStartPre=+sh -c 'case \$\$(systemctl is-system-running) in initializing | starting) touch /run/raftkv-start/booting; esac'
 EOF
-    if grep -qx 'RestartPreventExitStatus=1 2' "$new_unit"; then
-        echo "# Exit code 2 can also mean that an address or a file is not there yet."
-        printf 'RestartPreventExitStatus=%s\n' '' 1
-    fi
 }
 
 # Leaves out what releases 0.2.0 and 0.3.0 wrote for a store, so that all their units have one digest.
@@ -85,22 +83,26 @@ print_service() {
 }
 
 # Runs a command with the service's user, environment and sandbox, on the staged files, and returns its exit
-# code. $1 has further directives. systemd-run can't read a unit file, and needs D-Bus, which a host may lack.
+# code. $1 has further directives, and $2 shell commands that export further variables.
+# systemd-run can't read a unit file, and needs D-Bus, which a host may lack.
 as_service() {
-    install -m 600 /dev/null /run/systemd/system/$task # the environment may have credentials
+    # Both files may have credentials, so they are private and never reach a disk.
+    install -m 600 /dev/null /run/systemd/system/$task
+    user=$(print_service | sed -n 's/^User *= *//p' | tail -n 1)
+    install -m 600 -o "${user:-root}" /dev/null $task_script
     {
         print_service | sed "s|$etc/|$staged/|g"
         printf '%s=\n' ExecCondition ExecStartPre ExecStart ExecStartPost ExecStop ExecStopPost \
             PIDFile RestartForceExitStatus RuntimeDirectory SuccessExitStatus
         # shellcheck disable=SC2086
-        printf '%s\n' Type=oneshot Restart=no TimeoutStartSec=infinity "ExecStart=/bin/sh $staged/.task" \
+        printf '%s\n' Type=oneshot Restart=no TimeoutStartSec=infinity "ExecStart=/bin/sh $task_script" \
             StandardOutput=append:$staged/.output StandardError=inherit $1
     } >/run/systemd/system/$task
-    shift
     {
-        printf exec
+        printf '%s\nexec' "$2"
+        shift 2
         for word in "$@"; do printf " '%s'" "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done
-    } >$staged/.task
+    } >$task_script
     : >$staged/.output
     systemctl start $task 2>$staged/.refusal &
     tail -n +1 -f -s 0.1 --pid $! $staged/.output | sed -u "s|$staged/|$etc/|g"
@@ -118,7 +120,7 @@ remove_task() {
     [ -e /run/systemd/system/$task ] || return 0
     systemctl stop $task 2>/dev/null || true
     systemctl reset-failed $task 2>/dev/null || true
-    rm /run/systemd/system/$task
+    rm -f /run/systemd/system/$task $task_script
 }
 
 property() { systemctl show --value --property "$1" "${2:-raftkv}"; }

@@ -26,7 +26,7 @@ from raftkv.server.log_setup import configure_log
 from raftkv.server.log_writer import drain, non_blocking, print_line
 from raftkv.server.node import NodeServer
 from raftkv.server.replace_lost import replace_lost_member, should_replace
-from raftkv.server.systemd import host_is_booting, notify
+from raftkv.server.systemd import exit_code_for_retry, host_is_booting, notify
 from raftkv.server.wiring import secrets_of
 from raftkv.service import resources
 from raftkv.system.etcd_directory import refuse_unrestored
@@ -41,7 +41,7 @@ SWITCH_S = 0.0005
 # them, so the services that are ordered after the node find it ready.
 BOOT_WAIT_S = 10.0
 
-EXIT_OK, EXIT_FATAL, EXIT_USAGE = 0, 1, 2
+EXIT_OK, EXIT_FATAL = 0, 1
 
 
 def run(config: Config) -> int:
@@ -57,8 +57,8 @@ def run(config: Config) -> int:
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(serve(config))
-    except ConfigError as error:
-        return _report(config, error, EXIT_USAGE)
+    except ConfigError as error:  # The settings are valid in themselves, but don't fit this host.
+        return _report(config, error, exit_code_for_retry())
     except (Fatal, SnapshotDamaged) as error:
         return _report(config, error, EXIT_FATAL)
     except Exception as error:  # Python's own traceback would have neither a level nor the log's format.

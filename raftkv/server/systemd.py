@@ -26,8 +26,23 @@ def notify(*assignments: str) -> None:
 
 def host_is_booting() -> bool:
     """Whether the boot waits for this start. The unit of `raftkv init` says so with a file."""
-    directories = filter(None, os.environ.get("RUNTIME_DIRECTORY", "").split(":"))
-    return any(os.path.exists(Path(directory, "booting")) for directory in directories)
+    directory = _start_directory()
+    return directory is not None and os.path.exists(directory / "booting")
+
+
+def exit_code_for_retry() -> int:
+    """The exit code of a node that lacks something which its host may still get, such as an address.
+
+    Other supervisors expect 2, as for an invalid setting. The unit of `raftkv init` must tell the two apart,
+    or it would restart a node with an invalid setting for ever, and never show as failed.
+    """
+    return 2 if _start_directory() is None else os.EX_TEMPFAIL
+
+
+def _start_directory() -> Path | None:
+    """The directory that only the unit of `raftkv init` gives to a node."""
+    directories = map(Path, os.environ.get("RUNTIME_DIRECTORY", "").split(":"))
+    return next((directory for directory in directories if directory.name == "raftkv-start"), None)
 
 
 def is_journal(stream: TextIO) -> bool:

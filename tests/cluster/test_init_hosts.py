@@ -202,6 +202,11 @@ def test_the_sandbox_follows_the_settings_and_a_late_address_is_waited_for(tmp_p
         admin.on("kv1", f"ip address add {address}")
         assert admin.get("hello") == "world"
 
+        # Waiting doesn't correct a setting, so the unit fails, where monitoring can see it.
+        admin.append("hosts/kv1/etc/raftkv/raftkv.toml", "quota_byte = 1")
+        admin.on("kv1", "! systemctl restart raftkv")
+        assert (admin.show("kv1", "ActiveState"), admin.show("kv1", "ExecMainStatus")) == ("failed", "2")
+
 
 @pytest.mark.soak
 def test_what_would_fail_only_in_the_service_is_not_reported_as_a_success(tmp_path: Path) -> None:
@@ -401,7 +406,7 @@ def test_an_upgrade_corrects_the_service_and_keeps_the_administrators_changes(
         for name in FOUNDERS:
             assert token not in admin.on(name, "cat /etc/raftkv*/*")
             assert admin.show(name, "RestartUSec") == "3s"
-            assert admin.show(name, "RestartPreventExitStatus") == "1"
+            assert admin.show(name, "RuntimeDirectory") == "raftkv-start"
             admin.machines[name].cut_power()
         admin.machines["kv2"].boot()
         admin.wait_booted("kv2")
@@ -419,3 +424,69 @@ def test_a_cluster_of_two_restarts_without_force(tmp_path: Path) -> None:
         admin.install(["kv1"])
         assert admin.show("kv1", "MainPID") != pid
         assert admin.run("raftkv get hello --timeout 1m").strip() == "world"
+
+
+@pytest.mark.soak
+def test_a_restore_takes_credentials_from_the_callers_environment(tmp_path: Path) -> None:
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod kv1.example.com && cp -r prod/kv1 hosts/kv1/var/folder")
+        admin.on("kv1", "openssl rand -hex 32 > /var/key && chown 840 /var/key && chmod 600 /var/key")
+        admin.append(
+            "prod/kv1/raftkv.toml", 'snapshots = "file:///mnt/backup"', 'backup_key_file = "/var/key"'
+        )
+        admin.install(["kv1"])
+        admin.run("raftkv put hello world --timeout 1m && raftkv backup create")
+        admin.on("kv1", "systemctl stop raftkv && find /var/lib/raftkv -mindepth 1 -delete")
+        awkward = shlex.quote("it's $two\nlines")
+        admin.on(
+            "kv1",
+            f"OTHER={awkward} RAFTKV_BACKUP_KEY_FILE=/var/key /var/folder/install.sh --local "
+            f"--restore {'ab' * 16} --from file:///mnt/backup",
+        )
+        assert admin.get("hello") == "world"
+        admin.on("kv1", "! grep -rs RAFTKV_BACKUP_KEY_FILE /etc/raftkv* /run/raftkv* /run/systemd/system")
+
+
+@pytest.mark.soak
+def test_an_environment_file_may_name_a_file_that_arrives_with_it(tmp_path: Path) -> None:
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod --snapshots file:///mnt/backup kv1.example.com")
+        admin.run("openssl rand -hex 32 > prod/kv1/backup.key")
+        admin.append("prod/kv1/raftkv.env", "RAFTKV_BACKUP_KEY_FILE=/etc/raftkv/backup.key")
+        admin.append("prod/kv1/raftkv.service", "[Service]", "EnvironmentFile=/etc/raftkv/raftkv.env")
+        admin.install(["kv1"])
+        admin.run("raftkv put hello world --timeout 1m && raftkv backup create")
+        admin.on(
+            "kv1", "raftkv backup verify --from file:///mnt/backup --backup-key-file /etc/raftkv/backup.key"
+        )
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("setting", "warning"),
+    [
+        ('audit_file = "/var/tmp/audit"', "would erase /var/tmp"),
+        ('snapshots = "file:///srv/down"', "/srv/down"),
+    ],
+)
+def test_a_fault_that_the_host_has_already_is_only_a_warning(
+    tmp_path: Path, setting: str, warning: str
+) -> None:
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod kv1.example.com")
+        admin.install(["kv1"])
+        admin.append("hosts/kv1/etc/raftkv/raftkv.toml", setting)
+        admin.append("prod/kv1/raftkv.toml", setting, "list_items_max = 500")
+        assert warning in admin.run("prod/kv1/install.sh")
+        admin.run("raftkv put hello world --timeout 1m")
+
+
+@pytest.mark.soak
+def test_a_replaced_member_may_leave_its_old_directory_behind(tmp_path: Path) -> None:
+    with workstation(tmp_path, FOUNDERS) as admin:
+        admin.follow("Create the cluster", wheels=False)
+        admin.on("kv2", "systemctl stop raftkv")
+        admin.run("raftkv init --dir prod --replace kv2")
+        admin.run("sed -i s,/var/lib/raftkv,/srv/new-disk, prod/kv2/raftkv.toml")
+        admin.install(["kv2"])
+        admin.wait_healthy(3)
