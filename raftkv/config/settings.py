@@ -119,8 +119,8 @@ class _Tls:
     tls_ca: Path | None = _setting(
         PEM_FILE,
         None,
-        "CA that verifies the API certificates of other nodes. The default is --peer-tls-ca and the "
-        "system's CAs.",
+        "CA of the nodes' API certificates, with which a node checks its own certificate and client URL. The "
+        "default is --peer-tls-ca and the system's CAs.",
     )
     peer_tls_cert: Path | None = _setting(
         PEM_FILE,

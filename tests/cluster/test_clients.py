@@ -1,6 +1,6 @@
-"""Checks that each client in the table in docs/http.md can store a value through a follower.
+"""Checks that the common HTTP clients can store a value through a follower.
 
-Every cell is run by the real client, in a process of its own, on nodes that require tokens.
+Every case is run by the real client, in a process of its own, on nodes that require tokens.
 """
 
 from __future__ import annotations
@@ -17,10 +17,9 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 
-PAGE = (Path(__file__).parents[2] / "docs" / "http.md").read_text()
 VALUES = {"small": bytes(range(256)) * 4, "large": os.urandom(1 << 20)}
 
-# The wrapper around a cell's code.
+# The wrapper around a case's code.
 PYTHON = """
 import asyncio, os
 from urllib.request import Request, urlopen
@@ -56,16 +55,25 @@ CODE
 """
 
 
-def cells() -> list[tuple[str, str, str]]:
-    """Returns (client, payload kind, code) for each cell that contains code."""
-    rows = []
-    table = PAGE.partition("| client | a whole value | a stream |")[2].partition("\n\n")[0]
-    for row in table.splitlines()[2:]:
-        client, *codes = (cell.strip() for cell in re.split(r"(?<!\\)\|", row)[1:-1])
-        for what, code in zip(("value", "stream"), codes, strict=True):
-            if code:
-                rows.append((client, what, code.strip("`").replace("\\|", "|")))
-    return rows
+# The client, whether it sends a whole value or a stream, and its code.
+CASES = [
+    ("curl", "value", 'curl -X PUT -H "$AUTH" --data-binary @"$FILE" "$URL"'),
+    ("curl", "stream", 'cat "$FILE" | curl -T- -H "$AUTH" "$URL"'),
+    ("curl, following redirects", "value", 'curl -L -X PUT -H "$AUTH" --data-binary @"$FILE" "$URL"'),
+    ("curl, following redirects", "stream", 'cat "$FILE" | curl -L -T- -H "$AUTH" "$URL"'),
+    ("curl, uploading a file", "value", 'curl -T "$FILE" -H "$AUTH" "$URL"'),
+    ("wget", "value", 'wget -qO- --method=PUT --header="$AUTH" --body-file="$FILE" "$URL"'),
+    ("requests", "value", "requests.put(url, data=value, headers=headers)"),
+    ("requests", "stream", "requests.put(url, data=stream(), headers=headers)"),
+    ("httpx", "value", "httpx.put(url, content=value, headers=headers)"),
+    ("httpx", "stream", "httpx.put(url, content=stream(), headers=headers)"),
+    ("urllib", "value", 'urlopen(Request(url, value, headers, method="PUT"))'),
+    ("urllib", "stream", 'urlopen(Request(url, stream(), headers, method="PUT"))'),
+    ("aiohttp", "value", "await session.put(url, data=value, headers=headers)"),
+    ("aiohttp", "stream", "await session.put(url, data=astream(), headers=headers)"),
+    ("fetch in Node", "value", 'await fetch(url, {method: "PUT", body: value, headers})'),
+    ("fetch in Node", "stream", 'await fetch(url, {method: "PUT", body: stream(), headers, duplex: "half"})'),
+]
 
 
 def command(client: str, code: str) -> list[str]:
@@ -85,23 +93,9 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         cluster.stop_all()
 
 
-def test_the_table_has_every_client() -> None:
-    assert [client for client, what, _ in cells() if what == "value"] == [
-        "curl",
-        "curl, following redirects",
-        "curl, uploading a file",
-        "wget",
-        "requests",
-        "httpx",
-        "urllib",
-        "aiohttp",
-        "fetch in Node",
-    ]
-
-
 @pytest.mark.needs("curl", "wget", "node")
 @pytest.mark.parametrize(
-    ("client", "what", "code"), cells(), ids=[f"{client}, {what}" for client, what, _ in cells()]
+    ("client", "what", "code"), CASES, ids=[f"{client}, {what}" for client, what, _ in CASES]
 )
 def test_a_follower_stores_what_a_client_sent(
     nodes: LocalCluster, tmp_path: Path, client: str, what: str, code: str

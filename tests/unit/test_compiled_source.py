@@ -1,4 +1,4 @@
-"""The modules that mypyc compiles avoid what it gets wrong. See docs/profile.md."""
+"""The modules that mypyc compiles avoid what it gets wrong. See CONTRIBUTING.md."""
 
 from __future__ import annotations
 
