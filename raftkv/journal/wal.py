@@ -449,6 +449,11 @@ class Wal:
         """The payload bytes of the log at startup, and of all entries that were appended since."""
         return self._total_bytes
 
+    @property
+    def closed_bytes(self) -> int:
+        """The size of the segments that are no longer written to, which a snapshot makes deletable."""
+        return sum(segment.bytes for segment in self._writer.segments[:-1])
+
     def bytes_behind(self, index: int) -> int:
         """Returns the size of the payloads after the entry at `index`."""
         return self._total_bytes - self.offset_after(index)

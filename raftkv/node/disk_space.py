@@ -1,14 +1,4 @@
-"""Keeps a node able to free its own disk space.
-
-What counts is not the free space, but the **room**: what would be left if the next snapshot were written now.
-While the room is positive, the node can replace its journal by a snapshot, and that snapshot by a smaller one
-after keys were deleted. As the room shrinks, these steps follow each other:
-
-1. The node keeps only one snapshot, takes the next one early, and keeps a shorter journal.
-2. The leader rejects writes that add data (`service/capacity.py`), and cuts the history.
-3. The leader accepts only deletes.
-4. The journal waits for space (`raft/full_journal.py`). A follower gets out of that with a snapshot from the
-   leader, once enough keys are deleted (`CatchUp.rescue`).
+"""Measures a node's disk for the rules in `raft/disk_stages.py`, and saves space when they say so.
 
 Other programs can't take the space that the next snapshot needs, because `journal/reserve.py` holds it.
 """
@@ -17,35 +7,50 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from typing import Final
+from dataclasses import replace
+from typing import NamedTuple
 
 from raftkv.journal import reserve
 from raftkv.node.data_directory import DataDirectory
+from raftkv.raft.disk_stages import (
+    GAIN_SHARE_DIVISOR,
+    Disk,
+    Stage,
+    Usage,
+    snapshot_gain_bytes_min,
+    stage_of,
+    usable_bytes,
+)
 from raftkv.raft.engine import Engine
 from raftkv.raft.status import Room
+from raftkv.snapshot.codec import Manifest
 
-# Space is saved from this far above the minimum, so that writes aren't rejected for a journal that is merely
-# long. It is the journal that builds up between two snapshots of a small state.
-SAVING_BYTES: Final = 64 << 20
-GAIN_SHARE_DIVISOR: Final = 8  # an early snapshot should free at least this share of what it writes
+
+class _Mark(NamedTuple):
+    """The node's sizes at one moment."""
+
+    appended_bytes: int
+    image_bytes: int
+    journal_bytes: int
+    snapshot: Manifest | None
 
 
 class DiskSpace:
     def __init__(self, directory: DataDirectory, engine: Engine) -> None:
         self._directory = directory
         self._engine = engine
-        self._measured_demand = self._demand()
+        self._measured = self._mark()  # as of the latest `measure`
         engine.compaction.on_adopted = directory.reserve.renew_journal_part
 
     async def measure(self, room_bytes_min: int) -> Room:
         """Adjusts the reserve, and saves space if little more than `room_bytes_min` is left. Raises OSError.
         A hung disk blocks only an executor thread."""
-        engine, demand = self._engine, self._demand()
+        engine, mark = self._engine, self._mark()
         replaceable = engine.compaction.replaceable_bytes
         needed = engine.machine.image_bytes - replaceable
         room = await asyncio.to_thread(self._measure, needed)
-        self._measured_demand = demand
-        engine.handle(lambda: self._save(room, room_bytes_min + SAVING_BYTES, replaceable))
+        self._measured = mark
+        engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
         return room
 
     def on_room_of_others(self, callback: Callable[[], None]) -> None:
@@ -56,9 +61,8 @@ class DiskSpace:
         return self._engine.fitness.least_room_bytes()
 
     @property
-    def followers_room_bytes(self) -> int | None:
-        """See `FitnessMonitor.followers_room_bytes`."""
-        return self._engine.fitness.followers_room_bytes()
+    def followers_stage(self) -> Stage:
+        return self._engine.fitness.followers_stage()
 
     def expected_room_of_followers(self, copies: int) -> int | None:
         """See `FitnessMonitor.expected_room_bytes`."""
@@ -80,13 +84,31 @@ class DiskSpace:
         files = self._directory.reserve.files - reserve.LAST_FILES
         return max(files * reserve.RESERVE_FILE_BYTES, reserve.RESERVE_FILE_BYTES // GAIN_SHARE_DIVISOR)
 
+    def usage(self) -> Usage:
+        """Like the room, this counts the writes since `measure`, but not the files deleted since."""
+        machine, snapshot = self._engine.machine, self._measured.snapshot
+        return Usage(
+            image_bytes=machine.image_bytes,
+            data_bytes=machine.bytes,
+            history_bytes=machine.open_history.bytes_kept,
+            snapshot_bytes=0 if snapshot is None else snapshot.bytes,
+            snapshot_raw_bytes=0 if snapshot is None else snapshot.raw_bytes,
+            journal_bytes=self._measured.journal_bytes + self._appended_since_measured(),
+        )
+
     def used_since_measured(self) -> int:
         """How much less room there is than `measure` found. One second of writes can take more than is
         left."""
-        return self._demand() - self._measured_demand
+        return self._appended_since_measured() + self._engine.machine.image_bytes - self._measured.image_bytes
 
-    def _demand(self) -> int:
-        return self._engine.wal.appended_bytes + self._engine.machine.image_bytes
+    def _appended_since_measured(self) -> int:
+        return self._engine.wal.appended_bytes - self._measured.appended_bytes
+
+    def _mark(self) -> _Mark:
+        wal, compaction = self._engine.wal, self._engine.compaction
+        # Just after a snapshot, few entries follow it, but the segments before it are still on the disk.
+        journal_bytes = max(compaction.journal_bytes, wal.closed_bytes)
+        return _Mark(wal.appended_bytes, self._engine.machine.image_bytes, journal_bytes, compaction.manifest)
 
     def _measure(self, needed_bytes: int) -> Room:
         held, disk = self._directory.reserve, self._directory.journal
@@ -97,15 +119,13 @@ class DiskSpace:
             None if inodes is None else inodes + held.files - reserve.files_for(needed_bytes),
         )
 
-    def _save(self, room: Room, comfortable_bytes: int, replaceable_bytes: int) -> None:
-        compaction, file_bytes = self._engine.compaction, reserve.RESERVE_FILE_BYTES
-        left = room.bytes
-        if room.inodes is not None and room.inodes < 2 * reserve.JOURNAL_FILES:
-            left = min(left, room.inodes * file_bytes)
-        if left - replaceable_bytes < comfortable_bytes:
+    def _save(self, room: Room, room_bytes_min: int, replaceable_bytes: int) -> None:
+        compaction = self._engine.compaction
+        beside_older_snapshots = replace(room, bytes=room.bytes - replaceable_bytes)
+        if stage_of(Disk(beside_older_snapshots, room_bytes_min)) >= Stage.SAVING:
             compaction.keep_one_snapshot()
-        image_bytes = self._engine.machine.image_bytes
-        # On a tiny volume, even less than a file decides whether writes are accepted again.
-        least = min(file_bytes, max(image_bytes, file_bytes // GAIN_SHARE_DIVISOR))
-        gain = max(least, min(image_bytes // GAIN_SHARE_DIVISOR, left // 2))
-        compaction.save_space(left if left < comfortable_bytes else None, gain_bytes_min=gain)
+        if stage_of(Disk(room, room_bytes_min)) >= Stage.SAVING:
+            gain_bytes_min = snapshot_gain_bytes_min(room, self._engine.machine.image_bytes)
+            compaction.save_space(usable_bytes(room), gain_bytes_min=gain_bytes_min)
+        else:
+            compaction.save_space(None)

@@ -156,6 +156,12 @@ class Compaction:
         older = sum(manifest.bytes for manifest in self.kept if manifest.id not in staying)
         return older + (0 if self._writer is None else self._writer.written_bytes)
 
+    @property
+    def journal_bytes(self) -> int:
+        """Roughly the disk space of the entries after the latest snapshot."""
+        entries, size = self._log_after(self._snapshot_end())
+        return size + entries * ENTRY_OVERHEAD_BYTES
+
     def keep_one_snapshot(self) -> None:
         if len(self.kept) > 1 or not self._has_listed:
             self._retain(1)
@@ -171,10 +177,8 @@ class Compaction:
             unneeded = min(self.manifest.index, self._core.last_applied, self._wal.durable_index)
             self._wanted_first = max(self._wanted_first, unneeded)
             self._drop_entries()
-        covered = self._snapshot_end()
-        entries, size = self._log_after(covered)
         deleted = 0 if self.manifest is None else self.manifest.raw_bytes - self._machine().image_bytes
-        gain_bytes = size + entries * ENTRY_OVERHEAD_BYTES + max(0, deleted)
+        gain_bytes = self.journal_bytes + max(0, deleted)
         if (gain_bytes >= gain_bytes_min or self.journal_waits()) and self._may_start():
             self.start()
 

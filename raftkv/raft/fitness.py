@@ -41,7 +41,8 @@ class Condition:
     stopping: bool = False
     slow_syncs_s: float = 0.0  # the time spent in slow syncs since the disk was last fast
     lacks_room: Sequence[str] = ()  # why it would reject writes that add data
-    low_room_bytes: int | None = None  # the room on its disk, if that is one of those reasons
+    low_room_bytes: int | None = None  # the room on its disk, if that is below the minimum, even briefly
+    successor_room_bytes_min: int | None = None  # if its disk is all that it lacks: see `disk_stages.py`
     room_bytes: int | None = None  # the room on its disk, low or not
     space_bytes: int | None = None  # while its journal waits for space, what a snapshot could still use
     expired_api_certificates: Sequence[str] = ()  # their files

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftkv.raft.core import Core
+from raftkv.raft.disk_stages import Stage
 from raftkv.raft.fitness import Condition, Defect, assess, severity, symptoms
 from raftkv.raft.messages import FitnessReport
 from raftkv.raft.protocol import WITH_FITNESS
@@ -177,12 +178,17 @@ class FitnessMonitor:
         rooms = (report.room_bytes for report in self._current_reports().values())
         return min((room for room in rooms if room is not None), default=None)
 
-    def followers_room_bytes(self) -> int | None:
-        """On a leader that can't commit without a follower whose disk is low, returns the room on that disk.
+    def followers_stage(self) -> Stage:
+        """On a leader, returns the shortage of the followers that it can't commit without, or else AMPLE. A
+        member that reports a low room, but not the defect, is reclaiming space.
 
         Followers must store whatever the leader accepts. Once too many are full, not even a delete
         commits."""
-        return self._room_of_majority(self.low_rooms())
+        rooms = self.low_rooms()
+        if self._room_of_majority(rooms) is None:
+            return Stage.AMPLE
+        lasting = {peer: room for peer, room in rooms.items() if "no_room" in self._reports[peer].reasons}
+        return Stage.RECLAIMING if self._room_of_majority(lasting) is None else Stage.LOW
 
     def expected_room_bytes(self, copies: int) -> int | None:
         """On a leader, returns the room that a majority will have left once its log is applied, if each byte
@@ -218,6 +224,9 @@ class FitnessMonitor:
         suspected = set(self._reports[peer].message.symptoms)
         if self._clock() - self._job_failed_at.get(peer, -math.inf) < JOB_MEMORY_S:
             suspected.add("job_failing")
+        room, needed = self._reports[peer].message.room_bytes, self._condition.successor_room_bytes_min
+        if room is not None and needed is not None and room < needed:
+            suspected.add("no_room")
         return severity(reasons | (suspected & self._reasons)) < severity(self._reasons)
 
     def successors(self) -> list[str]:

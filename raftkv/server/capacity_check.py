@@ -10,6 +10,8 @@ from typing import Final
 from raftkv.config.load import Config
 from raftkv.node.disk_space import DiskSpace
 from raftkv.node.raft_node import RaftNode
+from raftkv.raft.disk_stages import Disk, cut_delay_s
+from raftkv.raft.status import Room
 from raftkv.service import resources
 from raftkv.service.capacity import Reading, memory_of
 from raftkv.service.history_cut import HistoryCut
@@ -38,26 +40,32 @@ class CapacityCheck:
         reading = await asyncio.to_thread(
             resources.read, self._data_dir, memory_bytes_max=self._memory_bytes_max
         )
+        reading = replace(reading, taken_at=asyncio.get_running_loop().time())
         if self._memory_bytes_max:
             reading = replace(reading, memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys)
         try:
             if space is not None:
                 room = await space.measure(capacity.room_bytes_min)
-                reading = _with_others(replace(reading, room=room), space)
-                capacity.disk_used_since_read = space.used_since_measured
-                capacity.expected_room_of_followers = space.expected_room_of_followers
+                reading = _with_others(replace(reading, room=room, gauge=space), space)
                 space.on_room_of_others(partial(self._read_followers, space))
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
         capacity.update_quota(service.machine.bytes)
         if space is not None:
-            now = asyncio.get_running_loop().time()
-            self._history_cut.check(now, space.low_rooms_of_others, space.spaces_of_full_members)
+            self._check_history(space)
         self._outcome_expiry.check(self._raft.log_time_ms())
         if self._raft.engine is not None:
             self._raft.engine.compaction.memory_is_tight = capacity.memory_is_tight
         is_tight = capacity.memory_is_tight or capacity.disk_is_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
+
+    def _check_history(self, space: DiskSpace) -> None:
+        capacity, usage = self._service.capacity, space.usage()
+        disk = Disk(Room(capacity.least_room_bytes()), capacity.room_bytes_min, usage)
+        delay_s = cut_delay_s(capacity.stage, disk, space.low_rooms_of_others, space.spaces_of_full_members)
+        self._history_cut.check(
+            capacity.reading.taken_at, delay_s=delay_s, spare_bytes=usage.spare_history_bytes
+        )
 
     def _read_followers(self, space: DiskSpace) -> None:
         """A leader with a roomy disk checks only once a second, in which its followers could fill up."""
@@ -68,6 +76,6 @@ class CapacityCheck:
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:
     return replace(
         reading,
-        followers_room_bytes=space.followers_room_bytes,
+        followers_stage=space.followers_stage,
         least_room_of_others=space.least_room_of_others,
     )

@@ -4,7 +4,7 @@ A write that grows the data is rejected if it would exceed `--quota-bytes`, or w
 Deletes are always accepted, so a client can always get back below the quota. So are values that don't grow,
 except on the last megabytes of the disk, because they too take space in the journal and the history.
 
-The disk counts as low by its room after the next snapshot, and not by its free space: `node/disk_space.py`.
+The rules for the disk are in `raft/disk_stages.py`. This module remembers the stage, and applies it.
 
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
@@ -18,52 +18,70 @@ memory counts toward the minimum, or a node that was full once would reject writ
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import NamedTuple, Protocol
 
-from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, QuotaExceeded
+from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
+from raftkv.raft import disk_stages
+from raftkv.raft.disk_stages import (
+    COPIES_ON_DISK,
+    ROOM_BYTES_MIN,
+    ROOM_INODES_MIN,
+    Disk,
+    Shortage,
+    Stage,
+    Usage,
+    clear_level,
+    holds,
+    stage_of,
+)
 from raftkv.raft.status import Room
 
 log = logging.getLogger("raftkv.service.capacity")
-
-Reason = Literal["quota", "disk", "inodes", "memory"]
 
 # The data never reaches the quota, because the write that would get it there is rejected. So the quota counts
 # as full once a large value no longer fits, or, if the quota is small, when a 64th of it is left.
 FULL_ROOM_BYTES = 2 << 20
 FULL_ROOM_DIVISOR = 64
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
-CLEAR_DIVISOR = 8  # hysteresis: the alarm clears an eighth above the minimum
 KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
 # Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.
 REUSABLE_SHARE_MAX = 0.75
 TIGHT_FACTOR = 4  # memory and disk are tight below this multiple of their minimum
-# These three apply whatever the settings say, since a node without any room could never free space again.
-# They lie within the part of the reserve that belongs to the journal (`journal/reserve.py`).
-ROOM_BYTES_MIN = 6 << 20
-DELETES_ONLY_BYTES = 4 << 20
-ROOM_INODES_MIN = 16
 FOLLOWERS_ARE_LOW = (
     "too few members have disk space left to form a majority, so writes that add data are rejected: free "
     "some space on the members that raise no_room themselves, or delete keys"
 )
-COPIES_ON_DISK = 3  # of a new value: in the journal, and in a snapshot's items and history
+INODES_ARE_LOW = (
+    "the data directory's file system is running out of inodes, so writes that add data are rejected: delete "
+    "files of other programs on it (see df -i)"
+)
 CHECKED_ROOM_BYTES = 2 << 30  # no node writes this much between two readings
+
+
+class Gauge(Protocol):
+    """What is known about the disks without I/O. A burst of writes can fill one between two readings."""
+
+    def used_since_measured(self) -> int: ...
+    def usage(self) -> Usage: ...
+    def expected_room_of_followers(self, copies: int) -> int | None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """Sizes in bytes, or None if unknown. Until a node has joined a cluster, it has no `room`."""
+    """Sizes in bytes, or None if unknown. Until a node has joined a cluster, it has no `room` or `gauge`."""
 
     disk_free: int | None = None
     memory_available: int | None = None
     memory_resident: int | None = None
     room: Room | None = None
-    followers_room_bytes: int | None = None  # if this leader depends on a follower whose disk is low
+    gauge: Gauge | None = None
+    taken_at: float = 0.0  # on the monotonic clock
+    followers_stage: Stage = Stage.AMPLE  # of those that this leader depends on
     least_room_of_others: int | None = None
     memory_reserved: int = 0  # must stay available too, on top of the minimum
 
@@ -73,8 +91,11 @@ def memory_of(machine: Machine) -> int:
     return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys
 
 
-def _clear_level(minimum: int) -> int:
-    return minimum + minimum // CLEAR_DIVISOR
+class _Onset(NamedTuple):
+    """The last reading before the disk's current shortage, or the latest one if there is none."""
+
+    at: float
+    data_bytes: int
 
 
 class Capacity:
@@ -97,96 +118,103 @@ class Capacity:
         self.memory_available_bytes_min = memory_available_bytes_min
         self.reading = Reading()
         self.refused = 0
-        self.disk_used_since_read: Callable[[], int] = lambda: 0
-        self.expected_room_of_followers: Callable[[int], int | None] = lambda copies: None
-        self._low: dict[Reason, str] = {}
+        self._own_stage = Stage.AMPLE
+        self._onset = _Onset(0.0, 0)
+        self._memory_shortage = ""  # the message for clients, while memory is low
         self._over_quota = False
         self._rejected_at_bytes: int | None = None  # the size of the state when the quota rejected a write
-        self._only_deletes = False  # in the last call of `fits`
         self._peak_data_bytes = self._resident_at_peak = 0
         self.bounded = quota_bytes > 0  # also set while disk or memory is low, or the disk could soon be
-        self._data_bytes = self._data_bytes_when_low = 0
+        self._data_bytes = 0
 
     def read(self, reading: Reading, data_bytes: int = 0) -> None:
         """Records the current free disk space and memory. `data_bytes` is the state's `memory_of`."""
         self.reading = reading
         self._data_bytes = data_bytes
         self._check_disk()
-        room = reading.room
-        if self._is_low("inodes", None if room is None else room.inodes, ROOM_INODES_MIN):
-            self._low["inodes"] = (
-                "the data directory's file system is running out of inodes, so writes that add data are "
-                "rejected: delete files of other programs on it (see df -i)"
-            )
-        available, minimum = reading.memory_available, self.memory_available_bytes_min
-        reusable = min(self._reusable_bytes(data_bytes), int(minimum * REUSABLE_SHARE_MAX))
-        if available is not None:
-            available = max(0, available - reading.memory_reserved)
-        if self._is_low("memory", None if available is None else available + reusable, minimum):
-            self._low["memory"] = (
-                f"the node has {available} bytes of memory left; below {minimum} "
-                "(--memory-available-bytes-min) writes that add data are rejected, until there are "
-                f"{_clear_level(minimum)}: add memory, or delete keys"
-            )
-        rooms = (None if room is None else room.bytes, reading.least_room_of_others)
+        self._check_memory()
+        rooms = (None if reading.room is None else reading.room.bytes, reading.least_room_of_others)
         could_be_low = any(
             each is not None and each < self.room_bytes_min + CHECKED_ROOM_BYTES for each in rooms
         )
-        self.bounded = self.quota_bytes > 0 or bool(self._low) or could_be_low or self.disk_is_low
+        self.bounded = self.quota_bytes > 0 or could_be_low or self._stops_growth
+
+    @property
+    def stage(self) -> Stage:
+        """The worse stage of this node's disk, and of the followers' that it depends on."""
+        return max(self._own_stage, self.reading.followers_stage)
+
+    @property
+    def _stops_growth(self) -> bool:
+        return bool(self._memory_shortage) or self.stage >= Stage.RECLAIMING
 
     @property
     def room_bytes(self) -> int | None:
         """The disk space that is left after the next snapshot, or None if it is unknown."""
-        room = self.reading.room
-        return self.reading.disk_free if room is None else room.bytes - self.disk_used_since_read()
+        room, gauge = self.reading.room, self.reading.gauge
+        if room is None:
+            return self.reading.disk_free
+        return room.bytes if gauge is None else room.bytes - gauge.used_since_measured()
 
     @property
     def room_bytes_min(self) -> int:
         return max(self.disk_free_bytes_min, 0 if self.reading.room is None else ROOM_BYTES_MIN)
 
     @property
-    def disk_is_low(self) -> bool:
-        """Whether this node, or a follower that it depends on, lacks the bytes or inodes for more data."""
-        return self.low_room_bytes is not None or self.reading.followers_room_bytes is not None
-
-    @property
     def low_room_bytes(self) -> int | None:
-        """`room_bytes` if this node's own disk is low, and otherwise None."""
-        return self.room_bytes if "disk" in self._low or "inodes" in self._low else None
+        """`room_bytes` if this node's own disk is short, and otherwise None."""
+        return self.room_bytes if self._own_stage >= Stage.RECLAIMING else None
 
     @property
     def disk_is_tight(self) -> bool:
         """Whether writes could soon use up the disk, so that it should be read more often."""
         room_bytes = self.room_bytes
-        return self.disk_is_low or (
+        return self.stage >= Stage.RECLAIMING or (
             room_bytes is not None and room_bytes < TIGHT_FACTOR * self.room_bytes_min
         )
 
-    def takes_only_deletes(self, size_bytes: int = 0) -> bool:
-        """Whether the disk has no room for values of this size, even if they replace others."""
-        room, followers_bytes = self.reading.room, self.reading.followers_room_bytes
-        if room is None:
-            return False
-        room_bytes = room.bytes if followers_bytes is None else min(room.bytes, followers_bytes)
-        room_bytes -= self.disk_used_since_read()
-        if (expected_bytes := self.expected_room_of_followers(COPIES_ON_DISK)) is not None:
-            room_bytes = min(room_bytes, expected_bytes)
-        return room_bytes - COPIES_ON_DISK * size_bytes < DELETES_ONLY_BYTES
+    def least_room_bytes(self, copies: int = COPIES_ON_DISK) -> int:
+        """The room of this node, or of the followers that it depends on if that is less. Each byte that was
+        logged after their reports counts `copies` times."""
+        own, gauge = self.room_bytes or 0, self.reading.gauge
+        followers = None if gauge is None else gauge.expected_room_of_followers(copies)
+        return own if followers is None else min(own, followers)
+
+    def successor_room_bytes_min(self, state_bytes: int) -> int | None:
+        """The room that makes another member a better leader, if room is all that this one lacks."""
+        if self._own_stage is not Stage.LOW or self._memory_shortage or self._quota_is_full(state_bytes):
+            return None
+        return disk_stages.successor_room_bytes_min(self._disk())
+
+    def _holds(self, value_bytes: int, copies: int = COPIES_ON_DISK) -> bool:
+        return self.reading.room is None or holds(self.least_room_bytes(copies), value_bytes)
+
+    def _disk(self) -> Disk:
+        measured, gauge = self.reading.room, self.reading.gauge
+        room = Room(self.room_bytes or 0, None if measured is None else measured.inodes)
+        return Disk(room, self.room_bytes_min, Usage() if gauge is None else gauge.usage())
 
     def _check_disk(self) -> None:
-        room_bytes, minimum = self.room_bytes, self.room_bytes_min
-        if "disk" not in self._low:
-            self._data_bytes_when_low = self._data_bytes
-        # On a volume that is little larger than the minimum, no deletes could reach the hysteresis.
-        has_shrunk = self._data_bytes < self._data_bytes_when_low // 2
-        if self._is_low("disk", room_bytes, minimum, hysteresis=not has_shrunk):
-            self._low["disk"] = self._disk_detail()
+        before, now, shortage = self._own_stage, self.reading.taken_at, None
+        if before >= Stage.RECLAIMING:
+            shortage = Shortage(before, now - self._onset.at, self._data_bytes < self._onset.data_bytes // 2)
+        else:
+            self._onset = _Onset(now, self._data_bytes)
+        disk = self._disk()
+        self._own_stage = stage = Stage.AMPLE if self.room_bytes is None else stage_of(disk, shortage)
+        for what, low, left, minimum in (
+            ("disk", Stage.LOW, disk.room.bytes, disk.room_bytes_min),
+            ("inodes", Stage.NO_INODES, disk.room.inodes or 0, ROOM_INODES_MIN),
+        ):
+            _log_change(what, left, minimum, was_low=before is low, is_low=stage is low)
 
     def _disk_detail(self) -> str:
+        if self._own_stage is Stage.NO_INODES:
+            return INODES_ARE_LOW
         return (
             f"the data directory's file system has {max(0, self.room_bytes or 0)} bytes left after the next "
             f"snapshot; below {self.room_bytes_min} (--disk-free-bytes-min) writes that add data are "
-            f"rejected, until there are {_clear_level(self.room_bytes_min)}: free some space, enlarge the "
+            f"rejected, until there are {clear_level(self.room_bytes_min)}: free some space, enlarge the "
             "volume, or delete keys if they are what fills it"
         )
 
@@ -204,18 +232,22 @@ class Capacity:
         returned = max(0, self._resident_at_peak - resident)
         return max(0, self._peak_data_bytes - data_bytes - returned)
 
-    def _is_low(self, reason: Reason, free: int | None, minimum: int, *, hysteresis: bool = True) -> bool:
-        was_low = reason in self._low
-        if free is None or not minimum:
-            low = False
-        else:
-            low = free < (_clear_level(minimum) if was_low and hysteresis else minimum)
-        if low and not was_low:
-            log.warning("room_low what=%s left=%d least=%d", reason, free, minimum)
-        if was_low and not low:
-            log.info("room_again what=%s left=%d", reason, free or 0)
-            del self._low[reason]
-        return low
+    def _check_memory(self) -> None:
+        reading, minimum = self.reading, self.memory_available_bytes_min
+        available = max(0, (reading.memory_available or 0) - reading.memory_reserved)
+        left = available + min(self._reusable_bytes(self._data_bytes), int(minimum * REUSABLE_SHARE_MAX))
+        was_low = bool(self._memory_shortage)
+        is_low = reading.memory_available is not None and left < (
+            clear_level(minimum) if was_low else minimum
+        )
+        _log_change("memory", left, minimum, was_low=was_low, is_low=is_low)
+        self._memory_shortage = ""
+        if is_low:
+            self._memory_shortage = (
+                f"the node has {available} bytes of memory left; below {minimum} "
+                "(--memory-available-bytes-min) writes that add data are rejected, until there are "
+                f"{clear_level(minimum)}: add memory, or delete keys"
+            )
 
     def update_quota(self, state_bytes: int) -> None:
         """Logs when the state reaches the quota, and when it is below it again."""
@@ -231,7 +263,7 @@ class Capacity:
     def refusing(self, state_bytes: int) -> dict[str, str]:
         """Returns a message for each reason why writes that grow the state are currently rejected."""
         reasons = self.own_shortages(state_bytes)
-        if self.reading.followers_room_bytes is not None:
+        if self.reading.followers_stage >= Stage.LOW:
             reasons.setdefault("disk", FOLLOWERS_ARE_LOW)
         return reasons
 
@@ -240,8 +272,10 @@ class Capacity:
         reasons: dict[str, str] = {}
         if self._quota_is_full(state_bytes):
             reasons["quota"] = str(self._quota_exceeded(state_bytes))
-        for reason, detail in self._low.items():
-            reasons.setdefault("disk" if reason == "inodes" else reason, detail)
+        if self._own_stage >= Stage.LOW:
+            reasons["disk"] = self._disk_detail()
+        if self._memory_shortage:
+            reasons["memory"] = self._memory_shortage
         return reasons
 
     def _quota_is_full(self, state_bytes: int) -> bool:
@@ -264,34 +298,54 @@ class Capacity:
         used_bytes = machine.bytes + in_flight_bytes
         enough = not 0 < self.quota_bytes < used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands)
         room_bytes = self.room_bytes
-        if room_bytes is not None and room_bytes < self.room_bytes_min and "disk" not in self._low:
+        if room_bytes is not None and room_bytes < self.room_bytes_min and self._own_stage < Stage.RECLAIMING:
             self._check_disk()
-        self._only_deletes = self.takes_only_deletes(in_flight_bytes + size_bytes)
-        is_low = bool(self._low) or self.reading.followers_room_bytes is not None
-        if enough and not is_low and not self._only_deletes:
+        only_deletes, is_low = not self._holds(in_flight_bytes + size_bytes), self._stops_growth
+        if enough and not is_low and not only_deletes:
             return len(commands)
         for number, command in enumerate(commands):
             sizes = Sizes(machine)
             growth = command.growth(sizes)
-            if self._only_deletes and command.size_bytes and any(size is not None for size in sizes.values()):
+            if only_deletes and command.size_bytes and any(size is not None for size in sizes.values()):
                 return number
             if growth > 0 and (is_low or 0 < self.quota_bytes < used_bytes + growth):
                 return number
             used_bytes += max(growth, 0)
         return len(commands)
 
-    def refusal(self, machine: Machine) -> NoRoom:
-        """Counts and returns the error for a command that did not fit."""
-        self.refused += 1
-        for reason, detail in self._low.items():
-            return MemoryLow(detail) if reason == "memory" else DiskSpaceLow(detail)
-        if self.reading.followers_room_bytes is not None:
-            return DiskSpaceLow(FOLLOWERS_ARE_LOW)
-        if self._only_deletes:
-            return DiskSpaceLow(
-                "the disk of the leader, or of a follower that it needs, has no room for this write and "
-                "those in flight: free some space, or delete keys"
+    def refusal(
+        self, command: Command, machine: Machine, in_flight_bytes: int = 0, *, values_leave: bool = False
+    ) -> NoRoom | Overloaded:
+        """Returns the error for a command that did not fit: Overloaded if the obstacle goes away by itself.
+        `values_leave` says that values are moving from memory to the store."""
+        if values_leave and self.stage < Stage.RECLAIMING:
+            return Overloaded("memory is full until more values have moved to the store; try again shortly")
+        error = self._lasting_refusal(command, machine, in_flight_bytes)
+        if error is None:
+            return Overloaded(
+                "writes arrive faster than a nearly full disk is cleared of its journal and history; try "
+                "again shortly"
             )
+        self.refused += 1
+        return error
+
+    def _lasting_refusal(self, command: Command, machine: Machine, in_flight_bytes: int) -> NoRoom | None:
+        if self._own_stage >= Stage.LOW:
+            return DiskSpaceLow(self._disk_detail())
+        if self._memory_shortage:
+            return MemoryLow(self._memory_shortage)
+        if self.stage >= Stage.LOW:
+            return DiskSpaceLow(FOLLOWERS_ARE_LOW)
+        if self.stage is Stage.RECLAIMING:
+            return None
+        if not self._holds(command.size_bytes, copies=0):  # even without the writes in flight
+            return DiskSpaceLow(
+                "the disk of the leader, or of a follower that it needs, has no room for this write: free "
+                "some space, or delete keys"
+            )
+        growth = command.growth(Sizes(machine))
+        if growth <= 0 or not 0 < self.quota_bytes < machine.bytes + in_flight_bytes + growth:
+            return None
         # Below half of the quota, the write was too large, and space is not short.
         if self._full_near_quota and machine.bytes >= self.quota_bytes // 2:
             self._rejected_at_bytes = machine.bytes
@@ -305,3 +359,10 @@ class Capacity:
             size=state_bytes,
             flag="--quota-bytes",
         )
+
+
+def _log_change(what: str, left: int, minimum: int, *, was_low: bool, is_low: bool) -> None:
+    if is_low and not was_low:
+        log.warning("room_low what=%s left=%d least=%d", what, left, minimum)
+    elif was_low and not is_low:
+        log.info("room_again what=%s left=%d", what, left)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -61,13 +61,13 @@ class IdempotencyKeys:
         # decided once that index is applied, so there are never more of these keys than commands in the log.
         self._in_doubt: dict[bytes, int] = {}
 
-    def known_outcome(self, keyed: Idempotency) -> Applied | None:
+    def known_outcome(self, idempotency: Idempotency) -> Applied | None:
         """Returns the result for a key that was used before, or None for a new key. Raises InFlight."""
-        outcome = self._consensus.machine.outcome(keyed)
-        first = self._in_flight.get(keyed.key)
+        outcome = self._consensus.machine.outcome(idempotency)
+        first = self._in_flight.get(idempotency.key)
         if outcome is not None or first is None:
             return outcome
-        if first != keyed.fingerprint:
+        if first != idempotency.fingerprint:
             return Applied(0, IdempotencyMismatch())
         raise InFlight(
             "the first request with this idempotency key is still in progress; retry to get its outcome"
@@ -78,37 +78,37 @@ class IdempotencyKeys:
         machine = self._consensus.machine
         seen: set[bytes] = set()
         for number, command in enumerate(commands):
-            keyed = command.idempotency
-            if keyed is None:
+            idempotency = command.idempotency
+            if idempotency is None:
                 continue
-            key = keyed.key
+            key = idempotency.key
             if key in seen or key in self._in_flight or key in self._in_doubt:
                 return number
-            if machine.outcome(keyed) is not None:
+            if machine.outcome(idempotency) is not None:
                 return number
             seen.add(key)
         return len(commands)
 
     def begin(self, keys: Sequence[Idempotency]) -> None:
-        for keyed in keys:
-            self._in_flight[keyed.key] = keyed.fingerprint
+        for idempotency in keys:
+            self._in_flight[idempotency.key] = idempotency.fingerprint
 
     def end(self, keys: Sequence[Idempotency]) -> None:
-        for keyed in keys:
-            del self._in_flight[keyed.key]
+        for idempotency in keys:
+            del self._in_flight[idempotency.key]
 
-    def wait(self, keyed: Idempotency, resume: Callable[[], None]) -> bool:
+    def wait(self, idempotency: Idempotency, resume: Callable[[], None]) -> bool:
         """Returns whether a write is in flight under this key. If so, `resume` is called after it ends."""
-        if keyed.key not in self._in_flight:
+        if idempotency.key not in self._in_flight:
             return False
-        self._waiters.setdefault(keyed.key, []).append(resume)
+        self._waiters.setdefault(idempotency.key, []).append(resume)
         return True
 
     def wake(self, keys: Sequence[Idempotency]) -> None:
         """Resumes the writes that wait for these keys."""
         if self._waiters:
-            for keyed in keys:
-                for resume in self._waiters.pop(keyed.key, ()):
+            for idempotency in keys:
+                for resume in self._waiters.pop(idempotency.key, ()):
                     resume()
 
     def note_doubt(self, keys: Sequence[Idempotency]) -> None:
@@ -116,19 +116,21 @@ class IdempotencyKeys:
         doubts, applied = self._in_doubt, self._consensus.machine.applied_index
         while doubts and next(iter(doubts.values())) <= applied:
             del doubts[next(iter(doubts))]
-        for keyed in keys:
-            doubts.pop(keyed.key, None)  # so that the newest is last
-            doubts[keyed.key] = self._consensus.last_index
+        for idempotency in keys:
+            doubts.pop(idempotency.key, None)  # so that the newest is last
+            doubts[idempotency.key] = self._consensus.last_index
 
     def truthful(self, error: RaftkvError, keys: Sequence[Idempotency]) -> RaftkvError:
         """Returns the error to report for a rejected write. The write itself did nothing, but if an earlier
         one under its key may still commit, the error must not promise that the write will not happen."""
         decided = error.outcome == "unknown" or isinstance(error, NotLeader)  # the leader will know
-        if decided or not any(self._may_be_committed(keyed.key) for keyed in keys):
+        if decided or not any(self._may_be_committed(idempotency.key) for idempotency in keys):
             return error
         return _in_doubt(error)
 
-    def reject_later(self, error: RaftkvError, keyed: Idempotency, done: Done, deadline: Deadline) -> bool:
+    def reject_later(
+        self, error: RaftkvError, idempotency: Idempotency, done: Done, deadline: Deadline
+    ) -> bool:
         """Holds a rejection on a new leader until it has applied the entries of earlier terms, and returns
         whether it did. Before that any key may be in the log, so the outcome would have to be unknown."""
         consensus, rejection = self._consensus, error.bare()
@@ -138,8 +140,8 @@ class IdempotencyKeys:
             return False  # A follower resends such a write, and later ones may have overtaken it by then.
 
         def report(failure: RaftkvError | None) -> None:
-            is_used = keyed.key in self._in_flight or consensus.machine.outcome(keyed) is not None
-            done(_in_doubt(rejection) if failure or is_used else self.truthful(rejection, (keyed,)))
+            is_used = idempotency.key in self._in_flight or consensus.machine.outcome(idempotency) is not None
+            done(_in_doubt(rejection) if failure or is_used else self.truthful(rejection, (idempotency,)))
 
         try:
             consensus.read_soon(report, deadline=deadline)
@@ -162,6 +164,11 @@ class IdempotencyKeys:
             self.outcome_bytes_max - used_bytes < owner_bytes
             or machine.idempotency_records > self.outcomes_max
         )
+
+    @property
+    def is_full(self) -> bool:
+        """Whether new keys are rejected, at least those of the owner with the largest share."""
+        return self.has_no_room_for(self._shares.largest_owner())
 
     def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
         """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
@@ -186,22 +193,36 @@ def _in_doubt(rejection: RaftkvError) -> InFlight:
     )
 
 
+class _Step(NamedTuple):
+    """The outcomes that were added within `SHARE_STEP_MS`."""
+
+    start_ms: int
+    bytes_by_owner: Counter[str]
+
+
 class Shares:
     """Estimates the bytes of each owner's stored outcomes from the writes that this node proposed."""
 
     def __init__(self, log_time_ms: Callable[[], int]) -> None:
         self._log_time_ms = log_time_ms
         self._bytes_by_owner: Counter[str] = Counter()
-        self._noted: deque[tuple[int, Counter[str]]] = deque()  # start time, and bytes added by owner
+        self._noted: deque[_Step] = deque()  # oldest first; they add up to `_bytes_by_owner`
 
     def note(self, owner: str, size: int) -> None:
         now_ms = self._log_time_ms()
-        if not self._noted or now_ms >= self._noted[-1][0] + SHARE_STEP_MS:
-            self._noted.append((now_ms, Counter()))
-        self._noted[-1][1][owner] += size
+        if not self._noted or now_ms >= self._noted[-1].start_ms + SHARE_STEP_MS:
+            self._noted.append(_Step(now_ms, Counter()))
+        self._noted[-1].bytes_by_owner[owner] += size
         self._bytes_by_owner[owner] += size
 
     def of(self, owner: str) -> int:
-        while self._noted and self._noted[0][0] + SHARE_STEP_MS + KEEP_MS <= self._log_time_ms():
-            self._bytes_by_owner -= self._noted.popleft()[1]  # this drops owners that reach zero
+        self._expire()
         return self._bytes_by_owner[owner]
+
+    def largest_owner(self) -> str:
+        self._expire()
+        return max(self._bytes_by_owner, key=self._bytes_by_owner.__getitem__, default="")
+
+    def _expire(self) -> None:
+        while self._noted and self._noted[0].start_ms + SHARE_STEP_MS + KEEP_MS <= self._log_time_ms():
+            self._bytes_by_owner -= self._noted.popleft().bytes_by_owner  # drops owners that reach zero

@@ -29,9 +29,8 @@ class OutcomeExpiry:
             return
         if not self._in_flight and machine.idempotency_due_ms + OVERDUE_MS <= log_time_ms:
             self._in_flight = COMMANDS_AT_ONCE
-            for _ in range(
-                COMMANDS_AT_ONCE
-            ):  # A renewal of no lease changes nothing, and is always admitted.
+            # A renewal of no lease changes nothing, and is always admitted.
+            for _ in range(COMMANDS_AT_ONCE):
                 service.writes.write_own(RenewLeases(()), self._ended)
 
     def _ended(self, outcome: object) -> None:

@@ -372,11 +372,9 @@ class Writes:
         machine = self._consensus.machine
         count = capacity.fits(admitted, machine, self.bytes_in_flight, size_bytes)
         if not count:
-            if self.expects_room() and "disk" not in capacity.refusing(0):
-                raise Overloaded(
-                    "memory is full until more values have moved to the store; try again shortly"
-                )
-            raise capacity.refusal(machine)
+            raise capacity.refusal(
+                admitted[0], machine, self.bytes_in_flight, values_leave=self.expects_room()
+            )
         return count
 
     def _free_slots(self, size_bytes: int) -> int:

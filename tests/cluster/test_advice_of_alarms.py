@@ -173,6 +173,18 @@ def test_keys_are_deleted_or_the_quota_is_raised(tmp_path: Path) -> None:
         operator.finds_all_well()
 
 
+@advice("idempotency_full")
+def test_the_limit_of_stored_responses_is_raised(tmp_path: Path) -> None:
+    with operating(tmp_path, "--idempotency-bytes-max", "1MiB") as operator:
+        with operator.client() as client:
+            for _ in range(3):
+                client.put("swapped", bytes(600_000), previous=True)
+        operator.sees("idempotency_full", "raise the flag")
+        operator.cluster.flags["n1"] = ("--idempotency-bytes-max", "8MiB")
+        operator.restart()
+        operator.finds_all_well()
+
+
 @advice("no_room", "memory_low")
 @soak
 def test_memory_is_added(tmp_path: Path) -> None:

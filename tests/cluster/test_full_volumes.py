@@ -126,7 +126,8 @@ def test_another_program_takes_every_byte(tmp_path: Path, kind: str) -> None:
                 client.put(key, value)
             wait_until(lambda: len(list(volume.path.glob("data/reserve/*"))) > 24)
             volume.fill()
-            wait_until(lambda: client.status()["room"]["refusing"] == ["disk"])
+            wait_until(lambda: "history_cut_for_space" in cluster.log_path("n1").read_text())
+            written |= fill(client, len(written))  # They take the room that the cut has made.
         for _ in range(2):
             cluster.kill("n1")
             volume.fill()
@@ -168,6 +169,17 @@ def test_a_burst_of_large_values_is_no_dead_end(tmp_path: Path, sizes_mib: list[
         assert 1 < len(written) < len(values)
         restart(cluster)
         assert_deleting_is_enough(cluster, written)
+
+
+def test_a_burst_that_fits_without_its_history_is_not_rejected(tmp_path: Path) -> None:
+    """Two snapshots of these 26 MiB fit, but not while the history has a copy of each value."""
+    with (
+        cluster_on_volumes(tmp_path, [100, 100, 100], "--disk-free-bytes-min", "24MiB") as cluster,
+        client_of(cluster) as client,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        keys = [f"big/{number}" for number in range(26 * MIB // VALUE_BYTES)]
+        assert all(pool.map(lambda key: is_accepted(client.put, key, os.urandom(VALUE_BYTES)), keys))
 
 
 def test_a_follower_with_a_smaller_volume_waits_for_space(tmp_path: Path) -> None:

@@ -348,6 +348,11 @@ CASES = [
         good=per_node("raftkv_alarm", steady(0), alarm="quota_near"),
     ),
     Case(
+        "RaftkvIdempotencyFull",
+        bad=per_node("raftkv_alarm", steady(1), alarm="idempotency_full"),
+        good=per_node("raftkv_alarm", steady(0), alarm="idempotency_full"),
+    ),
+    Case(
         "RaftkvHistoryCut",
         bad=per_node("raftkv_alarm", steady(1), alarm="history_cut"),
         good=per_node("raftkv_alarm", steady(0), alarm="history_cut"),

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.errors import DiskSpaceLow, MemoryLow, QuotaExceeded
+from raftkv.errors import DiskSpaceLow, MemoryLow, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Append,
@@ -25,12 +26,29 @@ from raftkv.kv.operations import (
 )
 from raftkv.kv.operations.increment import DIGITS_MAX
 from raftkv.kv.operations.operation import Sizes
+from raftkv.raft.disk_stages import RECLAIMING_S_MAX, Stage, Usage
 from raftkv.raft.status import Room
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity, Reading
 from tests.unit.test_machine_model import Commands
 
 MIB = 1 << 20
+
+
+@dataclass
+class FixedGauge:
+    used_bytes: int = 0
+    journal_bytes: int = 0
+    followers_room_bytes: int | None = None
+
+    def used_since_measured(self) -> int:
+        return self.used_bytes
+
+    def usage(self) -> Usage:
+        return Usage(journal_bytes=self.journal_bytes)
+
+    def expected_room_of_followers(self, copies: int) -> int | None:
+        return self.followers_room_bytes
 
 
 def machine_with(**values: int) -> Machine:
@@ -107,7 +125,7 @@ def test_quota_is_enforced_to_the_byte() -> None:
     assert fits(capacity, machine, Put(b"b", b"v" * 9)) == 0
     assert fits(capacity, machine, Put(b"b", b"v" * 8), in_flight=1) == 0
     assert fits(capacity, machine, Put(b"b", b"v" * 3), Put(b"c", b"v" * 3), Put(b"d", b"v")) == 2
-    error = capacity.refusal(machine)
+    error = capacity.refusal(Put(b"b", b"v" * 9), machine)
     assert isinstance(error, QuotaExceeded)
     assert (error.limit, error.size, error.flag) == (20, 11, "--quota-bytes")
 
@@ -158,7 +176,7 @@ def test_a_resource_floor_rejects_growth_and_its_alarm_clears_automatically(
     assert capacity.bounded
     assert fits(capacity, machine, Put(b"b", b"v")) == 0
     assert fits(capacity, machine, Delete(b"a"), Put(b"a", b"v" * 10), Put(b"b", b"")) == 2
-    error = capacity.refusal(machine)
+    error = capacity.refusal(Put(b"b", b"v" * 9), machine)
     assert isinstance(error, kind)
     assert flag in str(error)
     assert f"until there are {112 if kind is DiskSpaceLow else 56}:" in str(error)
@@ -206,7 +224,9 @@ def test_the_room_after_the_next_snapshot_decides_what_is_accepted(
     room: Room, followers_room_bytes: int | None, accepted: str
 ) -> None:
     machine, capacity = machine_with(a=10), Capacity(disk_free_bytes_min=64 * MIB)
-    capacity.read(Reading(disk_free=1 << 40, room=room, followers_room_bytes=followers_room_bytes))
+    gauge = FixedGauge(followers_room_bytes=followers_room_bytes)
+    stage = Stage.AMPLE if followers_room_bytes is None else Stage.LOW
+    capacity.read(Reading(disk_free=1 << 40, room=room, gauge=gauge, followers_stage=stage))
     writes: dict[str, Command] = {
         "new": Put(b"b", b"v"),
         "update": Put(b"a", b"v"),
@@ -220,10 +240,40 @@ def test_the_room_after_the_next_snapshot_decides_what_is_accepted(
 
 def test_writes_between_two_readings_count() -> None:
     machine, capacity = machine_with(), Capacity(disk_free_bytes_min=64 * MIB)
-    capacity.read(Reading(room=Room(100 * MIB)))
-    capacity.disk_used_since_read = lambda: 37 * MIB
+    gauge = FixedGauge()
+    capacity.read(Reading(room=Room(100 * MIB), gauge=gauge))
+    gauge.used_bytes = 37 * MIB
     assert fits(capacity, machine, Put(b"b", b"v")) == 0
-    assert isinstance(capacity.refusal(machine), DiskSpaceLow)
+    assert isinstance(capacity.refusal(Put(b"b", b"v" * 9), machine), DiskSpaceLow)
+
+
+def test_a_long_journal_delays_writes_and_raises_the_alarm_only_if_it_stays() -> None:
+    machine, capacity, put = machine_with(), Capacity(disk_free_bytes_min=64 * MIB), Put(b"b", b"v")
+    for now, error in ((100, Overloaded), (101, Overloaded), (100 + RECLAIMING_S_MAX, DiskSpaceLow)):
+        capacity.read(Reading(room=Room(60 * MIB), gauge=FixedGauge(journal_bytes=50 * MIB), taken_at=now))
+        assert not fits(capacity, machine, put)
+        assert type(capacity.refusal(put, machine)) is error
+        assert bool(capacity.refusing(0)) == (error is DiskSpaceLow)
+
+
+@pytest.mark.parametrize(("value_mib", "error"), [(1, Overloaded), (3, DiskSpaceLow)])
+def test_a_write_that_would_fit_alone_is_only_delayed(value_mib: int, error: type[Exception]) -> None:
+    machine, capacity, put = machine_with(), Capacity(), Put(b"b", bytes(value_mib * MIB))
+    capacity.read(Reading(room=Room(10 * MIB)))
+    assert not fits(capacity, machine, put, in_flight=2 * MIB)
+    assert type(capacity.refusal(put, machine, 2 * MIB)) is error
+
+
+@pytest.mark.parametrize(
+    ("room", "memory", "needed"),
+    [(Room(60 * MIB), 100, 92 * MIB), (Room(60 * MIB), 0, None), (Room(900 * MIB, inodes=1), 100, None)],
+)
+def test_a_successor_needs_more_room_only_if_room_is_all_that_is_short(
+    room: Room, memory: int, needed: int | None
+) -> None:
+    capacity = Capacity(disk_free_bytes_min=64 * MIB, memory_available_bytes_min=50)
+    capacity.read(Reading(room=room, memory_available=memory))
+    assert capacity.successor_room_bytes_min(0) == needed
 
 
 def test_deleting_is_enough_on_a_volume_that_is_little_larger_than_the_minimum() -> None:

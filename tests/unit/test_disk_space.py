@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.journal.reserve import JOURNAL_FILES, LAST_FILES, RESERVE_FILE_BYTES, Reserve
-from raftkv.node.disk_space import SAVING_BYTES, DiskSpace
+from raftkv.node.disk_space import DiskSpace
+from raftkv.raft.disk_stages import SAVING_BYTES
 from raftkv.raft.status import Room
 from tests.unit.test_compaction import Solo
 from tests.unit.test_reserve import volume

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from raftkv.raft.core import Timing
+from raftkv.raft.disk_stages import Stage
 from raftkv.raft.fitness import Condition, assess
 from raftkv.raft.fitness_monitor import PATIENCE_S
 from raftkv.raft.messages import FitnessReport, TimeoutNow
@@ -210,11 +212,11 @@ def test_no_fitness_is_reported_to_an_older_release() -> None:
 
 def test_a_leader_knows_the_room_of_the_followers_that_it_cannot_do_without() -> None:
     cluster = Cluster()
-    room_bytes = cluster.leader.engine.fitness.followers_room_bytes
-    afflict(cluster.second, replace(NO_ROOM, low_room_bytes=200))
+    room_bytes = partial(cluster.leader.engine.fitness.expected_room_bytes, 0)
+    afflict(cluster.second, replace(NO_ROOM, room_bytes=200))
     cluster.wait(0.5)
     assert room_bytes() is None
-    afflict(cluster.third, replace(NO_ROOM, low_room_bytes=100))
+    afflict(cluster.third, replace(NO_ROOM, room_bytes=100))
     cluster.wait(0.5)
     assert room_bytes() == 200
     kill(cluster, cluster.second)
@@ -259,3 +261,23 @@ def test_a_leader_that_lacks_a_store_of_the_others_steps_aside(stores: int, reas
     cluster.wait(3 * PATIENCE_S)
     assert (cluster.elections, reasons(cluster.leader)) == (1, [reason])
     assert cluster.third.engine.core.leading
+
+
+@pytest.mark.parametrize(("room_bytes", "elections"), [(91, 0), (92, 1)])
+def test_a_full_leader_hands_over_only_for_clearly_more_room(room_bytes: int, elections: int) -> None:
+    cluster = Cluster()
+    afflict(cluster.leader, replace(NO_ROOM, room_bytes=60, successor_room_bytes_min=92))
+    for node in (cluster.second, cluster.third):
+        afflict(node, Condition(room_bytes=room_bytes))
+    cluster.wait(2 * PATIENCE_S)
+    assert cluster.elections == elections
+
+
+def test_a_leader_takes_on_the_stage_of_the_best_majority() -> None:
+    cluster, low = Cluster(), replace(NO_ROOM, low_room_bytes=5)
+    afflict(cluster.second, low)
+    stages = {Stage.AMPLE: Condition(), Stage.RECLAIMING: Condition(low_room_bytes=5), Stage.LOW: low}
+    for stage, condition in stages.items():
+        afflict(cluster.third, condition)
+        cluster.wait(0.5)
+        assert cluster.leader.engine.fitness.followers_stage() is stage

@@ -42,9 +42,21 @@ async def test_outcomes_that_block_keyed_writes_expire_without_other_writes():
     await check_after(service, KEEP_MS - 1)
     with pytest.raises(Overloaded):
         await write(service, b"next")
+    assert service.writes.keys.is_full
     await check_after(service, 2 * KEEP_MS)
+    assert not service.writes.keys.is_full
     assert (service.machine.idempotency_records, service.machine.revision) == (0, revision)
     await write(service, b"next")
+
+
+async def test_the_outcomes_count_as_full_once_one_token_has_used_its_share():
+    service = await service_with_outcomes(20, 1 << 20)
+    keys, used_bytes = service.writes.keys, service.machine.idempotency_bytes
+    keys.outcome_bytes_max = used_bytes * 3 // 2
+    keys.charge("modest", (), 1)
+    assert not keys.is_full
+    keys.charge("greedy", (), used_bytes)
+    assert keys.is_full
 
 
 async def test_a_few_outcomes_do_not_wake_an_idle_cluster():

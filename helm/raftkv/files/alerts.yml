@@ -329,6 +329,17 @@ groups:
           description: Most of --quota-bytes is used. Writes that would exceed it get 507.
           runbook: docs/operations.md#alert-raftkvquotanear
 
+      - alert: RaftkvIdempotencyFull
+        expr: >-
+          raftkv_alarm{alarm="idempotency_full"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} rejects writes with an idempotency key"
+          description: Stored responses fill --idempotency-bytes-max, so such writes get 429, even deletes.
+          runbook: docs/operations.md#alert-raftkvidempotencyfull
+
       - alert: RaftkvHistoryCut
         expr: >-
           raftkv_alarm{alarm="history_cut"} == 1

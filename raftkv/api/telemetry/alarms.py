@@ -12,14 +12,11 @@ from dataclasses import dataclass
 from raftkv.access.audit import Audit
 from raftkv.backup.status import MoveStatus
 from raftkv.net.tls.credentials import Security
+from raftkv.raft.disk_stages import WARNING_BYTES, WARNING_INODES
 from raftkv.raft.status import NodeStatus
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 
-# Free space needed in addition to the next snapshot. Until that is complete, the journal may grow by this
-# much, which is twice --snapshot-log-bytes-max.
-DISK_ROOM_BYTES_MIN = 256 << 20
-DISK_ROOM_INODES_MIN = 64
 OUTCOME_BYTES_MIN = 1 << 20  # Less is never the reason for a full disk.
 QUOTA_SHARE_MAX = 0.85
 
@@ -33,6 +30,7 @@ ALARMS = {
     "disk_low": "The disk is running out of space or inodes.",
     "no_room": "The leader rejects writes that add data.",
     "quota_near": "The data exceeds 85% of `--quota-bytes`; large writes may already fail.",
+    "idempotency_full": "Stored responses are at their limit, so writes with an idempotency key get 429.",
     "history_cut": (
         "The history reached its limit before a client compacted it, so lists and watches may fail."
     ),
@@ -74,6 +72,10 @@ def alarms(service: KVService, status: NodeStatus, security: Security, audit: Au
     yield from _node_alarms(status)
     yield from _value_alarms(status)
     yield from _capacity_alarms(service.capacity, machine.bytes, machine.idempotency_bytes)
+    if service.writes.keys.is_full:
+        yield Alarm(
+            "idempotency_full", f"keyed writes are rejected, even deletes: {service.writes.keys.refusal()}"
+        )
     if machine.history.outran_compaction(machine.log_time_ms):
         yield Alarm(
             "history_cut",
@@ -131,13 +133,13 @@ def _move_alarms(move: MoveStatus) -> Iterator[Alarm]:
 def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -> Iterator[Alarm]:
     quota_bytes = capacity.quota_bytes
     room = capacity.reading.room
-    if room is not None and room.bytes < DISK_ROOM_BYTES_MIN:
+    if room is not None and room.bytes < WARNING_BYTES:
         yield Alarm(
             "disk_low",
             f"{max(0, room.bytes)} bytes are left after the next snapshot, and the journal may need "
-            f"{DISK_ROOM_BYTES_MIN}. Free some space, enlarge the volume, or delete keys",
+            f"{WARNING_BYTES}. Free some space, enlarge the volume, or delete keys",
         )
-    elif room is not None and room.inodes is not None and room.inodes < DISK_ROOM_INODES_MIN:
+    elif room is not None and room.inodes is not None and room.inodes < WARNING_INODES:
         yield Alarm(
             "disk_low",
             f"{max(0, room.inodes)} inodes are left after the next snapshot. Delete files of other programs "

@@ -217,7 +217,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 idempotency.IdempotencyKeys,
                 "known_outcome",
-                "self._consensus.machine.outcome(keyed)",
+                "self._consensus.machine.outcome(idempotency)",
                 "None",
             ),
         ),
@@ -320,7 +320,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "deleted-values-keep-their-space",
         "the history is not cut when the disk is low",
-        (Edit(history_cut.HistoryCut, "check", "not service.leads", "True"),),
+        (Edit(history_cut.HistoryCut, "check", "not self._service.leads", "True"),),
         exposed_by=lambda shape: plot("fill")(shape) and shape.limits.history_changes_max > 1_000,
     ),
     Mutant(

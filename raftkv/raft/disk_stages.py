@@ -1,0 +1,177 @@
+"""The rules for a disk that fills up: `stage_of` names how far it has come, and the rest follows. Pure.
+
+What counts is not the free space, but the **room**: what would be left if the next snapshot were written now.
+While the room is positive, a node can replace its journal by a snapshot, and that snapshot by a smaller one
+after keys were deleted.
+
+    stage        room                                   writes that add data    the node is
+    AMPLE        well above the minimum                 accepted                fit
+    SAVING       near the minimum                       accepted                fit
+    RECLAIMING   below it, until the node has tidied    asked to retry (429)    fit
+    LOW          below it, until an operator acts       rejected (507)          unfit, and raises `no_room`
+    NO_INODES    too few inodes                         rejected (507)          unfit, and raises `no_room`
+
+From SAVING on, the node keeps one snapshot and takes the next one early. From RECLAIMING on, the leader may
+cut the history. Deletes are accepted at every stage, and values that replace others while the room `holds`
+them. If the journal still finds the disk full, it waits (`full_journal.py`).
+
+`node/disk_space.py` takes the readings. It, `service/capacity.py` and `service/history_cut.py` act on them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import IntEnum, auto
+from typing import Final, NamedTuple
+
+from raftkv.journal.reserve import RESERVE_FILE_BYTES
+from raftkv.raft.status import Room
+
+# These three apply whatever the settings say, since a node without any room could never free space again.
+# They lie within the part of the reserve that belongs to the journal (`journal/reserve.py`).
+ROOM_BYTES_MIN: Final = 6 << 20
+DELETES_ONLY_BYTES: Final = 4 << 20
+ROOM_INODES_MIN: Final = 16
+
+# SAVING begins this far above the minimum. It is the journal between two snapshots of a small state.
+SAVING_BYTES: Final = 64 << 20
+# The `disk_low` alarm is an early warning that ignores the minimum. Until a snapshot is complete, the journal
+# may grow by this much, which is twice --snapshot-log-bytes-max.
+WARNING_BYTES: Final = 256 << 20
+WARNING_INODES: Final = 64
+
+COPIES_ON_DISK: Final = 3  # of a new value: in the journal, and in a snapshot's items and history
+CLEAR_DIVISOR: Final = 8  # A shortage ends an eighth above the minimum, so that its alarm does not flap.
+GAIN_SHARE_DIVISOR: Final = 8  # An early snapshot should free at least this share of what it writes.
+KEPT_SHARE_DIVISOR: Final = 8  # The history is cut to this share of the data.
+KEPT_BYTES_MIN: Final = 64 << 10
+
+CUT_PATIENCE_S: Final = 5.0  # Long enough for an early snapshot, or a handover to a member that has room.
+# What a node can reclaim is an estimate, and its snapshots may fail. After this long, an operator must know.
+RECLAIMING_S_MAX: Final = 2 * CUT_PATIENCE_S
+
+
+class Stage(IntEnum):
+    """Ordered from the best to the worst. The module's table describes them."""
+
+    AMPLE = auto()
+    SAVING = auto()
+    RECLAIMING = auto()
+    LOW = auto()
+    NO_INODES = auto()
+
+
+class Usage(NamedTuple):
+    """What a node's own files are made of."""
+
+    image_bytes: int = 0  # the next snapshot before compression, which includes the following two
+    data_bytes: int = 0
+    history_bytes: int = 0
+    snapshot_bytes: int = 0  # the latest snapshot, as it is on the disk
+    snapshot_raw_bytes: int = 0  # the same before compression
+    journal_bytes: int = 0  # the entries that the next snapshot replaces
+
+    @property
+    def spare_history_bytes(self) -> int:
+        """What a cut would drop."""
+        return max(0, self.history_bytes - max(KEPT_BYTES_MIN, self.data_bytes // KEPT_SHARE_DIVISOR))
+
+
+class Shortage(NamedTuple):
+    """The past of a disk that was in RECLAIMING or worse at the previous reading."""
+
+    stage: Stage
+    lasted_s: float = 0.0
+    data_has_halved: bool = False  # since the shortage began
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """The readings of one disk."""
+
+    room: Room
+    room_bytes_min: int
+    usage: Usage = Usage()  # noqa: RUF009  # It is immutable.
+
+
+def stage_of(disk: Disk, shortage: Shortage | None = None) -> Stage:
+    room, minimum = disk.room, disk.room_bytes_min
+    before, lasted_s, data_has_halved = shortage or Shortage(Stage.AMPLE)
+    inodes_min = clear_level(ROOM_INODES_MIN) if before is Stage.NO_INODES else ROOM_INODES_MIN
+    if room.inodes is not None and room.inodes < inodes_min:
+        return Stage.NO_INODES
+    # On a volume that is little larger than the minimum, no deletes could reach the clear level.
+    bytes_min = clear_level(minimum) if before is Stage.LOW and not data_has_halved else minimum
+    if room.bytes >= bytes_min:
+        return Stage.SAVING if room.bytes < minimum + SAVING_BYTES else Stage.AMPLE
+    # The estimate is made once, when a shortage begins, or the alarm would flap as files are replaced.
+    if shortage is None:
+        return Stage.RECLAIMING if _recovers(disk, cut_bytes=disk.usage.spare_history_bytes) else Stage.LOW
+    return Stage.RECLAIMING if before is Stage.RECLAIMING and lasted_s < RECLAIMING_S_MAX else Stage.LOW
+
+
+def clear_level(minimum: int) -> int:
+    return minimum + minimum // CLEAR_DIVISOR
+
+
+def holds(room_bytes: int, value_bytes: int) -> bool:
+    """Whether writing these values leaves room for deletes. Even values that replace others take room, in the
+    journal and the history."""
+    return room_bytes - COPIES_ON_DISK * value_bytes >= DELETES_ONLY_BYTES
+
+
+def usable_bytes(room: Room) -> int:
+    """The room in bytes, as far as there are inodes for it."""
+    if room.inodes is None or room.inodes >= ROOM_INODES_MIN:
+        return room.bytes
+    return min(room.bytes, room.inodes * RESERVE_FILE_BYTES)
+
+
+def snapshot_gain_bytes_min(room: Room, image_bytes: int) -> int:
+    """How much an early snapshot must free to be worth writing."""
+    # On a tiny volume, even less than a file decides whether writes are accepted again.
+    least = min(RESERVE_FILE_BYTES, max(image_bytes, RESERVE_FILE_BYTES // GAIN_SHARE_DIVISOR))
+    return max(least, min(image_bytes // GAIN_SHARE_DIVISOR, usable_bytes(room) // 2))
+
+
+def successor_room_bytes_min(disk: Disk) -> int:
+    """The room that a member needs to be a better leader than one whose disk is LOW.
+
+    Equal volumes differ a little, because members take their snapshots at different times. A successor that
+    is ahead only by that much would be LOW itself a few writes later."""
+    return max(disk.room_bytes_min, disk.room.bytes + min(disk.room_bytes_min, SAVING_BYTES // 2))
+
+
+def cut_delay_s(
+    stage: Stage, disk: Disk, low_rooms: Collection[int] = (), spaces: Collection[int] = ()
+) -> float:
+    """How long a shortage may last before the leader cuts the history, or infinity if there is no reason to.
+
+    `stage` and `disk` are the worst that the leader depends on. `low_rooms` are those of all other members
+    that are short, and `spaces` the sizes of the snapshots that those with a full disk could still receive.
+    """
+    if not holds(disk.room.bytes, 0):
+        return 0.0
+    if stage is Stage.RECLAIMING and not _recovers(disk, cut_bytes=0):
+        return 0.0  # Only the cut ends this shortage, so any other leader would make it too.
+    if stage >= Stage.RECLAIMING:
+        return CUT_PATIENCE_S
+    # A member that the cluster can do without costs everybody's history only if that ends its shortage.
+    lacking = [clear_level(disk.room_bytes_min) - room for room in low_rooms]
+    lacking += [disk.usage.image_bytes - space for space in spaces]
+    return CUT_PATIENCE_S if any(0 < each <= disk.usage.history_bytes for each in lacking) else math.inf
+
+
+def _recovers(disk: Disk, *, cut_bytes: int) -> bool:
+    """Whether cutting that much history, and the early snapshot after it, would end the shortage."""
+    usage = disk.usage
+    image_bytes = usage.image_bytes - cut_bytes
+    growth_bytes = image_bytes - usage.snapshot_raw_bytes  # New data may not compress at all.
+    if growth_bytes < 0:
+        growth_bytes = growth_bytes * usage.snapshot_bytes // usage.snapshot_raw_bytes
+    gain_bytes = usage.journal_bytes - growth_bytes
+    if gain_bytes < snapshot_gain_bytes_min(disk.room, image_bytes):
+        gain_bytes = 0
+    return disk.room.bytes + cut_bytes + gain_bytes >= clear_level(disk.room_bytes_min)
