@@ -32,6 +32,7 @@ from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
 from raftkv.service.coordination import claim_of, lock_prefix
+from raftkv.service.lock_claims import LockRequest
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import stream_deadline
@@ -66,7 +67,7 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
     """Waits until the client holds the lock. A client that supplies a lease renews it itself. If its key
     exists already, it is set to `value`, unless that is None."""
     prefix, lease_id = lock_prefix(name), lease or random_lease_id()
-    lock_request = locks.LockRequest(
+    lock_request = LockRequest(
         prefix,
         check_key(prefix + b"%x" % lease_id, "name", request.limits),
         unsigned(lease_id),

@@ -24,7 +24,8 @@ from raftkv.model import Item
 from raftkv.rest import schemas
 from raftkv.service.coordination import claim_of, claims, lock_prefix, was_released
 from raftkv.service.kv_service import KVService
-from raftkv.service.locks import LockRequest, acquire
+from raftkv.service.lock_claims import Comeback, LockRequest
+from raftkv.service.locks import acquire
 from raftkv.service.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
 from raftkv.wire.problems import idempotency_mismatch
@@ -52,13 +53,12 @@ async def take_lock(request: Request) -> Response:
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
     has_lease = not isinstance(body.lease, UnsetType)
-    # `request.lease` is set if this node is serving the request again, under a key that it made up.
-    repeats = has_lease or ("Idempotency-Key" in request.headers and not request.lease)
+    comeback = Comeback.ALWAYS if has_lease else _comeback_without_lease(request)
     # After a leader change, the request continues there and finds its claim by this key.
     if "Idempotency-Key" not in request.headers:
         request.head = request.head.under_key(secrets.token_hex(16))
     lease = lease_of(str(body.lease), "body.lease") if has_lease else _implicit_lease(request, prefix)
-    if not repeats:  # the client can't return to its claim
+    if comeback is Comeback.NEVER:
         request.lease = lease
     await _check_present(request)
     deadline = request.deadline
@@ -80,8 +80,7 @@ async def take_lock(request: Request) -> Response:
         request.timeout_s,
         wait_s,
         ttl_ms,
-        returns=has_lease,
-        repeats=repeats,
+        comeback=comeback,
         owner=request.caller.id,
         forwards=request.may_forward,
     )
@@ -103,6 +102,12 @@ async def _check_present(request: Request) -> None:
         await asyncio.sleep(0)
     if request.body.abandoned():
         raise ConnectionResetError("the client is gone")
+
+
+def _comeback_without_lease(request: Request) -> Comeback:
+    # `request.lease` is set if this node is serving the request again, under a key that it made up.
+    has_own_key = "Idempotency-Key" in request.headers and not request.lease
+    return Comeback.AFTER_ERRORS if has_own_key else Comeback.NEVER
 
 
 def _implicit_lease(request: Request, prefix: bytes) -> int:

@@ -20,6 +20,7 @@ read the state machine directly once `reads.py` has found it fresh enough.
     watches.py        schedules watchers and reports their progress; `feeds.py` encodes their messages
     leases.py         renews leases in batches
     locks.py          waits for locks and elections; `coordination.py` defines their keys
+    lock_claims.py    writes and removes a request's key in the queue of a lock
     capacity.py       rejects writes that add data when space is short; `resources.py` measures that space
     history_cut.py    shortens the history while the disk is low
     outcome_expiry.py expires the outcomes of keyed writes while no other writes do

@@ -26,6 +26,7 @@ from raftkv.kv.operations import (
     RenewLeases,
 )
 from raftkv.service import locks, watches
+from raftkv.service.lock_claims import Comeback, LockRequest
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
@@ -51,10 +52,8 @@ def queue(node: Node) -> list[bytes]:
     return [item.key for item in node.service.machine.scan(b"jobs/", b"jobs0", 9)]
 
 
-def lock_request(lease: int, **options: Any) -> locks.LockRequest:
-    return replace(
-        locks.LockRequest(b"jobs/", b"jobs/%x" % lease, lease, b"", deadline_in(20), 20), **options
-    )
+def lock_request(lease: int, **options: Any) -> LockRequest:
+    return replace(LockRequest(b"jobs/", b"jobs/%x" % lease, lease, b"", deadline_in(20), 20), **options)
 
 
 def start_acquire(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
@@ -211,7 +210,7 @@ async def test_a_client_that_can_resume_leaves_a_partitioned_node(
     node: Node, monkeypatch: pytest.MonkeyPatch, ttl_ms: int
 ) -> None:
     await start_acquire(node, 1)
-    second = await enqueue_waiter(node, 4, ttl_ms=ttl_ms, repeats=True)
+    second = await enqueue_waiter(node, 4, ttl_ms=ttl_ms, comeback=Comeback.AFTER_ERRORS)
     monkeypatch.setattr(watches, "STALE_S", 0)
     monkeypatch.setattr(locks, "UNAVAILABLE_GRACE_S", 0)
     node.consensus.read_error = node.consensus.propose_error = NoLeader("no leader is known")

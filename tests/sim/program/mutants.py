@@ -33,7 +33,7 @@ from raftkv.raft import (
     sync_timer,
 )
 from raftkv.rest import batch
-from raftkv.service import history_cut, idempotency, locks, reads, watches
+from raftkv.service import history_cut, idempotency, lock_claims, locks, reads, watches
 from raftkv.values import garbage
 from raftkv.wire import pause_detector, problems
 from tests.sim import mutants
@@ -174,7 +174,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 "await service.read_barrier(LINEARIZABLE, deadline=self._request.step_deadline(1)); "
                 "self._client.waited(",
             ),
-            Edit(locks._Removal, "_ended", "retries = self._retries", "retries = False"),
+            Edit(lock_claims._Removal, "_ended", "retries = self._retries", "retries = False"),
         ),
         exposed_by=scenario("queue"),
     ),
