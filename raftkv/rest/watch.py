@@ -240,7 +240,7 @@ class WatchStream(asyncio.Protocol):
 
     def _write(self, data: bytes) -> None:
         self._server.bytes_sent += len(data)
-        self._written_bytes = len(data) // max(1, self._feed.watchers)
+        self._written_bytes = len(data) // max(1, len(self._feed.watchers))
         self._transport.write(data)
 
     def _finish(self, last: bytes) -> None:

@@ -59,8 +59,17 @@ class EventBatch(NamedTuple):
 Steps = Generator[list[Reference] | None, None, EventBatch]  # see `Feed._build`
 
 
+class WatcherState(Enum):
+    """`watches.py` has the transitions."""
+
+    DUE = auto()  # It may have something to take, and is queued for its turn.
+    WAITING = auto()  # It has caught up. Its position is not kept current, or every write would move it.
+    BLOCKED = auto()  # Its next message needs cold values, which are being fetched.
+    PAUSED = auto()  # It gets no further turn until it asks for one, usually because its client is slow.
+
+
 class Taken(Enum):
-    """The state of a watcher after its turn."""
+    """The result of a watcher's turn."""
 
     MORE = auto()  # It needs another turn.
     CAUGHT_UP = auto()
@@ -83,18 +92,17 @@ class Watcher(Protocol):
 
 
 class Feed:
-    """Created by `Watches.follow`. `waiting` holds the watchers that have caught up.
+    """The messages for all watchers with the same ranges and form. `Watches` creates it, and sets the states.
 
-    `needs` has the values that must be fetched before the feed can continue at a position, and `blocked` the
-    watchers at such positions."""
+    `needs` has the values that must be fetched before the feed can continue at a position."""
 
     def __init__(self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form) -> None:
         self.ranges = ranges
         self.form = form
-        self.watchers = 0
-        self.waiting: dict[Watcher, None] = {}
+        self.watchers: dict[Watcher, WatcherState] = {}
+        self.waiting: dict[Watcher, None] = {}  # exactly those that are WAITING, so that a write finds them
         self.needs: dict[int, list[Reference]] = {}
-        self.blocked: dict[int, dict[Watcher, None]] = {}
+        self.blocked: dict[int, dict[Watcher, None]] = {}  # exactly those that are BLOCKED, by position
         self.work = 0.0  # spent on encoding and sending, since the start
         self._machine = machine
         self._batches: dict[int, EventBatch] = {}
@@ -157,7 +165,8 @@ class Feed:
             if needs is not None:
                 self.needs[position] = needs
             return EventBatch(position, b"")
-        if self.watchers > 1 and batch.position > position:  # a cached empty batch would hide later changes
+        # A cached empty batch would hide later changes.
+        if len(self.watchers) > 1 and batch.position > position:
             if len(self._batches) >= PIECES_KEPT:
                 self._batches.clear()
             self._batches[position] = batch
@@ -248,7 +257,7 @@ class FeedIndex:
     Each range is filed under the common prefix of its two ends, because every key in it has that prefix."""
 
     def __init__(self) -> None:
-        self._feeds: dict[bytes, dict[Feed, None]] = {}
+        self._feeds: dict[bytes, dict[Feed, None]] = {}  # exactly those that are BLOCKED, by position
         self._lengths: dict[int, int] = {}  # the lengths of those prefixes, ascending, with their counts
 
     def add(self, feed: Feed) -> None:

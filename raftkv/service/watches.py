@@ -1,12 +1,18 @@
 """Schedules a node's watchers, reports their progress, and ends them when the node falls behind.
 
 A watcher is a cursor into the history (`kv/history.py`). It holds no changes, so a slow reader costs nothing
-here; it gets Compacted once the history's window has passed it. A watcher is in one of four states:
+here; it gets Compacted once the history's window has passed it. From `follow` to `leave`, a watcher is in
+exactly one `WatcherState`, at first DUE:
 
-    waiting     It has caught up. It has no position of its own, or every write would have to move it.
-    due         It has something to take, and is queued for its turn.
-    blocked     Its next message needs cold values, which are being fetched. If that fails, the watch ends.
-    (none)      Its client is not reading. It calls `resume` when that changes.
+    from      when                                       to
+    DUE       its turn leaves more to take               DUE, at the end of the queue
+              its turn has taken everything              WAITING
+              its next message needs cold values         BLOCKED
+              its client is not reading                  PAUSED
+    WAITING   one of its keys changes, or on `close`     DUE
+    BLOCKED   the values have arrived                    DUE
+              they can't be fetched, so the watch fails  PAUSED
+    PAUSED    it calls `resume`                          DUE
 
 **Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
 proves that the node is up to date, and a share of the waiting watchers then report their progress. If none
@@ -28,7 +34,7 @@ from typing import Final
 from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
 from raftkv.kv.history import Change, History
 from raftkv.kv.machine import Machine
-from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Revision, Taken, Watcher
+from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Revision, Taken, Watcher, WatcherState
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.values.resolver import Resolver
 
@@ -73,21 +79,21 @@ class Watches:
         self._read_barrier = read_barrier
         self._resolver = resolver or Resolver()
         self._fetches: set[asyncio.Task[None]] = set()  # each ends within `STALE_S`
-        self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}
+        self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}  # each has at least one watcher
         self._index = FeedIndex()
         self._announced = 0  # feeds have been woken for all changes up to this revision
-        self._gaps: tuple[tuple[int, int], ...] = ()
-        self._due: deque[tuple[Feed, Watcher]] = deque()
+        self._gaps: tuple[tuple[int, int], ...] = ()  # the history's, as of `_announced`
+        self._due: deque[tuple[Feed, Watcher]] = deque()  # all that are DUE, and some that have left since
         self._read: dict[Feed, None] = {}  # feeds that were read since the queue was last empty
-        self._turning = False
+        self._turn_is_scheduled = False
         self._tick_s = min(TICK_S, progress_s)
         # One group of watchers for each tick between two progress messages. The first group is next.
         ticks = int(min(PROGRESS_S, progress_s) / self._tick_s)
         self._groups: deque[dict[Watcher, Feed]] = deque({} for _ in range(ticks))
         self._progress_due: deque[tuple[Watcher, Feed]] = deque()
-        self._ticking = False
-        self._unconfirmed_ticks = 0
-        self._overflow_ticks = 0
+        self._tick_is_scheduled = False
+        self._unconfirmed_ticks = 0  # since a barrier last succeeded; 1 is normal while the next one runs
+        self._overflow_ticks = 0  # in a row at which the history had an overflow
 
     def follow(self, watcher: Watcher, ranges: tuple[Range, ...], form: Form) -> Feed:
         """Starts a watcher at its position. Its first turn comes soon. End it with `leave`."""
@@ -97,17 +103,17 @@ class Watches:
                 self._announced = self._machine().revision
             feed = self._feeds[ranges, form] = Feed(self._machine, ranges, form)
             self._index.add(feed)
-        feed.watchers += 1
         self.count += 1
         self._groups[-1][watcher] = feed
         self._tick_later()
-        self.resume(feed, watcher)
+        self._queue(feed, watcher)
+        self._turn_soon()
         return feed
 
     def leave(self, feed: Feed, watcher: Watcher) -> None:
         """Call it exactly once for each watcher."""
         self.count -= 1
-        feed.watchers -= 1
+        del feed.watchers[watcher]
         feed.waiting.pop(watcher, None)
         for blocked in feed.blocked.values():
             blocked.pop(watcher, None)
@@ -119,14 +125,14 @@ class Watches:
 
     def resume(self, feed: Feed, watcher: Watcher) -> None:
         """Queues a watcher whose client is reading again."""
-        if watcher not in feed.waiting:
-            self._due.append((feed, watcher))
+        if feed.watchers.get(watcher) is WatcherState.PAUSED:
+            self._queue(feed, watcher)
             self._turn_soon()
 
     def reached(self, feed: Feed, watcher: Watcher) -> int | None:
         """Returns the revision that the watcher may report as its progress. Returns None while it has changes
         to take, or while this node does not know that it is up to date."""
-        if watcher not in feed.waiting or self._unconfirmed_ticks > 1:
+        if feed.watchers.get(watcher) is not WatcherState.WAITING or self._unconfirmed_ticks > 1:
             return None
         return self._machine().revision
 
@@ -194,15 +200,19 @@ class Watches:
         waiting, feed.waiting = feed.waiting, {}
         for watcher in waiting:
             watcher.position = max(watcher.position, position)
-            self._due.append((feed, watcher))
+            self._queue(feed, watcher)
+
+    def _queue(self, feed: Feed, watcher: Watcher) -> None:
+        feed.watchers[watcher] = WatcherState.DUE
+        self._due.append((feed, watcher))
 
     def _tick_later(self) -> None:
-        if not self._ticking:
-            self._ticking = True
+        if not self._tick_is_scheduled:
+            self._tick_is_scheduled = True
             self._later(self._tick_s, self._tick)
 
     def _tick(self) -> None:
-        self._ticking = False
+        self._tick_is_scheduled = False
         history = self._machine().history
         self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
         if self._overflow_ticks * self._tick_s >= OVERFLOW_S:
@@ -239,12 +249,12 @@ class Watches:
                 watcher.fail(stale)
 
     def _turn_soon(self) -> None:
-        if not self._turning:
-            self._turning = True
+        if not self._turn_is_scheduled:
+            self._turn_is_scheduled = True
             self._soon(self._turn)
 
     def _turn(self) -> None:
-        self._turning = False
+        self._turn_is_scheduled = False
         for _ in range(min(len(self._progress_due), TURN_WORK)):
             watcher, feed = self._progress_due.popleft()
             revision = self.reached(feed, watcher)
@@ -261,14 +271,9 @@ class Watches:
         while due and work < work_max:
             feed, watcher = due.popleft()
             before = feed.work
-            taken = watcher.take(last=self.closing)
+            if feed.watchers.get(watcher) is WatcherState.DUE:
+                self._give_turn(feed, watcher)
             work += 1 + feed.work - before
-            if taken is Taken.CAUGHT_UP:
-                feed.waiting[watcher] = None
-            elif taken is Taken.MORE and watcher.position in feed.needs:
-                self._block(feed, watcher)
-            elif taken is Taken.MORE:
-                due.append((feed, watcher))
             read[feed] = None
         if due:
             self._turn_soon()
@@ -277,7 +282,22 @@ class Watches:
             feed.forget()
         read.clear()
 
+    def _give_turn(self, feed: Feed, watcher: Watcher) -> None:
+        states = feed.watchers
+        states[watcher] = WatcherState.PAUSED
+        taken = watcher.take(last=self.closing)
+        if states.get(watcher) is not WatcherState.PAUSED:
+            return  # It has called `leave` or `resume` during its turn.
+        if taken is Taken.CAUGHT_UP:
+            states[watcher] = WatcherState.WAITING
+            feed.waiting[watcher] = None
+        elif taken is Taken.MORE and watcher.position in feed.needs:
+            self._block(feed, watcher)
+        elif taken is Taken.MORE:
+            self._queue(feed, watcher)
+
     def _block(self, feed: Feed, watcher: Watcher) -> None:
+        feed.watchers[watcher] = WatcherState.BLOCKED
         position = watcher.position
         if position not in feed.blocked:
             feed.blocked[position] = {}
@@ -294,14 +314,16 @@ class Watches:
                 log.exception("watch_failed position=%d", position)
             failure = error if isinstance(error, RaftkvError) else InternalError("see this node's log")
             feed.supply(position, None)
-            for watcher in feed.blocked.pop(position):
+            failed = feed.blocked.pop(position)
+            feed.watchers.update(dict.fromkeys(failed, WatcherState.PAUSED))
+            for watcher in failed:
                 watcher.fail(failure)
         else:
             feed.supply(position, values)
             self._read[feed] = None  # so that it drops the values even if no watcher is left at the position
             self._turn_soon()
             for watcher in feed.blocked.pop(position):
-                self.resume(feed, watcher)
+                self._queue(feed, watcher)
 
 
 @dataclass(frozen=True, slots=True)
