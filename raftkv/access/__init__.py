@@ -9,6 +9,7 @@ token once and caches the result until the token's record in the replicated stat
     caller.py          what a token permits: the only place that decides it
     key_ranges.py      the keys that etcd's permissions cover
     guard.py           resolves a presented token to a caller
+    token_cache.py     what the guard remembers, and what a change of the tokens leaves of it
     hasher.py          runs slow hashes in a thread, and throttles guessing
     secret.py          the token format, hashing, and password-derived tokens
     sign_ins.py        users' tokens that expire

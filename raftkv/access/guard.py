@@ -6,9 +6,9 @@
 
 - The event loop never runs scrypt. `caller` uses the cache or raises `Unverified`; then `verify` does the
   work.
-- The cache is bounded, and holds only hashes under a per-process key. An entry is dropped when the token's
-  record changes, so a node rejects a revoked token as soon as it has applied the revocation. A linearizable
-  read checks again after its wait (`recheck_token`).
+- The cache (`token_cache.py`) drops an entry when the token's record changes, so a node rejects a revoked
+  token as soon as it has applied the revocation. A linearizable read checks again after its wait
+  (`recheck_token`).
 - Ids are not secret. Unknown ids are rejected without scrypt. Known ids wait for `hasher.py`, with a
   share of its queue for each address and id.
 - Tokens expire by this node's wall clock.
@@ -19,29 +19,22 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
-import msgspec
-
-from raftkv.access.caller import NEVER, Caller, granted, permitted_ranges
+from raftkv.access.caller import NEVER, Caller
 from raftkv.access.certificates import NOTE, Notes
 from raftkv.access.hasher import Hasher
 from raftkv.access.secret import SIGNED, TOKEN, split, without_password
 from raftkv.access.sign_ins import SIGN_IN_SECRET, SignIns
+from raftkv.access.token_cache import Callers, Verdicts
 from raftkv.errors import NotReady, Overloaded, Unauthenticated
-from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTable, User
+from raftkv.kv.tokens import TokenTable, User
 from raftkv.system.clock import Deadline, seconds_until
 
 if TYPE_CHECKING:  # Importing PyJWT is slow, and most nodes have no issuer.
     from raftkv.access.issuers import Issuers
-
-T = TypeVar("T")
-
-REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can't have this many tokens
 
 
 class Unverified(Exception):
@@ -84,36 +77,26 @@ class Guard:
         if sign_ins is not None:
             sign_ins.on_removed = self._forget_sign_ins
         self._clock = clock
-        self._key = secrets.token_bytes(32)
-        self._table: TokenTable | None = None
-        self._version = -1
-        self._switches = 0
-        self._users: dict[str, Caller] = {}  # by name
-        self._callers: dict[str, Caller] = {}
-        self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
-        self._valid: dict[bytes, Caller] = {}
-        self._invalid: dict[bytes, Token | None] = {}  # None: no token has this id
-        self._signed_in: set[str] = set()  # the ids of users whose expiring tokens this node has accepted
-        self._verifying: dict[bytes, asyncio.Task[None]] = {}
-        self.epoch: object = object()  # replaced after each change of the tokens
-
-    # --- lookups -----------------------------------------------------------------------------------
+        self._callers = Callers()
+        self._verdicts = Verdicts()  # They agree with `_callers`: `current` renews both together.
+        self._verifying: dict[bytes, asyncio.Task[None]] = {}  # by the token's digest
 
     def current(self) -> object:
         """Returns the epoch, which changes whenever the tokens do."""
-        table = self._tokens()
-        if table is not self._table or table.version != self._version:
-            self._reload(table)
-        return self.epoch
+        table, callers = self._tokens(), self._callers
+        if table is not callers.table or table.version != callers.version:
+            callers.load(table)
+            self._verdicts.keep_unchanged(callers.by_id)
+        return callers.epoch
 
     def caller(self, authorization: str | None) -> Caller:
         """Returns the caller for an `Authorization` header. Raises Unauthenticated or Unverified."""
         text = bearer(authorization)
         self.current()
-        digest = self._digest(text)
-        caller = self._valid.get(digest)
+        digest = self._verdicts.digest(text)
+        caller = self._verdicts.valid.get(digest)
         if caller is None:
-            if digest in self._invalid or (split(text) is None and not self._is_signed(text)):
+            if digest in self._verdicts.invalid or (split(text) is None and not self._is_signed(text)):
                 raise unknown_token()
             raise Unverified
         self.check_time(caller)
@@ -122,14 +105,14 @@ class Guard:
     def by_id(self, name: str) -> Caller:
         """Returns the caller with this token id. Raises Unauthenticated if the token is gone."""
         self.current()
-        caller = self._callers.get(name)
+        caller = self._callers.by_id.get(name)
         if caller is None:
             raise unknown_token()
         return caller
 
     def user(self, name: str) -> User | None:
         self.current()
-        caller = self._users.get(name)
+        caller = self._callers.users.get(name)
         return None if caller is None else cast(User, caller.token)
 
     def expiring_token(self, user: User) -> str | None:
@@ -147,7 +130,7 @@ class Guard:
         if certificate is None or self._caller_for_identity(certificate.identities, certificate.common_name):
             return None
         caller = Caller(without_password("", certificate.common_name or "certificate", created_ms=0))
-        caller.epoch, caller.expires_s = self.epoch, certificate.expires_s
+        caller.epoch, caller.expires_s = self._callers.epoch, certificate.expires_s
         self.check_time(caller)
         return caller
 
@@ -184,7 +167,7 @@ class Guard:
         """Raises Unauthenticated if the token is no longer valid. Call this after a wait."""
         epoch = self.current()  # must come first, since it renews the callers' epochs
         if (caller.origin or caller).epoch is not epoch:
-            successor = self._callers.get(caller.id)
+            successor = self._callers.by_id.get(caller.id)
             if successor is None or successor.switches != caller.switches:
                 raise unknown_token()
             raise Superseded(successor)
@@ -198,13 +181,11 @@ class Guard:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # --- verifying ---------------------------------------------------------------------------------
-
     async def verify(self, authorization: str | None, address: str) -> None:
         """Verifies the token, once for all requests that wait for it. Raises Unauthenticated if it is
         malformed, Overloaded, and the errors of the read barrier for an unknown token."""
         text = bearer(authorization)
-        digest = self._digest(text)
+        digest = self._verdicts.digest(text)
         task = self._verifying.get(digest)
         if task is None:
             parts = split(text)
@@ -225,24 +206,24 @@ class Guard:
 
     async def _verify_secret(self, digest: bytes, name: str, secret: bytes, address: str) -> None:
         self.current()
-        if name not in self._callers:
+        if name not in self._callers.by_id:
             await self._refresh()  # if this fails, the token is not cached as invalid
             self.current()
-        caller = self._callers.get(name)
+        caller = self._callers.by_id.get(name)
         if caller is None:
-            self._remember(self._invalid, digest, None)
+            self._verdicts.reject(digest, None)
             return
         if isinstance(caller.token, User) and SIGN_IN_SECRET.fullmatch(secret):
             await self._verify_sign_in(digest, name, secret)
             return
         is_valid = await self.hasher.verify(secret, caller.token, f"{address} {name}")
         self.current()
-        if self._callers.get(name) is not caller:
+        if self._callers.by_id.get(name) is not caller:
             return
         if is_valid:
-            self._remember(self._valid, digest, caller)
+            self._verdicts.accept(digest, caller)
         else:
-            self._remember(self._invalid, digest, caller.token)
+            self._verdicts.reject(digest, caller.token)
 
     async def _verify_sign_in(self, digest: bytes, user_id: str, secret: bytes) -> None:
         caller = self._caller_for_sign_in(user_id, secret)
@@ -251,8 +232,8 @@ class Guard:
             caller = self._caller_for_sign_in(user_id, secret)
         if caller is None:
             raise unknown_token()
-        self._signed_in.add(user_id)
-        self._remember(self._valid, digest, caller)
+        self._callers.signed_in.add(user_id)
+        self._verdicts.accept(digest, caller)
 
     def _caller_for_sign_in(self, user_id: str, secret: bytes) -> Caller | None:
         user = self.by_id(user_id)
@@ -292,94 +273,21 @@ class Guard:
                 "`raftkv token create` creates one",
                 presented=True,
             )
-        self._remember(self._valid, digest, caller.until(expires_s))
+        self._verdicts.accept(digest, caller.until(expires_s))
 
     def _forget_certificates(self) -> None:
         """Forces clients with certificates to authenticate again, even in the middle of a watch."""
-        ids = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
-        ids |= {caller.id for caller in self._users.values()}
-        self._valid = {digest: caller for digest, caller in self._valid.items() if caller.id not in ids}
-        self._callers = {name: caller for name, caller in self._callers.items() if name not in ids}
-        self._version = -1
+        ids = self._callers.ids_for_certificates()
+        self._verdicts.forget(ids)
+        self._callers.forget(ids)
 
     def _forget_sign_ins(self) -> None:
         """Forces users with expiring tokens to authenticate again, even in the middle of a watch."""
-        self._callers = {
-            name: caller for name, caller in self._callers.items() if name not in self._signed_in
-        }
-        self._version = -1
+        self._callers.forget(self._callers.signed_in)
 
     def _caller_for_identity(self, names: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
-        """Returns the caller of the first name that has a token, or else the user, if one is named."""
         self.current()
-        user = self._users.get(user_name) if user_name else None
-        return next((self._identities[name] for name in names if name in self._identities), user)
-
-    def _remember(self, cache: dict[bytes, T], digest: bytes, entry: T) -> None:
-        if len(cache) >= REMEMBERED_MAX:
-            del cache[next(iter(cache))]
-        cache[digest] = entry
-
-    def _digest(self, text: str) -> bytes:
-        """Returns a keyed hash, so that the timing of a lookup reveals nothing about the token."""
-        return hashlib.blake2b(text.encode(), key=self._key, digest_size=16).digest()
-
-    def _reload(self, table: TokenTable) -> None:
-        """Rebuilds the callers. A token that is unchanged, or has only gained key ranges, keeps its Caller,
-        and with it its watches and its rate limit's state."""
-        self._table, self._version = table, table.version
-        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
-        switches = table.state.switches
-        before = self._callers if switches == self._switches else {}
-        self._switches = switches
-        self._callers = {}
-        self.epoch = object()
-        by_maker: dict[str, list[Token]] = {}
-        roles = table.roles
-        for token in table:
-            by_maker.setdefault(token.ends_with, []).append(token)
-        makers: list[Caller | None] = [None]
-        for maker in makers:  # grows during the loop; tokens whose maker is gone are never reached
-            for token in by_maker.get("" if maker is None else maker.id, ()):
-                old = before.get(token.id)
-                grants = granted(token, roles, maker)
-                ranges = permitted_ranges(token, roles, grants, maker)
-                if old is not None and _is_unchanged(old, token, grants, maker) and old.ranges.widen(ranges):
-                    caller, old.token = old, token
-                else:
-                    caller = Caller(token, maker, grants, ranges)
-                caller.epoch, caller.switches = self.epoch, switches
-                self._callers[token.id] = caller
-                makers.append(caller)
-        self._identities = {
-            token.identity: caller
-            for caller in self._callers.values()
-            if isinstance(token := caller.token, IdentityToken)
-        }
-        self._signed_in &= self._callers.keys()
-        self._users = {
-            caller.token.name: caller for caller in self._callers.values() if isinstance(caller.token, User)
-        }
-        self._valid = {
-            digest: caller if now in (caller, caller.origin) else now.until(caller.expires_s)
-            for digest, caller in self._valid.items()
-            if (now := self._callers.get(caller.id)) is not None
-            and now.token == caller.token
-            and not caller.is_sign_in  # it may have lost its signing key, and is cheap to verify again
-        }
-        self._invalid = {
-            digest: token
-            for digest, token in self._invalid.items()
-            if token is not None and (now := self._callers.get(token.id)) is not None and now.token == token
-        }
-
-
-def _is_unchanged(old: Caller, token: Token, grants: tuple[Grant, ...], maker: Caller | None) -> bool:
-    """Whether nothing has changed but key ranges, or the names of a user's roles."""
-    before = old.token
-    if isinstance(before, User) and isinstance(token, User):
-        before = msgspec.structs.replace(before, roles=token.roles)
-    return (before, old.grants) == (token, grants) and old.maker is maker
+        return self._callers.of_identity(names, user_name)
 
 
 def bearer(authorization: str | None) -> str:

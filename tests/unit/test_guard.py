@@ -12,8 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftkv.access import guard as guards
-from raftkv.access import hasher
+from raftkv.access import hasher, token_cache
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
 from raftkv.access.bootstrap import first_token, make_first_token
 from raftkv.access.caller import ANYONE, Bucket, Caller
@@ -248,12 +247,12 @@ async def test_a_change_of_other_tokens_costs_no_verification_and_resets_no_rate
     caller = await harness.guard.identify(bearer(token), deadline=deadline_in(60))
     for _ in range(3):
         harness.guard.check_rate(caller)
-    epoch = harness.guard.epoch
+    epoch = harness.guard.current()
     other = harness.add_token(("admin", b""))
     harness.guard.recheck_token(caller)
     harness.run(RevokeToken(other.record.id))
     assert harness.guard.caller(bearer(token)) is caller
-    assert harness.guard.epoch is not epoch
+    assert harness.guard.current() is not epoch
     with pytest.raises(RateLimited):
         harness.guard.check_rate(caller)
     assert harness.verified == 1
@@ -482,13 +481,13 @@ async def test_non_bearer_credentials_are_rejected_immediately(harness: Harness,
 
 
 async def test_waiters_and_caches_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guards, "REMEMBERED_MAX", 10)
+    monkeypatch.setattr(token_cache, "REMEMBERED_MAX", 10)
     token = harness.add_token(("read", b""))
     await harness.guard.identify(bearer(token), deadline=deadline_in(60))
     for n in range(30):
         with pytest.raises(Unauthenticated):
             await harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:040d}", deadline=deadline_in(60))
-    assert len(harness.guard._invalid) == 10
+    assert len(harness.guard._verdicts.invalid) == 10
     assert harness.guard.caller(bearer(token))
 
     harness.hasher._slots.capacity = 5

@@ -1,0 +1,140 @@
+"""What the guard remembers: a caller for each of the cluster's tokens, and the verdicts on presented ones.
+
+Both are derived from the replicated token table. When that changes, they keep what the change did not touch,
+so that creating one token neither ends the others' watches nor costs each of them another scrypt.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+import msgspec
+
+from raftkv.access.caller import Caller, granted, permitted_ranges
+from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTable, User
+
+T = TypeVar("T")
+
+REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can't have this many tokens
+
+
+class Callers:
+    """The callers of one `version` of a token `table`."""
+
+    def __init__(self) -> None:
+        self.table: TokenTable | None = None  # None means that `load` must precede the next lookup.
+        self.version = 0
+        # Each `load` gives a new epoch to all callers that are still valid. So a request that holds a caller
+        # can check it with one comparison.
+        self.epoch = object()
+        self.by_id: dict[str, Caller] = {}  # The fields below refer only to these.
+        self.users: dict[str, Caller] = {}  # by name
+        self.signed_in: set[str] = set()  # the ids of users whose expiring tokens this node has accepted
+        self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
+
+    def load(self, table: TokenTable) -> None:
+        self.table, self.version, self.epoch = table, table.version, object()
+        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
+        switches = table.state.switches
+        before = {name: caller for name, caller in self.by_id.items() if caller.switches == switches}
+        self.by_id, self.users, self._identities = {}, {}, {}
+        for caller in _callers_of(table, before):
+            caller.epoch, caller.switches = self.epoch, switches
+            self.by_id[caller.id] = caller
+            if isinstance(caller.token, User):
+                self.users[caller.token.name] = caller
+            if isinstance(caller.token, IdentityToken):
+                self._identities[caller.token.identity] = caller
+        self.signed_in &= self.by_id.keys()
+
+    def forget(self, ids: Collection[str]) -> None:
+        """Invalidates these callers although their tokens are unchanged. The next `load` makes new ones."""
+        self.by_id = {name: caller for name, caller in self.by_id.items() if name not in ids}
+        self.table = None
+
+    def of_identity(self, names: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
+        """Returns the caller of the first name that has a token, or else the user, if one is named."""
+        user = self.users.get(user_name) if user_name else None
+        return next((self._identities[name] for name in names if name in self._identities), user)
+
+    def ids_for_certificates(self) -> set[str]:
+        """Returns the callers that a certificate can stand for. Its common name may be any user's."""
+        ids = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
+        return ids | {caller.id for caller in self.users.values()}
+
+
+class Verdicts:
+    """The results of verifying the tokens that clients have presented, by `digest`. It holds no secret.
+
+    Valid and invalid ones are bounded separately, so that guessing can't evict a valid one."""
+
+    def __init__(self) -> None:
+        self.valid: dict[bytes, Caller] = {}
+        self.invalid: dict[bytes, Token | None] = {}  # the record that it failed against, if its id has one
+        self._key = secrets.token_bytes(32)
+
+    def digest(self, text: str) -> bytes:
+        """Returns a keyed hash, so that the timing of a lookup reveals nothing about the token."""
+        return hashlib.blake2b(text.encode(), key=self._key, digest_size=16).digest()
+
+    def accept(self, digest: bytes, caller: Caller) -> None:
+        _remember(self.valid, digest, caller)
+
+    def reject(self, digest: bytes, token: Token | None) -> None:
+        _remember(self.invalid, digest, token)
+
+    def forget(self, ids: Collection[str]) -> None:
+        self.valid = {digest: caller for digest, caller in self.valid.items() if caller.id not in ids}
+
+    def keep_unchanged(self, callers: Mapping[str, Caller]) -> None:
+        """Keeps the verdicts whose record is still the same, and gives them the current permissions."""
+        self.valid = {
+            digest: caller if now in (caller, caller.origin) else now.until(caller.expires_s)
+            for digest, caller in self.valid.items()
+            if (now := callers.get(caller.id)) is not None
+            and now.token == caller.token
+            and not caller.is_sign_in  # it may have lost its signing key, and is cheap to verify again
+        }
+        self.invalid = {
+            digest: token
+            for digest, token in self.invalid.items()
+            if token is not None and (now := callers.get(token.id)) is not None and now.token == token
+        }
+
+
+def _remember(cache: dict[bytes, T], digest: bytes, entry: T) -> None:
+    if len(cache) >= REMEMBERED_MAX:
+        del cache[next(iter(cache))]
+    cache[digest] = entry
+
+
+def _callers_of(table: TokenTable, before: Mapping[str, Caller]) -> Iterator[Caller]:
+    """Yields each token's caller, after that of its maker. A token that is unchanged, or has only gained key
+    ranges, keeps its caller from `before`, and with it its watches and its rate limit's state."""
+    by_maker: dict[str, list[Token]] = {}
+    roles = table.roles
+    for token in table:
+        by_maker.setdefault(token.ends_with, []).append(token)
+    makers: list[Caller | None] = [None]
+    for maker in makers:  # grows during the loop; tokens whose maker is gone are never reached
+        for token in by_maker.get("" if maker is None else maker.id, ()):
+            old = before.get(token.id)
+            grants = granted(token, roles, maker)
+            ranges = permitted_ranges(token, roles, grants, maker)
+            if old is not None and _is_unchanged(old, token, grants, maker) and old.ranges.widen(ranges):
+                caller, old.token = old, token
+            else:
+                caller = Caller(token, maker, grants, ranges)
+            makers.append(caller)
+            yield caller
+
+
+def _is_unchanged(old: Caller, token: Token, grants: tuple[Grant, ...], maker: Caller | None) -> bool:
+    """Whether nothing has changed but key ranges, or the names of a user's roles."""
+    before = old.token
+    if isinstance(before, User) and isinstance(token, User):
+        before = msgspec.structs.replace(before, roles=token.roles)
+    return (before, old.grants) == (token, grants) and old.maker is maker
