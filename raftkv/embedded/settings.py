@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv.config.deprecated import DEPRECATED
@@ -28,21 +28,10 @@ def load_settings(
     settings: Mapping[str, object], environment: Mapping[str, str], file: Path | None, reservations: ExitStack
 ) -> Config:
     """Raises ConfigError. Ports that were chosen here stay reserved until `reservations` is closed."""
-    flags, variables = _flags_and_variables(settings, environment)
-
-    def given(name: str) -> object:
-        return flags.get(name, variables.get(ENVIRONMENT_PREFIX + name.upper()) or None)
-
-    if file is None and not any(map(given, ("config", "member", "join"))):
-        name = flags["name"] = str(given("name") or "n1")
-        api_port, raft_port = _founding_ports(Path(str(given("data_dir"))), name)
-        api = flags["api"] = given("api") or _reserve_port(api_port, reservations)
-        raft = flags["raft"] = given("raft") or _reserve_port(raft_port, reservations)
-        scheme = "https" if given("tls_cert") else "http"
-        flags["member"] = [f"{name}={dialable(str(raft))},{scheme}://{dialable(str(api))}"]
-        variables.setdefault(ENVIRONMENT_PREFIX + "SECRET", secrets.token_hex(32))
-    connections_max = min(SETTING_BY_NAME["connections_max"].default, open_files() // 2)
-    return load(flags, variables, config_file=file, own_defaults={"connections_max": connections_max})
+    given = _from_keywords(settings, environment)
+    if file is None and not any(map(given.get, ("config", "member", "join"))):
+        given = _as_cluster_of_one(given, reservations)
+    return load(given.flags, given.variables, config_file=file, own_defaults=_embedded_defaults())
 
 
 def open_files() -> int:
@@ -57,9 +46,18 @@ def dialable(address: str) -> str:
     return {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host) + colon + port
 
 
-def _flags_and_variables(
-    settings: Mapping[str, object], environment: Mapping[str, str]
-) -> tuple[dict[str, object], dict[str, str]]:
+class _Given(NamedTuple):
+    """Settings in the form in which `raftkv serve` gets them."""
+
+    flags: dict[str, object]
+    variables: dict[str, str]
+
+    def get(self, name: str) -> object:
+        """Returns a setting's unparsed value, or None. A flag overrides a variable."""
+        return self.flags.get(name, self.variables.get(ENVIRONMENT_PREFIX + name.upper()) or None)
+
+
+def _from_keywords(settings: Mapping[str, object], environment: Mapping[str, str]) -> _Given:
     """Secrets have no flags, so they are added to the variables."""
     flags: dict[str, object] = {}
     variables = dict(environment)
@@ -75,7 +73,7 @@ def _flags_and_variables(
             variables[ENVIRONMENT_PREFIX + name.upper()] = value
         else:
             raise ConfigError(f"{name} must be a str, not {type(value).__name__}")
-    return flags, variables
+    return _Given(flags, variables)
 
 
 def _as_flag(name: str, value: object) -> object:
@@ -86,6 +84,25 @@ def _as_flag(name: str, value: object) -> object:
     if _SETTINGS[name].kind.parse is Path and isinstance(value, str) and value:
         return os.path.abspath(value)  # the application may change its directory later
     return value
+
+
+def _embedded_defaults() -> dict[str, object]:
+    """The node shares the application's file descriptors, so clients get at most half of the node's."""
+    return {"connections_max": min(SETTING_BY_NAME["connections_max"].default, open_files() // 2)}
+
+
+def _as_cluster_of_one(given: _Given, reservations: ExitStack) -> _Given:
+    """Fills in what a node without other members needs: a name, ports, a member list and a secret."""
+    name = str(given.get("name") or "n1")
+    api_port, raft_port = _founding_ports(Path(str(given.get("data_dir"))), name)
+    api = given.get("api") or _reserve_port(api_port, reservations)
+    raft = given.get("raft") or _reserve_port(raft_port, reservations)
+    scheme = "https" if given.get("tls_cert") else "http"
+    member = f"{name}={dialable(str(raft))},{scheme}://{dialable(str(api))}"
+    return _Given(
+        {**given.flags, "name": name, "api": api, "raft": raft, "member": [member]},
+        {ENVIRONMENT_PREFIX + "SECRET": secrets.token_hex(32), **given.variables},
+    )
 
 
 def _founding_ports(data_dir: Path, name: str) -> tuple[int, int]:
