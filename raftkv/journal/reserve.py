@@ -12,6 +12,7 @@ replaced the journal.
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -31,6 +32,12 @@ _SUFFIX: Final = ".reserve"
 
 def files_for(size_bytes: int) -> int:
     return -(-size_bytes // RESERVE_FILE_BYTES)
+
+
+def rescue_bytes() -> int:
+    """The space that the journal never takes. A follower whose journal has filled the disk can only get out
+    through a snapshot from the leader, and even that of an empty state needs a few blocks."""
+    return RESERVE_FILE_BYTES // 8
 
 
 class Reserve:
@@ -221,7 +228,13 @@ class _FileWithReserve:
         self.close = file.close
 
     def preallocate(self, size: int) -> bool:
-        return self._disk.with_room(size, self._file.preallocate, size)
+        return self._disk.with_room(size, self._preallocate, size)
+
+    def _preallocate(self, size: int) -> bool:
+        # Whether a size beyond the reported space fits is left to the file system.
+        if size <= self._disk.free_bytes() < size + rescue_bytes():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return self._file.preallocate(size)
 
     def write(self, offset: int, data: bytes) -> None:
         self._disk.with_room(0, self._file.write, offset, data)

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from raftkv.journal import reserve
 from raftkv.node.data_directory import DataDirectory
 from raftkv.raft.disk_stages import (
-    GAIN_SHARE_DIVISOR,
     Disk,
     Stage,
     Usage,
@@ -82,7 +81,7 @@ class DiskSpace:
         if not self._engine.full_journal.waits:
             return None
         files = self._directory.reserve.files - reserve.LAST_FILES
-        return max(files * reserve.RESERVE_FILE_BYTES, reserve.RESERVE_FILE_BYTES // GAIN_SHARE_DIVISOR)
+        return max(files * reserve.RESERVE_FILE_BYTES, reserve.rescue_bytes())
 
     def usage(self) -> Usage:
         """Like the room, this counts the writes since `measure`, but not the files deleted since."""

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from raftkv.journal.reserve import JOURNAL_FILES, LAST_FILES, DiskWithReserve, Reserve
+from raftkv.journal.reserve import JOURNAL_FILES, LAST_FILES, DiskWithReserve, Reserve, rescue_bytes
 from raftkv.journal.reserve import RESERVE_FILE_BYTES as FILE
 from tests.sim.disk import MemoryDisk
 
@@ -128,8 +128,9 @@ def test_a_write_to_a_full_disk_takes_only_what_it_lacks() -> None:
     reserve = reserve_on(disk := volume())
     disk.capacity_bytes, before = disk.used_bytes + FILE, reserve.files
     journal = DiskWithReserve(disk, reserve.release_for_journal)
-    assert journal.create("segment").preallocate(3 * FILE)
+    assert journal.create("segment").preallocate(3 * FILE - rescue_bytes())
     assert reserve.files == before - 2
+    fill(disk)
     journal.reopen("segment").write(3 * FILE, b"more")
     assert (reserve.files, journal.read("segment", -1, 3 * FILE)) == (before - 3, b"more")
     with pytest.raises(OSError, match="No space"):
@@ -154,3 +155,11 @@ def test_neither_a_sync_nor_a_damaged_write_is_repeated() -> None:
         with pytest.raises(OSError, match="Input/output"):
             call()
     assert reserve.files == before
+
+
+def test_the_journal_leaves_space_for_a_small_snapshot_from_the_leader() -> None:
+    disk = DiskWithReserve(volume(1), release=lambda size_bytes: False)
+    segment = disk.create("segment")
+    with pytest.raises(OSError, match="No space"):
+        segment.preallocate(disk.free_bytes())
+    assert segment.preallocate(disk.free_bytes() - rescue_bytes())
