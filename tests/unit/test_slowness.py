@@ -76,6 +76,19 @@ def test_a_voter_supports_no_other_election_until_its_vote_has_had_time_to_count
     assert grants_after(0.2)
 
 
+def test_a_handover_waits_for_the_syncs_of_a_successor_that_responds() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    successor = trio.follower_of(leader)
+    successor.held_lanes = {"journal"}
+    leader.put(b"a")
+    leader.engine.transfer_leadership(successor.name)
+    trio.wait(2)
+    successor.held_lanes = set()
+    trio.settle()
+    assert successor.engine.core.leading
+
+
 def test_a_distant_member_of_a_busy_cluster_is_caught_up_but_a_stuck_one_is_not() -> None:
     trio = Trio()
     leader = trio.elect()

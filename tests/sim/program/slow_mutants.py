@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.peers import outbound, pings
-from raftkv.raft import core, election_timer, fitness_monitor, part_stream, progress, read_index, transfer
+from raftkv.raft import core, election_timer, fitness_monitor, part_stream, progress, read_index
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.slow_world import Conditions
@@ -79,13 +79,6 @@ MUTANTS: tuple[Mutant, ...] = (
         (_NEVER_SILENT,),
         exposed_by=lambda given: given.episode == "partition" and given.has_proxies,
         seed=14,
-    ),
-    Mutant(
-        "handover-outruns-disks",
-        "a handover is given up while the successor syncs",
-        (Edit(transfer.Transfer, "expire", "if is_near", "if False"),),
-        exposed_by=lambda given: given.episode == "hand_over" and given.sync_s > 0.5,
-        seed=120,
     ),
     Mutant(
         "flaky-store-moves-leader",
