@@ -33,13 +33,25 @@ writable_directories() {
     setting audit_file "$here/raftkv.toml" | sed -nE '\,^/(dev|proc)/,d; s|^(/.+)/.*|\1|p'
 }
 
+# A cluster writes to its former store until a move has finished. So the drop-in remembers each store for as
+# long as its directory exists. The timeout is for a file server that is gone.
+remembered_stores() {
+    sed -n 's/^# A store: //p' $drop_in 2>/dev/null | while IFS= read -r path; do
+        ! timeout 5 test -d "$path" || printf '%s\n' "$path"
+    done
+}
+
+with_remembered() { printf '%s\n' "$(cat)" "$remembered" | sed '/^$/d' | LC_ALL=C sort -u; }
+
 # Turns each line of its input into the directive $1, with the prefix $2 before the path.
 directives() { sed 's/["\]/\\&/g; s/%/%%/g; s/.*/'"$1=\"${2:-}&\"/"; }
 
 print_drop_in() {
+    remembered=$(remembered_stores)
     cat <<EOF
 # install.sh derives this file from raftkv.toml. Make your own changes with: systemctl edit raftkv
 # The folder's unit: $(digest "$here/raftkv.service")
+$(store_directories | with_remembered | sed 's/^/# A store: /')
 
 [Unit]
 $(printf '%s\n' "$data" | directives RequiresMountsFor)
@@ -47,7 +59,7 @@ $([ -z "$(store_directories)" ] || echo After=remote-fs.target)
 
 [Service]
 # The leading "-" lets a node start while its store is missing.
-$(writable_directories | directives ReadWritePaths -)
+$(writable_directories | with_remembered | directives ReadWritePaths -)
 # A node that has this directory exits with 75 if it lacks an address or a file, and so is restarted.
 RuntimeDirectory=raftkv-start
 # A node that finds this file doesn't make the boot wait for a quorum.

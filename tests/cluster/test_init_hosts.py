@@ -490,3 +490,19 @@ def test_a_replaced_member_may_leave_its_old_directory_behind(tmp_path: Path) ->
         admin.run("sed -i s,/var/lib/raftkv,/srv/new-disk, prod/kv2/raftkv.toml")
         admin.install(["kv2"])
         admin.wait_healthy(3)
+
+
+@pytest.mark.soak
+def test_a_former_store_is_writable_until_it_is_deleted(tmp_path: Path) -> None:
+    """The cluster writes to its old store until a majority names the new one."""
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod --snapshots file:///srv/old kv1.example.com")
+        admin.on("kv1", "install -d -o 840 /srv/old")
+        admin.install(["kv1"])
+        admin.run("sed -i s,/srv/old,/mnt/backup, prod/kv1/raftkv.toml")
+        for _ in range(2):
+            admin.install(["kv1"])
+            admin.on("kv1", f"nsenter --mount --target {admin.show('kv1', 'MainPID')} touch /srv/old/probe")
+        admin.on("kv1", "rm -r /srv/old")
+        admin.install(["kv1"])
+        assert "/srv" not in admin.show("kv1", "ReadWritePaths")
