@@ -10,7 +10,7 @@ its result to the loop as a callback. No code here needs a lock.
     running_member.py  its checks, readiness and handovers, once the cluster has formed
     data_directory.py  opens its disk; `startup.py` reconciles the journal and the snapshot
     checkpoint.py      turns the start of a long journal into a snapshot, so that it need not fit in memory
-    disk_space.py      keeps enough room on the disk for the next snapshot
+    disk_space.py      keeps enough room on the disk for the next snapshot, by `raft/disk_stages.py`
     settings.py        its settings
     links.py           joins a cluster, admits peers, and delivers their messages
     witness.py         notices that a member runs on an older copy of its disk

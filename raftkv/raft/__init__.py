@@ -22,7 +22,6 @@ simulation replays any failure from its seed.
     membership.py         who is a member, and the effect of each change
     read_index.py         linearizable reads without a log entry
     read_lease.py         linearizable reads without a message, if clocks can be trusted
-    disk_stages.py        what a node does as its disk fills
     fitness.py            whether a node that is alive is fit to lead; `fitness_monitor.py` acts on it
     lease_deadlines.py    the timers that end leases
     long_entries.py       applies entries with very many keys without blocking the loop
