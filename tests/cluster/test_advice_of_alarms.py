@@ -305,7 +305,8 @@ def test_the_store_is_mounted_again(tmp_path: Path) -> None:
 @soak
 def test_a_new_backup_replaces_a_corrupt_one(tmp_path: Path) -> None:
     store = tmp_path / "store"
-    with operating(tmp_path, "--snapshots", store.as_uri(), "--drill-interval", "2s", nodes=2) as operator:
+    flags = ("--drill-interval", "2s", "--scrub-interval", "0")  # A scrub might repair it before any drill.
+    with operating(tmp_path, "--snapshots", store.as_uri(), *flags, nodes=2) as operator:
         operator.run("backup", "create")
         for chunk in (store / "objects").glob("*.00000.0"):
             chunk.write_bytes(chunk.read_bytes()[:-1])

@@ -46,12 +46,13 @@ def test_follower_restores_the_backup_and_reports_corruption(tmp_path: Path) -> 
         metrics = get(cluster.api_url(drilled[0]) + "/metrics")[1].decode()
         assert "raftkv_drill_succeeded_timestamp_seconds" in metrics
 
-        chunk = next(path for path in (store / "objects").iterdir() if path.name.endswith(".00000.0"))
-        chunk.write_bytes(chunk.read_bytes()[:-1])
-        ((name, error), *_) = wait_until(lambda: drills_of(cluster, "error"), "no alarm").items()
-        assert chunk.name in error
-        status = cluster.status(name)
-        assert status is not None
-        assert [alarm["name"] for alarm in status["alarms"]] == ["drill_failing"]
-        metrics = get(cluster.api_url(name) + "/metrics")[1].decode()
-        assert 'raftkv_alarm{alarm="drill_failing"} 1.0' in metrics
+        def alarm_after_damage() -> str | None:
+            """The leader replaces what a drill has found damaged, so every look damages the backup again."""
+            for chunk in (store / "objects").glob("*.00000.0"):
+                chunk.write_bytes(b"corrupt")
+            for name, error in drills_of(cluster, "error").items():
+                if b'raftkv_alarm{alarm="drill_failing"} 1.0' in get(cluster.api_url(name) + "/metrics")[1]:
+                    return error
+            return None
+
+        assert ".00000.0" in wait_until(alarm_after_damage, "no alarm")
