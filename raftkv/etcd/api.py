@@ -5,6 +5,7 @@ from raftkv.api.routes import ROUTES
 from raftkv.etcd import gateway, probes
 from raftkv.etcd.grpc import Server, UnaryCalls
 from raftkv.etcd.grpc_streams import StreamingCalls
+from raftkv.etcd.methods import BLOCKING
 from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.wire.http2.streams import Grpc
 
@@ -15,6 +16,6 @@ def etcd_api() -> OtherApi:
 
     def grpc(server: Server) -> Grpc:
         calls = UnaryCalls(server, metrics)
-        return Grpc(calls.handlers(), StreamingCalls(calls, server.pipeline).serve)
+        return Grpc(calls.handlers(), StreamingCalls(calls, server.pipeline).serve, BLOCKING)
 
     return OtherApi(handlers, gateway.render_etcd_error, grpc, metrics.derive)

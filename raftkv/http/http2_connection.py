@@ -8,8 +8,9 @@
 - Control frames, such as PING, SETTINGS and RST_STREAM, spend credit, and the connection ends when none is
   left. A client gets `CONTROL_FRAMES_PER_SECOND`, and more for each response and each DATA frame that it is
   sent: grpc-go estimates bandwidth with a PING after every message, and resets streams that it is done with.
-- Streams take slots from the node's budget of connections, and one that gets none is refused. No lower limit
-  is announced, because a client at that limit silently queues its calls behind watches that never end.
+- Streams take slots from the node's budget of connections, and one that gets none is refused.
+- A client queues the calls beyond the announced number of streams, so a burst waits instead of overloading
+  the node. That number grows with the *lasting* streams, such as watches: a call behind those would hang.
 - A reset stream keeps its slot until its task has ended.
 - While the client reads no responses, nothing is read from it.
 - Header blocks, frames, bodies and responses must each complete within a timeout.
@@ -75,9 +76,10 @@ CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are 
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
 RAPID_RESET_S: Final = 0.1
 PING_DELAY_S: Final = 0.01
-FREE_CALLS_MAX: Final = (
-    1000  # Unary calls are small and short, so the connection's own slot covers this many.
-)
+# A client is told to keep this many short calls open at most. The connection's own slot covers unary ones.
+FREE_CALLS_MAX: Final = 1000
+LASTING_STEP: Final = 100  # The announced number changes in such steps, to save SETTINGS frames.
+LASTING_S: Final = 1.0  # A request that is not gRPC counts as lasting from this age on.
 CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # the receive window of the connection
 FIRST_WINDOW: Final = 65_535  # the protocol's default window
 ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive late
@@ -100,12 +102,14 @@ class _UnfinishedBlock(NamedTuple):
 
 class Http2Connection(Link):
     __slots__ = (  # see docs/profile.md
+        "_announced",
         "_block",
         "_block_bytes_max",
         "_blocks",
         "_cut",
         "_ended",
         "_goaway_sent",
+        "_lasting",
         "_newest",
         "_ops",
         "_out",
@@ -155,6 +159,8 @@ class Http2Connection(Link):
         self._ended: deque[int] = deque(maxlen=ENDED_MAX)  # streams that both sides have ended
         self._cut: deque[int] = deque(maxlen=ENDED_MAX)  # streams that this side has reset
         self._tasks = 0  # A task may outlive its stream, so these are not all in `_streams`.
+        self._lasting = 0  # lasting streams, including those that ended since `check_timeouts` counted
+        self._announced = FREE_CALLS_MAX  # the limit on streams that the client was last told
         self._waiting: dict[Stream, None] = {}  # streams that are blocked on the connection
         self._block_bytes_max = limits.request_line_bytes_max + limits.header_bytes_max
         self._blocks = HeaderBlocks(2 * self._block_bytes_max)
@@ -182,7 +188,7 @@ class Http2Connection(Link):
         self.certificate = connection.certificate_of(transport)
         self._slot = self._slots.take(self.who, self)
         settings = {
-            frames.STREAMS_MAX: frames.STREAM_MAX,
+            frames.STREAMS_MAX: self._announced,
             frames.INITIAL_WINDOW: ROOM_BYTES,
             frames.HEADERS_SIZE_MAX: self._block_bytes_max,
         }
@@ -294,6 +300,21 @@ class Http2Connection(Link):
                 stream.check_timeouts(now, limits)
             elif now - stream.moved_at > connection.LINGER_S:
                 self.reset(stream.number, NO_ERROR)  # the response is complete, so the body is not needed
+        self._set_lasting(sum(self._lasts(stream, now) for stream in self._streams.values()))
+
+    def _lasts(self, stream: Stream, now: float) -> bool:
+        """Whether the stream may stay open however fast the node is."""
+        if isinstance(stream, UnaryStream):
+            return stream.path in self.server.grpc.blocking
+        return stream.received.grpc or now - stream.began >= LASTING_S
+
+    def _set_lasting(self, count: int) -> None:
+        self._lasting = count
+        streams_max = FREE_CALLS_MAX + count - count % LASTING_STEP
+        if streams_max != self._announced and not self._goaway_sent:
+            self._announced = streams_max
+            self.control_credit += 1  # for the acknowledgement
+            self.send(frames.settings({frames.STREAMS_MAX: streams_max}))
 
     def _is_overdue(self, now: float) -> bool:
         """Returns whether an incomplete header block or frame has timed out."""
@@ -620,6 +641,8 @@ class Http2Connection(Link):
             stream.client_ended = ends
             has_started = self._start(stream, self._serve(stream))
             stream.on_lost = stream.task.cancel if stream.task is not None else None
+            if has_started:
+                self._set_lasting(self._lasting + 1)
             return has_started
         stream = RequestStream(self, number, request, server)
         self._streams[number] = stream

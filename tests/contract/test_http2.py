@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import struct
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
@@ -464,3 +465,33 @@ async def test_a_large_value_is_freed_with_its_stream(node: Node, http: Http2) -
     with assert_freed(value):
         assert (await http("PUT", "/v1/kv/a", value)).status == 201
         await until(lambda: not node.api.connections_open and not node.api._tasks)
+
+
+@pytest.mark.usefixtures("no_refill")
+@pytest.mark.parametrize(("kind", "lasting"), [("call", 0), ("lock", 200), ("stream", 200), ("watch", 200)])
+async def test_clients_queue_behind_slow_calls_but_not_behind_lasting_streams(
+    node: Node, client: Client, kind: str, lasting: int
+) -> None:
+    unary = {} if kind == "stream" else {"/t/Never": lambda stream, body: None}
+    blocking = frozenset(unary if kind == "lock" else ())
+    node.api.grpc = Grpc(unary, lambda stream: asyncio.Event().wait(), blocking)
+    block = Encoder().encode(request_headers("GET", "/v1/watch?prefix=a")) if kind == "watch" else BLOCK
+    server_side, numbers, announced = await server_connection(node), range(1, 400, 2), []
+
+    async def streams_max_after(sent: bytes) -> int:
+        client.writer.write(sent + ping(0))
+        while True:
+            head = await asyncio.wait_for(client.reader.readexactly(frames.HEAD_BYTES), DEADLINE_S)
+            payload = await client.reader.readexactly(int.from_bytes(head[:3], "big"))
+            if head[3] == frames.PING:
+                return announced[-1]
+            if head[3] == frames.SETTINGS and payload:
+                announced.append(dict(struct.iter_unpack(">HI", payload))[frames.STREAMS_MAX])
+
+    opened = await streams_max_after(b"".join(frames.header_frames(n, block, ends=True) for n in numbers))
+    assert opened == 1000 + (lasting if kind == "stream" else 0)
+    server_side.check_timeouts(server_side.active_at + 3)
+    assert await streams_max_after(b"") == 1000 + lasting
+    await streams_max_after(b"".join(frames.reset(number, frames.CANCEL) for number in numbers))
+    server_side.check_timeouts(server_side.active_at)
+    assert await streams_max_after(b"") == 1000

@@ -69,6 +69,7 @@ class Grpc:
 
     unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
     serve: Callable[[Stream], Awaitable[None]] | None = None
+    blocking: frozenset[str] = frozenset()  # the unary paths that wait for another client, as a lock does
 
 
 class Link(Protocol):
