@@ -16,7 +16,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from cluster.migration.etcd_settings import EtcdSettings
 from raftkv.access.secret import BCRYPT_COST
-from raftkv.config.limits import Limits
+from raftkv.config.limits import Limits, transaction_pause_ms
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.system.etcd_directory import SUFFIX
@@ -24,6 +24,7 @@ from raftkv.system.etcd_directory import SUFFIX
 CLIENT_URL: Final = "http://localhost:2379"  # etcd's defaults
 PEER_URL: Final = "http://localhost:2380"
 AUTH_TOKEN_TTL: Final = "300"
+STREAMS_MAX: Final = "4294967295"
 QUOTA_BYTES: Final = 2 << 30
 
 # Settings whose value means the same under another name.
@@ -279,13 +280,8 @@ class _Translator:
         for source, key in _RENAMED.items():
             if (value := self._take(source, "0")) != "0":  # 0 selects etcd's default
                 self._set(source, key, self._capped(source, key, value))
-        if "heartbeat_ms" in self._settings or "election-timeout" in self._etcd:
-            timeout_ms = _number("election-timeout", self._take("election-timeout", "1000"))
-            # etcd draws each timeout from between this one and twice as much.
-            self._settings |= {
-                "election_timeout_ms_min": timeout_ms,
-                "election_timeout_ms_max": 2 * timeout_ms,
-            }
+        self._election_timeouts()
+        self._streams()
         size = _number("max-request-bytes", self._take("max-request-bytes", "0"))
         if size not in (0, Limits().etcd_value_bytes_max):
             self._request_size(size)
@@ -293,6 +289,28 @@ class _Translator:
             self._set("log-level", "log_level", _LOG_LEVELS.get(level, level))
         if log_format := self._take("log-format"):
             self._set("log-format", "log_format", "text" if log_format == "console" else log_format)
+
+    def _election_timeouts(self) -> None:
+        is_tuned = "heartbeat_ms" in self._settings or "election-timeout" in self._etcd
+        timeout_ms = _number("election-timeout", self._take("election-timeout", "1000"))
+        pause_ms = transaction_pause_ms(self._settings.get("transaction_operations_max", 0))
+        if pause_ms > timeout_ms:
+            timeout_ms = pause_ms
+            self.result.warnings.append(
+                f"max-txn-ops needs an election timeout of {pause_ms} ms, so writes pause for longer when "
+                "the leader's machine fails"
+            )
+        elif not is_tuned:
+            return
+        # etcd draws each timeout from between this one and twice as much.
+        self._settings |= {"election_timeout_ms_min": timeout_ms, "election_timeout_ms_max": 2 * timeout_ms}
+
+    def _streams(self) -> None:
+        """etcd's limit is for each connection and ours for the node, so only a higher one carries over."""
+        source, key = "max-concurrent-streams", "connections_max"
+        streams = self._etcd.get(source, "")
+        if streams.isdecimal() and streams != STREAMS_MAX and int(streams) > Limits().connections_max:
+            self._set(source, key, self._capped(source, key, self._take(source)))
 
     def _capped(self, source: str, key: str, value: str) -> str:
         """Lowers a number to raftkv's maximum. Leaving it out would lower it further, to the default."""

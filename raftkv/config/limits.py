@@ -56,7 +56,8 @@ class Limits:
         1,
         1_000_000,
         "count",
-        "Maximum comparisons and operations in a transaction, counting both branches.",
+        "Maximum comparisons and operations in a transaction, counting both branches. Tens of thousands "
+        "also raise the default election timeouts.",
     )
     transaction_keys_max: int = _limit(
         30_000_000, 1_000, 1 << 40, "count", "Maximum keys that the ranges of one transaction cover in total."
@@ -214,3 +215,11 @@ def with_lasting_history(limits: Limits, machine_bytes: int) -> Limits:
         name: maximum for name, maximum in raised.items() if getattr(limits, name) == getattr(defaults, name)
     }
     return replace(limits, **unset)
+
+
+def transaction_pause_ms(operations: int) -> int:
+    """Returns an election timeout that outlasts a transaction of this size, with a margin for busy machines.
+
+    A node sends no heartbeat while it decodes or applies one. The result is capped, because a huge limit
+    usually just means "none", and must not slow down failover without bound."""
+    return min(operations * 30 // 1000, 5000)

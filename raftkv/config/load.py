@@ -22,7 +22,13 @@ from typing import Any
 from raftkv.access.secret import HASHED_TOKEN
 from raftkv.config.deprecated import DEPRECATED, deprecation_warnings, snapshot_retention
 from raftkv.config.kinds import format_size
-from raftkv.config.limits import LIMIT_BY_NAME, MEMORY_BYTES_LEAST, Limits, within_memory
+from raftkv.config.limits import (
+    LIMIT_BY_NAME,
+    MEMORY_BYTES_LEAST,
+    Limits,
+    transaction_pause_ms,
+    within_memory,
+)
 from raftkv.config.secret_file import legacy_secret, parse_secrets
 from raftkv.config.secrets import read_audit_key, read_backup_keys, read_bootstrap_token, read_secret_source
 from raftkv.config.setting import ENVIRONMENT_PREFIX
@@ -80,13 +86,14 @@ def load(
     old = {setting.name: explicit.pop(setting.name, None) for setting in DEPRECATED}
     has_window = "backup_window" in explicit
     values |= explicit
+    timeout_warnings = _fit_election_timeouts(values, explicit)
 
     raw_secret, source, warnings = read_secret_source(values["secret_file"], environment)
     secrets = parse_secrets(raw_secret, source)
     token, token_warnings = read_bootstrap_token(values["bootstrap_token_file"], environment)
     backup_keys, backup_key_warnings = read_backup_keys(values["backup_key_file"], environment)
     audit_key, audit_key_warnings = read_audit_key(values["audit_key_file"])
-    warnings += token_warnings + backup_key_warnings + audit_key_warnings
+    warnings += token_warnings + backup_key_warnings + audit_key_warnings + timeout_warnings
     warnings += deprecation_warnings(old, has_window=has_window) + unknown_variable_warnings(environment)
 
     values["members"] = values.pop("member")
@@ -102,6 +109,22 @@ def load(
     )
     _check_consistency(config)
     return replace(config, warnings=(*warnings, *_tls_warnings(config)))
+
+
+def _fit_election_timeouts(values: dict[str, Any], explicit: Mapping[str, Any]) -> list[str]:
+    """Lengthens the default timeouts for the largest transaction. Returns a warning about explicit ones."""
+    operations = values["transaction_operations_max"]
+    pause_ms = transaction_pause_ms(operations)
+    if pause_ms <= values["election_timeout_ms_min"]:
+        return []
+    timeouts = {"election_timeout_ms_min": pause_ms, "election_timeout_ms_max": 2 * pause_ms}
+    if timeouts.keys().isdisjoint(explicit):
+        values |= timeouts
+        return []
+    return [
+        f"a transaction of {operations} operations (--transaction-operations-max) can cause an election; "
+        f"raise --election-timeout-ms-min to {pause_ms}"
+    ]
 
 
 def _parse_sources(

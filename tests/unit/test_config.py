@@ -492,3 +492,12 @@ def test_invalid_backup_key_is_rejected_without_echoing_it(tmp_path: Path) -> No
     with pytest.raises(ConfigError, match="set backup_key_file to its path") as refused:
         load(FLAGS, {"RAFTKV_SECRET": SECRET}, config_file=file)
     assert "1a1a" not in str(refused.value)
+
+
+@pytest.mark.parametrize(("operations", "timeout_ms"), [(10_000, 500), (100_000, 3000), (1_000_000, 5000)])
+def test_default_election_timeouts_outlast_the_largest_transaction(operations: int, timeout_ms: int) -> None:
+    config = configured({"transaction_operations_max": operations})
+    assert (config.election_timeout_ms_min, config.election_timeout_ms_max) == (timeout_ms, 2 * timeout_ms)
+    tuned = configured({"transaction_operations_max": operations, "election_timeout_ms_max": 900})
+    assert (tuned.election_timeout_ms_min, tuned.election_timeout_ms_max) == (500, 900)
+    assert any("can cause an election" in warning for warning in tuned.warnings) == (timeout_ms > 500)

@@ -165,6 +165,7 @@ def test_flags_in_a_variable_may_be_switches() -> None:
     ("flag", "key"),
     [
         ("max-txn-ops", "transaction_operations_max"),
+        ("max-concurrent-streams", "connections_max"),
         ("max-request-bytes", "value_bytes_max"),
         ("quota-backend-bytes", "quota_bytes"),
         ("snapshot-count", "snapshot_entries_max"),
@@ -239,3 +240,12 @@ def test_unusable_settings_are_explained(arguments: list[str], message: str) -> 
     result = run(*arguments)
     assert (result.exit_code, result.stdout) == (2, "")
     assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("operations", "given", "expected"), [(10_000, 1000, 1000), (100_000, 1000, 3000), (100_000, 4000, 4000)]
+)
+def test_the_election_timeout_outlasts_a_transaction(operations: int, given: int, expected: int) -> None:
+    flags = "--", f"--max-txn-ops={operations}", f"--election-timeout={given}"
+    assert translated(*flags)["election_timeout_ms_min"] == expected
+    assert ("needs an election timeout" in run(*flags).stderr) == (given != expected)
