@@ -69,8 +69,9 @@ def drill(
     with LocalCluster(directory, nodes=nodes, base_port=base_port) as cluster:
         directories = {name: cluster.node_dir(name) for name in cluster.names}
         members = local_members(cluster)
+    # The mark for short revisions would make the files differ from the source.
     recovered, restored = restore_from(
-        url, target, directories, members, keys=disk_keys, values=values, report=report
+        url, target, directories, members, keys=disk_keys, values=values, revisions="long", report=report
     )
     restored_at = time.monotonic()
     arguments = ["--encrypt-data-dir"] if keys else []

@@ -61,7 +61,7 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     _warn_of_unwritable_items(machine, report)
     keys, leases = count_survivors(machine, report)
     report(f"etcd snapshot: revision {machine.revision}, {keys} keys, {leases} leases")
-    return Recovered(machine, 1, snapshot_file.SOURCE, None, 0, 0, 0, target)
+    return Recovered(machine, 1, snapshot_file.SOURCE, None, 0, 0, 0, target, loaded.level)
 
 
 def _warn_of_unwritable_items(machine: Machine, report: Callable[[str], None]) -> None:

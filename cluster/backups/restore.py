@@ -25,7 +25,14 @@ from raftkv.backup.store import BackupStore
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal, StoreUnavailable
 from raftkv.model import Member, Membership
-from raftkv.node.restore import Restored, membership_of, refuse_unless_empty, restore
+from raftkv.node.restore import (
+    Restored,
+    Revisions,
+    choose_revisions,
+    membership_of,
+    refuse_unless_empty,
+    restore,
+)
 from raftkv.peers.identity import draw_id, unfinished_claimant
 from raftkv.snapshot.codec import time_of
 
@@ -55,6 +62,7 @@ def restore_from(
     keys: DiskKeys = NOT_ENCRYPTED,
     new_cluster: str = "",
     values: Destination | None = None,
+    revisions: Revisions = "auto",
     report: Callable[[str], None],
 ) -> tuple[Recovered, Restored]:
     """`keys` decrypt the store, and determine how the directories are encrypted. `report` receives reports of
@@ -72,6 +80,7 @@ def restore_from(
     if (path := snapshot_path(url)) is not None:
         with ProgressBar(report) as bar:
             recovered = read_snapshot(path, target, bar.report)
+            choose_revisions(recovered, bar.report, revisions)
             cluster = new_cluster and _id_for_state(new_cluster, recovered)
             return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
     values = values or Destination(url)
@@ -89,6 +98,7 @@ def restore_from(
             recovered = _read_as_planned(remote, shared, target, membership_of(new_cluster, members), bar)
         else:
             recovered = _read(remote, target, bar)
+        choose_revisions(recovered, bar.report, revisions)
 
         def claim(name: str, claimant: str) -> None:
             if new_cluster:

@@ -17,11 +17,12 @@ from cluster.commands.store import (
     disk_keys,
     encrypt_option,
     exit_on_refusal,
+    short_revisions_option,
     skip_lost_option,
 )
 from raftkv.errors import BadRequest
 from raftkv.model import Member
-from raftkv.node.restore import refuse_unless_empty, restore
+from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.values.objects import Objects
 
@@ -74,6 +75,7 @@ Then add two new machines, and start their nodes with --join:
     "are read from there too if it is the old cluster's store or mirror.",
 )
 @skip_lost_option
+@short_revisions_option
 @backup_key_option
 @encrypt_option
 def recover(
@@ -83,6 +85,7 @@ def recover(
     members: tuple[Member, ...],
     snapshots: str,
     skip_lost: bool,
+    short_revisions: bool,
 ) -> None:
     """Build a new cluster from the surviving disks after a majority is lost. The old directories are kept.
 
@@ -105,6 +108,7 @@ def recover(
             cluster = prepare_store(
                 best.recovered, _source(best, snapshots, keys.keys), values, keys.keys, bar
             )
+        choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
         restored = restore(best.recovered, directories, members, cluster=cluster, disk_keys=keys)
     click.echo(_WARNING)
     survivors = count_survivors(machine, click.echo)

@@ -15,6 +15,7 @@ from cluster.commands.store import (
     disk_keys,
     encrypt_option,
     exit_on_refusal,
+    short_revisions_option,
     skip_lost_option,
     store_option,
     target_options,
@@ -105,6 +106,7 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     "--only. [default: that of --from; for `raftkv up`, DATA_DIR/store]",
 )
 @skip_lost_option
+@short_revisions_option
 def restore(
     url: str,
     target: Target,
@@ -116,6 +118,7 @@ def restore(
     new_cluster_id: str,
     snapshots: str | None,
     skip_lost: bool,
+    short_revisions: bool,
 ) -> None:
     """Restore a backup into the data directories of a new cluster.
 
@@ -148,6 +151,7 @@ def restore(
             keys=disk_keys(),
             new_cluster=new_cluster_id,
             values=values,
+            revisions="short" if short_revisions else "auto",
             report=click.echo,
         )
         return snapshots_argument(recovered.machine, values) if members or snapshots else ""

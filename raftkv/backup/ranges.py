@@ -19,6 +19,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -28,11 +29,13 @@ import zstandard
 from raftkv.backup.bucket import Bucket
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import log_time_of
+from raftkv.model import Membership
 
 FORMAT: Final = 2
 RAW_BYTES_MAX: Final = 1 << 30  # the most that a reader decompresses
 HEAD_BYTES: Final = 4096  # the size of the first read; few heads are longer
 COMMANDS: Final = b"\x00"  # the first byte of an entry that is a batch of commands
+MEMBERSHIP: Final = b"\x02"  # and of one that is a membership in JSON
 PATCH: Final = "patch"
 _COMPRESSION_LEVEL: Final = 1
 
@@ -106,6 +109,13 @@ class Range:
         if index == self.head.first - 1:
             return self.head.base_term
         return self.entries[index - self.head.first][0]
+
+    def levels(self) -> Iterator[int]:
+        """Yields the protocol level of each readable membership among the entries."""
+        for _, payload in self.entries:
+            if payload[:1] == MEMBERSHIP:
+                with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+                    yield msgspec.json.decode(payload[1:], type=Membership).level
 
     def times(self) -> Iterator[tuple[int, int]]:
         """Yields, for each entry, bounds on the wall time in ms at which its leader received it."""

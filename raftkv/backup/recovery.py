@@ -14,6 +14,7 @@ and a recently created administrator token would not work.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
@@ -60,7 +61,8 @@ class Target:
 class Recovered:
     """A restored state. `entries` entries from `ranges` ranges were replayed after `snapshot`. The last was
     written by `time_ms`, which is 0 if there were none. `target` reproduces this state even after the store
-    has grown.
+    has grown. `source_level` and `source_revision` are the protocol level and the revision that the old
+    cluster is known to have reached, even after this state.
     """
 
     machine: Machine
@@ -71,6 +73,8 @@ class Recovered:
     ranges: int
     time_ms: int
     target: Target
+    source_level: int = 1
+    source_revision: int = 0
 
 
 Reporter = Callable[[str], None]
@@ -196,7 +200,8 @@ class History:
             self._report(
                 f"WARNING: the cluster has moved to {successor}, and only that store has later changes"
             )
-        return self._with_newest_tokens(self.state(target), target.tokens_index)
+        recovered = self._with_newest_tokens(self.state(target), target.tokens_index)
+        return replace(recovered, source_level=self._last_level(), source_revision=self._last_revision)
 
     def state(self, target: Target, earlier: Recovered | None = None) -> Recovered:
         """Restores the target with the tokens of its own time, so use the result only for reading.
@@ -245,8 +250,7 @@ class History:
     def _from_snapshot(self, name: str) -> Recovered:
         upload = self.catalogue.snapshot(name)
         machine, manifest = self._load(upload)
-        later = max((snapshot.revision for snapshot in self.catalogue.snapshots), default=0)
-        later = max(later, self.newest.range.head.revision if self.newest is not None else 0)
+        later = self._last_revision
         if later > machine.revision:
             self._report(f"the store has {later - machine.revision} revisions after this snapshot")
         return self._recovered(Replay(machine, manifest.term), manifest)
@@ -256,6 +260,22 @@ class History:
         """The highest log index in the store."""
         newest, snapshots = self.newest, self.catalogue.snapshots
         return max(0 if newest is None else newest.last, snapshots[-1].index if snapshots else 0)
+
+    @property
+    def _last_revision(self) -> int:
+        in_log = 0 if self.newest is None else self.newest.range.head.revision
+        return max([in_log, *(snapshot.revision for snapshot in self.catalogue.snapshots)])
+
+    def _last_level(self) -> int:
+        """Returns the highest protocol level in the readable part of the store."""
+        level, index = 1, FOUNDED_INDEX
+        for upload in reversed(self.catalogue.snapshots):
+            with suppress(SnapshotDamaged, SnapshotMissing):
+                level, index = self.snapshots.manifest(upload.snapshot).membership.level, upload.index
+                break
+        for log_range in self.log.ranges_after(self.catalogue, index, self.newest):
+            level = max([level, *log_range.levels()])
+        return level
 
     @property
     def _end_is_unknown(self) -> bool:

@@ -5,6 +5,7 @@ The file is a bbolt database, followed by its SHA-256. These buckets matter:
     key    revision u64 | "_" | sub-revision u64 | "t" if it is a deletion  ->  KeyValue      big endian
     lease  id u64 big endian  ->  StoredLease
     meta   the revision of the last compaction, in the format of a key above
+           "raftkvLevel"  ->  the cluster's protocol level in decimal; etcd ignores it
     raftkvAccess   raftkv's tokens, users and roles, as `kv/tokens.py` stores them; etcd ignores it
     auth, authUsers, authRoles   the users and roles again, for etcd: see `stored_auth.py`
 
@@ -57,6 +58,7 @@ _ANY_POSITION: Final = bytes(_REVISION.size)
 _SAMPLE_STEP, _SAMPLES_PER_PILE = 101, 30  # A pile has about 3,000 keys, unless one revision has more.
 _TOMBSTONE: Final = b"t"
 _ACCESS_BUCKET: Final = b"raftkvAccess"
+_LEVEL_KEY: Final = b"raftkvLevel"
 _COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 # etcd expects these to exist, and `etcdutl snapshot restore` fills them.
 _EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
@@ -69,10 +71,10 @@ class SnapshotFile:
 
     Both generators do little work in each step, so that they can run on the event loop while writes go on.
     Exhaust `prepare` first, and call `close` in any case. `prepare` raises ValueNotInline for a large value.
-    `tokens_required` means that the node runs with `--auth tokens`.
+    `tokens_required` means that the node runs with `--auth tokens`. `level` is the protocol level.
     """
 
-    def __init__(self, machine: Machine, *, tokens_required: bool = False) -> None:
+    def __init__(self, machine: Machine, *, tokens_required: bool = False, level: int = 1) -> None:
         self.revision = max(machine.revision, 1)
         self._items = machine.view(b"", None)
         self._lease_view = machine.leases.leases.view()
@@ -84,10 +86,11 @@ class SnapshotFile:
         access = stored_auth.buckets(machine.tokens, protected=tokens_required or machine.tokens.enabled)
         access[_ACCESS_BUCKET] = _token_records(machine.tokens)
         compaction = _REVISION.pack(self.revision, b"_", 0)
+        meta = dict.fromkeys(_COMPACTION_KEYS, compaction) | {_LEVEL_KEY: b"%d" % level}
         self._small_buckets: dict[bytes, Iterable[bbolt.Pair]] = {
             **dict.fromkeys(_EMPTY_BUCKETS, ()),
             **access,
-            b"meta": [(key, compaction) for key in _COMPACTION_KEYS],
+            b"meta": sorted(meta.items()),
         }
         self._dry_run = bbolt.Writer()
 
@@ -244,6 +247,7 @@ class Loaded:
     machine: Machine
     verified: bool
     had_auth: bool
+    level: int  # the protocol level of the raftkv cluster that saved the file, or 1 if unknown
 
 
 def load(data: bytes | mmap.mmap) -> Loaded:
@@ -260,7 +264,12 @@ def load(data: bytes | mmap.mmap) -> Loaded:
         machine = _machine(database, digest[:HASH_BYTES])
     except (DecodeError, struct.error) as error:
         raise ValueError(f"it holds a damaged record: {error}") from error
-    return Loaded(machine, bool(trailer_bytes), stored_auth.is_enabled(database))
+    return Loaded(machine, bool(trailer_bytes), stored_auth.is_enabled(database), _level(database))
+
+
+def _level(database: bbolt.Reader) -> int:
+    """Only etcd fills `members`. A level in its file is left over from an earlier move."""
+    return 1 if any(database.items(b"members")) else int(dict(database.items(b"meta")).get(_LEVEL_KEY, 1))
 
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:

@@ -16,9 +16,12 @@ from raftkv.etcd.snapshot_file import SnapshotFile
 async def save(request: Request, message: SnapshotRequest) -> AsyncGenerator[SnapshotResponse, None]:
     """Streams this node's state. As in etcd it needs no quorum, so a last survivor can still be saved."""
     service = request.service
+    level = service.consensus.leadership.level
     with (
         service.exports.slot(request.connection.who, request.connection),
-        closing(SnapshotFile(service.machine, tokens_required=request.admission.required)) as file,
+        closing(
+            SnapshotFile(service.machine, tokens_required=request.admission.required, level=level)
+        ) as file,
     ):
         for _ in file.prepare():
             await asyncio.sleep(0)

@@ -31,7 +31,7 @@ In a snapshot each change is one record, and the bounds have a table of their ow
              "window" -> msgpack [changes, bytes, age_ms]
              "clock"  -> msgpack [[log time, Unix time] at the start of each term, oldest first]
              "gaps"   -> msgpack [[last revision before a restore, first one after it], oldest first]
-             "cluster" -> id of the cluster that the state belongs to
+             "cluster" -> id of the cluster that the state belongs to, or "short": see `allow_short_revisions`
              "compacted" -> present if a client has compacted the history up to its first revision
              "level"  -> msgpack [level, log time from which leases count at the earliest]; from level 5 on
              "compaction" -> msgpack [floor, log time] that a client last requested; from level 5 on
@@ -75,9 +75,10 @@ _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
 _REVISIONS_PER_POINT = 1_000
 _SKIPPED_POINTS = 1 << 26  # as many revisions as a month at 25,000 writes per second
-_LONG_REVISION = 10**14  # Lua's cjson, and so APISIX, rounds numbers from here on
+LONG_REVISION: Final = 10**14  # Lua's cjson, and so APISIX, rounds numbers from here on
+_SHORT: Final = "short"
 _EPOCH_MS = 1_767_225_600_000  # the start of 2026
-_POINT_MS = 10  # allows for 100,000 revisions per second, and reaches `_LONG_REVISION` in 2057
+_POINT_MS = 10  # allows for 100,000 revisions per second, and reaches `LONG_REVISION` in 2057
 _COMPACTOR_MS = 86_400_000
 _U64 = struct.Struct("<Q")
 _KEY = struct.Struct(">QI")
@@ -275,13 +276,23 @@ class History:
         """The id of the cluster that owns this state, or "" if it was never set."""
         return (self.bounds.get(_CLUSTER) or b"").decode()
 
+    def allow_short_revisions(self) -> None:
+        """Tells the cluster that adopts this restored state that no other copy of it has long revisions.
+
+        The mark replaces the old owner's id, which only has to differ from the new one. So every release
+        can read the state, and the adoption removes the mark."""
+        if self.cluster:
+            self.bounds.set(_CLUSTER, _SHORT.encode())
+
     def adoption_point(self, revision: int, clock_ms: int) -> int:
         """Returns where a restored state continues, in thousands of revisions.
 
-        Releases up to 0.3.0 jumped to the Unix time in µs. A state that has such long revisions stays on that
-        scale. If the new host's clock is behind the state, it serves only to make several restores differ.
+        Releases up to 0.3.0 jumped to the Unix time in µs, and may have done so from this very state. So
+        that long scale applies unless the restore has ruled it out. If the new host's clock is behind the
+        state, it serves only to make several restores differ.
         """
-        epoch_ms, point_ms = (0, 1) if revision >= _LONG_REVISION else (_EPOCH_MS, _POINT_MS)
+        is_short = self.cluster == _SHORT and revision < LONG_REVISION
+        epoch_ms, point_ms = (_EPOCH_MS, _POINT_MS) if is_short else (0, 1)
         known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
         reached = max((known_ms - epoch_ms) // point_ms, revision // _REVISIONS_PER_POINT + 1)
         now = (clock_ms - epoch_ms) // point_ms

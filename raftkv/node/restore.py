@@ -23,12 +23,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from raftkv.backup.recovery import Progress, Recovered
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
+from raftkv.kv.history import LONG_REVISION
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
 from raftkv.kv.operations.users import AuthCommand
@@ -43,6 +45,8 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import write_snapshot
 
 NEW_DISK = "lost+found"  # the only entry in an empty ext4 file system
+
+Revisions = Literal["auto", "short", "long"]  # see `choose_revisions`
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +102,26 @@ def restore(
     except OSError as error:
         raise Fatal(f"the restore can't write its data directories: {error}") from error
     return Restored(membership, manifest, all_directories)
+
+
+def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted: Revisions) -> None:
+    """Lets the new cluster have short revisions, unless clients may have seen long ones.
+
+    A restore leaves no trace in its source, so only the source's level rules out one by an earlier release.
+    With "short", the operator rules it out. "long" leaves the state exactly as it was saved."""
+    if wanted == "long":
+        return
+    if max(recovered.machine.revision, recovered.source_revision) >= LONG_REVISION:
+        if wanted == "short":
+            report("WARNING: --short-revisions has no effect, because the old cluster has issued long ones")
+    elif wanted == "short" or recovered.source_level >= protocol.WITH_SHORT_REVISIONS:
+        recovered.machine.open_history.allow_short_revisions()
+    elif recovered.machine.history.cluster:  # A state without an owner makes no jump.
+        report(
+            "note: revisions will have 16 digits, in case raftkv 0.3.0 or earlier has restored this data "
+            "before. Lua programs such as APISIX can't use those. If no client has seen such revisions, "
+            "`raftkv backup restore` and `raftkv cluster recover` avoid them with --short-revisions"
+        )
 
 
 def membership_of(cluster: str, members: Sequence[Member], level: int = 1) -> Membership:

@@ -101,6 +101,9 @@ def _final_state(
     else:
         raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
     last = (term, machine.applied_index)
-    recovered = Recovered(machine, max(term, journal_term), cluster, manifest, replayed, 0, 0, Target())
+    level = 1 if membership is None else membership.level
+    recovered = Recovered(
+        machine, max(term, journal_term), cluster, manifest, replayed, 0, 0, Target(), level
+    )
     store_url = "" if membership is None or membership.store is None else membership.store.url
     return Salvaged(directory, last, max(committed, start), recovered, store_url)

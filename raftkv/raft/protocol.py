@@ -29,6 +29,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         object numbers that never repeat, and members that name their stores (`kv.operations.values`)
     7   pings between members (`peers.pings`), as soon as both ends of a connection support them
         the list of stores, members that name their retention, and patches of the stored log (`backup.stores`)
+        short revisions after a restore (`node.restore`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.
@@ -56,6 +57,7 @@ WITH_FITNESS = 6
 WITH_MARKS = 6
 WITH_DEPARTURES = 6
 WITH_PINGS = 7
+WITH_SHORT_REVISIONS = 7
 
 
 def check_level(membership: Membership, where: str) -> None:

@@ -350,7 +350,7 @@ def test_the_key_bucket_is_ordered_by_revision_as_etcd_needs_it():
         (position(6, 1), b"z"),
         (position(6, 2) + b"t", b"c"),
     ]
-    assert {value for _, value in reader.items(b"meta")} == {position(6, 0)}
+    assert {value for name, value in reader.items(b"meta") if b"Compact" in name} == {position(6, 0)}
 
 
 def test_leases_keep_their_keys_and_are_never_shortened():
@@ -363,3 +363,17 @@ def test_leases_keep_their_keys_and_are_never_shortened():
     assert (leases.get(lease).ttl_ms, leases.keys_of(lease), leases.count) == (2000, [b"a"], 1)
     assert (loaded.verified, unhashed.verified, loaded.had_auth) == (True, False, False)
     assert loaded.machine.state_hash == unhashed.machine.state_hash
+
+
+@pytest.mark.parametrize(
+    ("level", "through_etcd", "long"), [(6, False, True), (7, False, False), (7, True, True)]
+)
+def test_a_file_that_an_earlier_release_may_have_restored_gets_long_revisions(
+    tmp_path, level, through_etcd, long
+):
+    data = saved(machine_of([]), level=level)
+    if through_etcd:
+        meta = dict(bbolt.Reader(data).items(b"meta"))
+        data = database({b"key": {}, b"meta": meta, b"members": {b"1": b"{}"}})
+    (tmp_path / "db").write_bytes(data)
+    assert ("16 digits" in restore(tmp_path / "db", tmp_path)) == long

@@ -343,7 +343,7 @@ def test_a_restored_cluster_whose_clock_is_wrong_repeats_no_revision(
     outcome = leader.put(b"a")
     trio.settle()
     assert applied(outcome)
-    assert leader.engine.machine.revision > 3_277_440_000_000  # where the old cluster's clock leads
+    assert leader.engine.machine.revision > 1_800_000_000_000_000  # where the old cluster's clock leads
 
 
 def test_queue_is_bounded(trio: Trio) -> None:

@@ -272,6 +272,7 @@ IN_2027_MS = 1_800_000_000_000
 
 def restored(backup: Machine, clock_ms: int) -> Machine:
     machine = reloaded(backup)
+    machine.open_history.allow_short_revisions()
     adopt = Adopt(f"at {clock_ms}", machine.history.adoption_point(machine.revision, clock_ms))
     run(machine, KeepHistory(KEEP.changes, KEEP.bytes, KEEP.age_ms, clock_ms), adopt, Put(b"a", b""))
     return machine

@@ -13,12 +13,15 @@ import pytest
 from raftkv.backup.recovery import Recovered
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.operations import Adopt, KeepHistory
 from raftkv.model import Member
 from raftkv.node import restore, startup
 from raftkv.peers.identity import UNFINISHED, end_restore, load_or_create, reconcile
+from raftkv.raft.membership import encode_membership
 from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.backup_samples import TERM, Source, same_state
-from tests.unit.snapshot_samples import CLUSTER
+from tests.unit.snapshot_samples import CLUSTER, publish
 
 MEMBERS = tuple(
     Member(f"n{n}", f"127.0.0.1:{8001 + 10 * n}", f"http://127.0.0.1:{8000 + 10 * n}") for n in (1, 2, 3)
@@ -193,3 +196,45 @@ def starts(name: str, directory: Path) -> bool:
         return load_or_create(directory, name).founding is not None
     except Fatal:
         return False
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.parametrize(
+    ("level", "has_jumped", "wanted", "digits", "notice"),
+    [
+        (6, False, "auto", 16, "note"),
+        (6, False, "short", 13, ""),
+        (7, False, "auto", 13, ""),
+        (7, False, "long", 16, ""),
+        (7, True, "auto", 16, ""),
+        (7, True, "short", 16, "WARNING"),
+    ],
+)
+def test_revisions_are_short_only_if_no_client_can_have_seen_long_ones(
+    source: Source,
+    snapshot: bool,
+    level: int,
+    has_jumped: bool,
+    wanted: restore.Revisions,
+    digits: int,
+    notice: str,
+) -> None:
+    """Both the upgrade and the jump come after the state that is restored."""
+    now_ms = 1_800_000_000_000
+    for index, command in (
+        (2, KeepHistory(100, 1 << 20, 1000, now_ms - 9000)),
+        (3, Adopt("older" if has_jumped else CLUSTER, 0)),
+        (9, Adopt(CLUSTER, now_ms - 5000)),
+    ):
+        source.log[index] = TERM, b"\0" + encode_entry(index * 1000, [encode(command)])
+    membership = restore.membership_of(CLUSTER, MEMBERS, level)
+    source.log[10] = TERM, encode_membership(membership)
+    source.archive(9 if snapshot else 11)
+    if snapshot:
+        manifest = publish(source.local, source.machine(11), TERM, level=level)
+        source.snapshots.publish(source.local, manifest.id, term=TERM, publisher="n1")
+    recovered, lines = source.recover(to_index=8), []
+    restore.choose_revisions(recovered, lines.append, wanted)
+    machine = recovered.machine
+    machine.apply(9, 9000, Adopt("new", machine.history.adoption_point(machine.revision, now_ms)))
+    assert (len(str(machine.revision)), "".join(lines).partition(":")[0]) == (digits, notice)
