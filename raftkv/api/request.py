@@ -28,7 +28,7 @@ from raftkv.kv.record import Record
 from raftkv.metrics import Derive, RequestTimes
 from raftkv.raft.protocol import WITH_OWNED_KEYS
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import Freshness
+from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values.cache import Read
 from raftkv.wire.body import Body, Carrier, no_room
@@ -417,24 +417,30 @@ class Request:
         keys = command.range_keys(self.pipeline.service.consensus.machine)
         return keys if keys > RANGE_KEYS_LONG else 0
 
-    def check_work(self, command: Command, keys: int) -> None:
-        """Raises BadRequest if a transaction's `many_range_keys` are too many. Other commands visit each key
-        only once, and a range that could not be deleted would be worse than a slow delete."""
+    async def check_work(self, command: Command, keys: int, freshness: Freshness = LINEARIZABLE) -> int:
+        """Raises BadRequest if a transaction would visit too many keys. Other commands visit each key only
+        once, and a range that could not be deleted would be worse than a slow delete.
+
+        `keys` are its `many_range_keys`. Returns them, or a closer count if they exceed the limit."""
         limit = self.limits.transaction_keys_max
-        if keys > limit and isinstance(
-            command.command if isinstance(command, Fenced) else command, Transaction
-        ):
+        transaction = command.command if isinstance(command, Fenced) else command
+        if keys <= limit or not isinstance(transaction, Transaction):
+            return keys
+        await self.service.read_barrier(freshness, deadline=self.deadline)
+        visited = await self.service.visited_keys(transaction, limit, self.deadline)
+        if visited > limit:
             raise BadRequest(
-                f"the ranges of this transaction count as {keys} keys, and the limit is {limit} "
+                f"the ranges of this transaction count as at least {visited} keys, and the limit is {limit} "
                 "(--transaction-keys-max); use fewer or smaller ranges"
             )
+        return visited
 
     async def range_turn(self, command: Command) -> int:
         """Returns `many_range_keys`, after a `write_turn` if there are any. Raises like `check_work`."""
         keys = self.many_range_keys(command) if self.service.accepts_writes else 0
         if not keys:
             return 0
-        self.check_work(command, keys)
+        keys = await self.check_work(command, keys)
         await self.write_turn()
         self.pipeline.turns.keep(keys * SECONDS_PER_KEY)
         return keys

@@ -76,7 +76,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     """Runs a transaction that writes nothing on this node. It is not logged, so it needs no key."""
     command = prepare(request, command)
     await request.service.read_barrier(freshness, deadline=request.deadline)
-    request.check_work(command, request.many_range_keys(command))
+    await request.check_work(command, request.many_range_keys(command), freshness)
     await request.turn()
     result = await request.service.read(command, request.deadline)
     request.admission.recheck_token(request.caller)

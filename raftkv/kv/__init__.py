@@ -16,6 +16,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     idempotency.py   stored outcomes, so that a retried write is applied once
     leases.py        keys that expire together
     objects.py       the objects in the store that hold values
+    work.py          counts the keys that a transaction would visit
     image.py         a point-in-time view that stays valid while writes continue
 
 **Concepts.**

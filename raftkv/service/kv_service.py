@@ -9,9 +9,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError
+from raftkv.kv import work
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Command, MakeHistoryLast
+from raftkv.kv.operations import Command, MakeHistoryLast, Transaction
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
+from raftkv.kv.operations.values import WithValues
 from raftkv.kv.record import Key, Record, cold_bytes
 from raftkv.model import Applied, Result
 from raftkv.raft.membership import Change
@@ -23,7 +25,7 @@ from raftkv.service.exports import Exports
 from raftkv.service.idempotency import IdempotencyKeys
 from raftkv.service.leases import Leases
 from raftkv.service.reads import LINEARIZABLE, Reads
-from raftkv.service.scans import read_transaction
+from raftkv.service.scans import copy_of_items, read_transaction
 from raftkv.service.stored_values import StoredValues
 from raftkv.service.watches import Watches
 from raftkv.service.writes import GroupDone, Outcome, Writes
@@ -163,6 +165,14 @@ class KVService:
                 command = await self._with_cold_values(command, deadline)
                 result = (await read_transaction(self.machine, command)).result
         return await self.resolver.items(result, deadline) if self.machine.objects.count else result
+
+    async def visited_keys(self, transaction: Transaction, limit: int, deadline: Deadline) -> int:
+        """Runs `work.visited_keys` on this node's state, in a thread. Pass a read barrier first."""
+        async with self._long_read:
+            command = await self._with_cold_values(transaction, deadline)
+            copy = copy_of_items(self.machine)
+            copy.attached = dict(command.values) if isinstance(command, WithValues) else {}
+            return await asyncio.to_thread(work.visited_keys, transaction, copy, limit)
 
     async def _with_cold_values(self, command: Command, deadline: Deadline) -> Command:
         return await self.writes.cold.attach(command, deadline) if self.machine.objects.count else command

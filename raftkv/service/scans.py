@@ -167,11 +167,17 @@ async def select(
 async def read_transaction(machine: Machine, command: Command) -> Applied:
     """Runs a transaction that only reads, but too many keys to do so on the loop. It runs on a copy of the
     keys as they are now, in an executor thread."""
-    index, copy = machine.applied_index, Machine()
+    index, copy = machine.applied_index, copy_of_items(machine)
+    return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
+
+
+def copy_of_items(machine: Machine) -> Machine:
+    """Returns a machine for another thread that has the same items, but no history and no leases."""
+    copy = Machine()
     copy.revision = machine.revision
     copy.open_history.set_level(machine.level, 0)
     copy.items.copy_from(machine.items)
-    return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
+    return copy
 
 
 async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[list[Key], list[Record]]:

@@ -118,8 +118,8 @@ async def test_a_transaction_with_too_much_work_is_refused_before_the_log(then: 
     await reach_level_5(node)
     await fill(node, 100)
 
-    async def compare(times: int):
-        compares = [{"prefix": "p/", "target": "version", "op": ">", "value": 0}] * times
+    async def compare(times: int, above: int = 0):
+        compares = [{"prefix": "p/", "target": "version", "op": ">", "value": above}] * times
         body = json.dumps({"compare": compares, "success": [then]}).encode()
         return await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})
 
@@ -128,6 +128,7 @@ async def test_a_transaction_with_too_much_work_is_refused_before_the_log(then: 
     assert (refused.status, node.service.machine.applied_index) == (400, index)
     assert b"1120 keys, and the limit is 1100 (--transaction-keys-max)" in refused.body
     assert (await compare(55)).status == 200
+    assert (await compare(56, above=9)).status == 200  # The first comparison is false, and ends the work.
     await node.close()
 
 

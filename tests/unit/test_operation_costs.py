@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from raftkv.kv import record
+from raftkv.kv import record, work
 from raftkv.kv.history import SEGMENT_CHANGES, SEGMENTS_FREED_AT_ONCE
 from raftkv.kv.operations import (
     Append,
@@ -295,3 +295,28 @@ def test_a_retry_is_the_same_request_on_a_node_with_other_limits() -> None:
 )
 def test_an_omitted_parameter_has_the_default_of_its_kind(kind: str, options: dict, missing: object) -> None:
     assert Parameter("name", kind, "", **options).missing == missing
+
+
+ALL_ZERO, NONE_ZERO = (RangeCompare(b"a", b"b", "value", operator, bytes(10)) for operator in ("==", "!="))
+READ_ALL, DELETE_ALL = GetRange(b"a", b"b", ALL_KEYS, 1 << 20), DeleteRange(b"a", b"b", ALL_KEYS)
+GUARDED_READS = RangeTransaction((), (READ_ALL,) * 3, (), ranges=(ALL_ZERO,))
+
+
+@pytest.mark.parametrize(
+    ("command", "visited"),
+    [
+        (GUARDED_READS, 20),
+        (replace(GUARDED_READS, compare=(Compare(b"x", "exists", "==", True),)), 0),
+        (replace(GUARDED_READS, ranges=(ALL_ZERO, ALL_ZERO, NONE_ZERO, ALL_ZERO)), 15),
+        (replace(GUARDED_READS, ranges=(NONE_ZERO,), failure=(GUARDED_READS,)), 25),
+        (Transaction((), (DELETE_ALL,) * 9, ()), 5),
+        (Transaction((), (READ_ALL, DELETE_ALL, GUARDED_READS), ()), 15),
+        (replace(GUARDED_READS, ranges=(ALL_ZERO,) * 99), 35),
+        (Transaction((), (READ_ALL,) * 99, ()), 35),
+    ],
+)
+def test_only_work_that_would_be_done_counts_towards_the_limit(
+    log: Log, command: Transaction, visited: int
+) -> None:
+    assert work.visited_keys(command, log.machine.copy(), limit=30) == visited
+    assert log.machine.keys == 7

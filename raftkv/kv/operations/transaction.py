@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Final, Literal, Self, assert_never
 import msgspec
 
 from raftkv.kv import operations, record
-from raftkv.kv.columns import FIELDS, Field, Heads, Items
+from raftkv.kv.columns import Field, Heads, Items
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.append import Append
 from raftkv.kv.operations.delete import RangeDeleted
@@ -60,9 +60,10 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     operator: CompareOperator
     value: bytes | bool | int
 
-    def holds(self, machine: Machine, extremes: _Extremes) -> bool:
+    def holds(self, blocks: Iterable[Block], machine: Machine, extremes: Extremes) -> bool:
+        """`blocks` are those of its range. It reads them only until the result is known."""
         is_empty = True
-        for block in machine.items.blocks(self.start, self.end):
+        for block in blocks:
             is_empty = False
             for stored in self._deciding(block, extremes):
                 if not _compares(self, stored, machine):
@@ -70,10 +71,13 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return not is_empty or _compares(self, None, machine)
 
     def range_keys(self, machine: Machine) -> int:
-        keys = machine.items.count_within(self.start, self.end)
-        return math.ceil(keys / NUMBERS_COMPARED_PER_KEY) if self.target in FIELDS else keys
+        return self.weighted(machine.items.count_within(self.start, self.end))
 
-    def _deciding(self, block: Block, extremes: _Extremes) -> Iterable[Record]:
+    def weighted(self, keys: int) -> int:
+        """Returns how many keys could be read in the time that it takes to compare this many."""
+        return keys if self.target in ("value", "lease") else math.ceil(keys / NUMBERS_COMPARED_PER_KEY)
+
+    def _deciding(self, block: Block, extremes: Extremes) -> Iterable[Record]:
         """Returns some of the block's records. If the comparison holds for them, it holds for all."""
         target, records = self.target, block.values()
         if target == "value":
@@ -87,7 +91,7 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return extremes.of(block, target)
 
 
-class _Extremes:
+class Extremes:
     """Finds the two records of a block with the lowest and the highest value of a field. It remembers them,
     so further comparisons of a range cost a step for each block. It is valid until the table changes."""
 
@@ -246,8 +250,8 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
             return False
         if not self.ranges:
             return True
-        extremes = _Extremes(machine.items)
-        return all(key_range.holds(machine, extremes) for key_range in self.ranges)
+        blocks, extremes = machine.items.blocks, Extremes(machine.items)
+        return all(each.holds(blocks(each.start, each.end), machine, extremes) for each in self.ranges)
 
     def needs(self, machine: Machine) -> list[Reference]:
         needed, items = super().needs(machine), machine.items
