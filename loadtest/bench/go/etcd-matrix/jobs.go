@@ -23,7 +23,13 @@ const (
 	dataPrefix     = "/data/"
 	quarterPrefix  = dataPrefix + "0/"
 	putsPerTxn     = 100
-	keysPerLease   = 50 // There is one lease for so many keys.
+	leaseCount     = 10_000
+	pageKeys       = 500
+	rewrittenKeys  = 20_000 // between a past revision and the job that reads it
+	fewWatches     = 2_000
+	manyWatches    = 20_000
+	watchClients   = 50
+	fanOutChanges  = 50
 	probeInterval  = 10 * time.Millisecond
 	jobDurationMax = 30 * time.Minute
 )
@@ -51,6 +57,10 @@ func expect[T comparable](got, want T) {
 	}
 }
 
+func connect() *clientv3.Client {
+	return must(clientv3.New(clientv3.Config{Endpoints: []string{*endpoint}, Logger: zap.NewNop()}))
+}
+
 // parallel calls work for each number below count.
 func parallel(count, workers int, work func(int)) {
 	var group sync.WaitGroup
@@ -65,9 +75,9 @@ func parallel(count, workers int, work func(int)) {
 }
 
 // fill scatters the keys, because keys that arrive in order are the easy case for both systems.
-func (j jobs) fill() {
+func (j jobs) fill(keys int) {
 	value := strings.Repeat("v", *size)
-	parallel(*jobKeys/putsPerTxn, 4, func(txn int) {
+	parallel(keys/putsPerTxn, 4, func(txn int) {
 		puts := make([]clientv3.Op, putsPerTxn)
 		for at := range puts {
 			number := txn*putsPerTxn + at
@@ -83,12 +93,68 @@ func (j jobs) list(want int, options ...clientv3.OpOption) func() {
 	}
 }
 
+// pastRevision writes some of the keys again, and returns the revision before that.
+func (j jobs) pastRevision() int64 {
+	revision := must(j.Get(j.ctx, "/probe")).Header.Revision
+	j.fill(min(rewrittenKeys, *jobKeys))
+	return revision
+}
+
+// listInPages reads as Kubernetes does: every page at the same revision.
+func (j jobs) listInPages(revision int64) {
+	end := clientv3.WithRange(clientv3.GetPrefixRangeEnd(quarterPrefix))
+	start, listed := quarterPrefix, 0
+	for {
+		page := must(j.Get(j.ctx, start, end, clientv3.WithRev(revision), clientv3.WithLimit(pageKeys)))
+		listed += len(page.Kvs)
+		if !page.More {
+			break
+		}
+		start = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"
+	}
+	expect(listed, *jobKeys/4)
+}
+
+func watchedPrefix(number int) string {
+	return fmt.Sprintf("/%s/%d/", *jobName, number)
+}
+
+// watch opens watches on the first prefixes in turn, from a revision or else from now. The group is done when
+// each has received so many changes.
+func (j jobs) watch(watches, prefixes, changes int, revision int64) *sync.WaitGroup {
+	var received sync.WaitGroup
+	options := []clientv3.OpOption{clientv3.WithPrefix(), clientv3.WithRev(revision), clientv3.WithCreatedNotify()}
+	parallel(watchClients, watchClients, func(first int) {
+		watcher := connect()
+		for number := first; number < watches; number += watchClients {
+			responses := watcher.Watch(j.ctx, watchedPrefix(number%prefixes), options...)
+			expect((<-responses).Created, true)
+			received.Go(func() {
+				count := 0
+				for response := range responses {
+					if count += len(must(response.Events, response.Err())); count >= changes {
+						break
+					}
+				}
+				expect(count, changes)
+			})
+		}
+	})
+	return &received
+}
+
+// change writes one key under each of the first prefixes.
+func (j jobs) change(prefixes int) {
+	value := strings.Repeat("v", *size)
+	parallel(prefixes, *clients, func(number int) { must(j.Put(j.ctx, watchedPrefix(number)+"key", value)) })
+}
+
 // prepare does the part of the job that is not measured, and returns the rest.
 func (j jobs) prepare() func() {
 	whole, write := clientv3.WithPrefix(), clientv3.OpPut("/written", "1")
 	switch *jobName {
 	case "fill":
-		return j.fill
+		return func() { j.fill(*jobKeys) }
 	case "count":
 		return j.list(0, clientv3.WithCountOnly())
 	case "keys":
@@ -109,12 +175,33 @@ func (j jobs) prepare() func() {
 			response := must(j.Txn(j.ctx).Then(write, clientv3.OpGet(quarterPrefix, whole)).Commit())
 			expect(len(response.Responses[1].GetResponseRange().Kvs), *jobKeys/4)
 		}
+	case "pages":
+		revision := j.pastRevision()
+		return func() { j.listInPages(revision) }
 	case "snapshot":
 		return func() { expect(must(io.Copy(io.Discard, must(j.Snapshot(j.ctx)))) > int64(*jobKeys**size), true) }
 	case "hash":
 		return func() { must(j.HashKV(j.ctx, *endpoint, 0)) }
+	case "fan-out":
+		received := j.watch(fewWatches, 1, fanOutChanges, 0)
+		return func() {
+			for range fanOutChanges {
+				j.change(1)
+			}
+			received.Wait()
+		}
+	case "watches":
+		return func() {
+			received := j.watch(manyWatches, manyWatches, 1, 0)
+			j.change(manyWatches)
+			received.Wait()
+		}
+	case "resume":
+		revision := j.pastRevision()
+		j.change(fewWatches)
+		return func() { j.watch(fewWatches, fewWatches, 1, revision).Wait() }
 	case "keepalive":
-		leases := make([]clientv3.LeaseID, *jobKeys/keysPerLease)
+		leases := make([]clientv3.LeaseID, leaseCount)
 		parallel(len(leases), *clients, func(at int) { leases[at] = must(j.Grant(j.ctx, 3600)).ID })
 		return func() { parallel(len(leases), *clients, func(at int) { must(j.KeepAliveOnce(j.ctx, leases[at])) }) }
 	case "delete":
@@ -160,7 +247,7 @@ func (j jobs) probe() {
 func runJob() {
 	ctx, cancel := context.WithTimeout(context.Background(), jobDurationMax)
 	defer cancel()
-	j := jobs{must(clientv3.New(clientv3.Config{Endpoints: []string{*endpoint}, Logger: zap.NewNop()})), ctx}
+	j := jobs{connect(), ctx}
 	must(j.Get(ctx, "/probe")) // opens the connection
 	if *jobName == "probe" {
 		fmt.Println("ready")
