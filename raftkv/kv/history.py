@@ -52,7 +52,7 @@ import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, repeat
+from itertools import accumulate, chain, repeat
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -110,7 +110,18 @@ def is_gone(new: Record) -> bool:
 class Segment:
     """Parallel columns. Only the last segment of a history ever changes; others are replaced."""
 
-    __slots__ = ("_sorted_keys", "bytes", "keys", "news", "olds", "revisions", "sealed", "times")
+    __slots__ = (
+        "_growth",
+        "_order",
+        "_sorted_keys",
+        "bytes",
+        "keys",
+        "news",
+        "olds",
+        "revisions",
+        "sealed",
+        "times",
+    )
 
     def __init__(
         self,
@@ -127,7 +138,10 @@ class Segment:
         self.news = news
         self.sealed = False  # it is full, and will not change
         self.bytes = 0  # the `size` of all its changes, once it is sealed
+        # The index of a sealed segment. The first reader that needs a part of it builds that part.
         self._sorted_keys: Sequence[Key] | None = None
+        self._order: Sequence[int] = ()  # the position of each of the sorted keys
+        self._growth: Sequence[int] = ()  # at n, the `growth` from the first n changes in that order
 
     @classmethod
     def of_run(cls, run: DeletedRun, log_time_ms: int) -> Segment:
@@ -135,7 +149,7 @@ class Segment:
         revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
         segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
         segment.seal(run.bytes + OVERHEAD_BYTES * count)
-        segment._sorted_keys = segment.keys
+        segment._sorted_keys, segment._order = segment.keys, range(count)
         return segment
 
     @property
@@ -153,10 +167,42 @@ class Segment:
         skip most of the history."""
         if not self.sealed:
             return True
-        if self._sorted_keys is None:
-            self._sorted_keys = tuple(sorted(self.keys))
-        at = bisect_left(self._sorted_keys, start)
-        return at < len(self._sorted_keys) and (end is None or self._sorted_keys[at] < end)
+        keys = self._sorted_keys or self._sort()
+        at = bisect_left(keys, start)
+        return at < len(keys) and (end is None or keys[at] < end)
+
+    def within(self, start: Key, end: Key | None) -> Sequence[int]:
+        """Returns the positions of the changes with `start <= key < end`, oldest first."""
+        if not self.sealed:
+            return [at for at, key in enumerate(self.keys) if key >= start and (end is None or key < end)]
+        first, stop = self._span(start, end)
+        return range(stop) if stop - first == len(self.keys) else sorted(self._order[first:stop])
+
+    def growth(self, start: Key, end: Key | None) -> int:
+        """Returns how many keys the changes have created in the range, less those that they have removed."""
+        if not self.sealed:
+            return sum(self._growths(self.within(start, end)))
+        first, stop = self._span(start, end)
+        if first == stop:
+            return 0
+        if not self._growth:
+            self._growth = array("i", accumulate(self._growths(self._order), initial=0))
+        return self._growth[stop] - self._growth[first]
+
+    def _growths(self, positions: Iterable[int]) -> list[int]:
+        return [(self.olds[at] is None) - is_gone(self.news[at]) for at in positions]
+
+    def _span(self, start: Key, end: Key | None) -> tuple[int, int]:
+        """Returns where the range begins and ends among the sorted keys."""
+        keys = self._sorted_keys or self._sort()
+        first = bisect_left(keys, start)
+        return first, len(keys) if end is None else bisect_left(keys, end, first)
+
+    def _sort(self) -> Sequence[Key]:
+        key_at = list(self.keys).__getitem__  # A tuple's method is slower.
+        self._order = array("I", sorted(range(len(self.keys)), key=key_at))
+        self._sorted_keys = tuple(map(key_at, self._order))
+        return self._sorted_keys
 
     def part(self, begin: int, end: int | None = None) -> Segment:
         """Returns a copy of the changes from `begin` to `end`."""

@@ -87,11 +87,9 @@ class Past:
         self._note_changes()  # later changes only replace records that were found already
         while self._changes:
             segment = self._changes.popleft()
-            if not segment.may_have(self._start, self._end):
-                yield
-                continue
-            for key, old in zip(segment.keys, segment.olds, strict=True):
-                if old is not None and self._has(key) and record.mod_revision(old) <= self.revision:
+            for at in segment.within(self._start, self._end):
+                key, old = segment.keys[at], segment.olds[at]
+                if old is not None and record.mod_revision(old) <= self.revision:
                     row = self._row_of(key)
                     self._results[row] = min((key, old), self._results.get(row, (key, old)))
             if len(self._results) > 2 * self._rows:
@@ -105,9 +103,6 @@ class Past:
         for segment in history.after(self._noted):
             self._changes.append(segment)
             self._noted = segment.revisions[-1]
-
-    def _has(self, key: Key) -> bool:
-        return key >= self._start and (self._end is None or key < self._end)
 
     def _cut(self) -> None:
         """Drops the rows beyond the requested number."""

@@ -234,8 +234,7 @@ class Feed:
         keys = segment.keys
         self.work += len(keys) / CHANGES_SCANNED_PER_WORK_UNIT
         if len(self.ranges) == 1:
-            ((start, end),) = self.ranges
-            positions = [at for at, key in enumerate(keys) if key >= start and (end is None or key < end)]
+            positions = segment.within(*self.ranges[0])
         else:
             positions = [at for at, key in enumerate(keys) if self.has(key)]
         return (

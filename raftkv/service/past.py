@@ -94,25 +94,17 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
     """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
     original = machine()
     check_revision(original, revision)
-    existed: dict[Key, bool] = {}  # for each key that has changed since, whether it existed
-    at = revision
+    at, growth = revision, 0
     while segments := list(original.history.after(at)):
         for number, segment in enumerate(segments, 1):
             if number % STEPS_AT_ONCE == 0:
                 await asyncio.sleep(0)
-            if not segment.may_have(start, end):
-                continue
-            for key, old in zip(segment.keys, segment.olds, strict=True):
-                if key >= start and (end is None or key < end):
-                    existed.setdefault(key, old is not None)
+            growth += segment.growth(start, end)
         at = segments[-1].revisions[-1]
         _check_not_replaced(machine, original)
         if not original.history.has(at):
             raise Compacted(revision, oldest_revision=original.history.floor)
-    items = original.items
-    # Each key counts 1 if it has been deleted since, and -1 if it has been created.
-    difference = sum(was - (items.get(key) is not None) for key, was in existed.items())
-    return items.count_within(start, end) + difference
+    return original.items.count_within(start, end) - growth
 
 
 def _check_not_replaced(machine: Callable[[], Machine], original: Machine) -> None:
@@ -130,16 +122,13 @@ async def latest_changes(
     changes: list[ChangeAt] = []
     size = 0
     for number, segment in enumerate(reversed(list(history.after(history.floor))), 1):
-        candidates = range(len(segment.keys)) if segment.may_have(start, end) else ()
-        for at in reversed(candidates):
-            key = segment.keys[at]
-            if key >= start and (end is None or key < end):
-                change = Change(segment.revisions[at], key, segment.olds[at], segment.news[at])
-                changes.append(ChangeAt(history.unix_ms(segment.times[at]), change))
-                records = (data for data in (change.old, change.new) if data is not None)
-                size += sum(len(data) + (0 if is_gone(data) else cold_bytes(data)) for data in records)
-                if len(changes) == limit or size >= bytes_max:
-                    return changes
+        for at in reversed(segment.within(start, end)):
+            change = Change(segment.revisions[at], segment.keys[at], segment.olds[at], segment.news[at])
+            changes.append(ChangeAt(history.unix_ms(segment.times[at]), change))
+            records = (data for data in (change.old, change.new) if data is not None)
+            size += sum(len(data) + (0 if is_gone(data) else cold_bytes(data)) for data in records)
+            if len(changes) == limit or size >= bytes_max:
+                return changes
         if number % STEPS_AT_ONCE == 0:
             await asyncio.sleep(0)
     return changes
