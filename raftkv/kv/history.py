@@ -600,35 +600,42 @@ class History:
             raise ValueError(f"the history's bounds can't be read: {error}") from error
 
     def extend(
-        self, positions: Sequence[bytes], records: Sequence[bytes], last: dict[Key, Record], items: Table
+        self,
+        positions: Sequence[bytes],
+        records: Sequence[bytes],
+        last: dict[Key, tuple[Key, Record]],
+        items: Table,
     ) -> None:
-        """Loads the next changes from a snapshot. `last` has the records that later changes will replace, and
-        the caller keeps it between calls. Records that are also in `items` are shared. Raises ValueError.
+        """Loads the next changes from a snapshot. Raises ValueError.
+
+        The caller keeps `last` between calls. It has the records that later changes will replace, each with
+        its key, so that all changes of a key share one object. Records that are in `items` are shared too.
         """
         try:
             revisions = [revision for revision, _ in map(_KEY.unpack, positions)]
             heads = list(map(_RECORD.unpack_from, records))
         except struct.error as error:
             raise ValueError(f"the history contains a record that is not a change: {error}") from error
-        key_at = _RECORD.size
-        keys = [
-            stored[key_at : key_at + length] for stored, (_, length, _) in zip(records, heads, strict=True)
-        ]
+        key_at, record_bytes_min = _RECORD.size, record.HEAD_BYTES
+        copies = [stored[key_at : key_at + size] for stored, (_, size, _) in zip(records, heads, strict=True)]
+        keys: list[Key] = []
         olds: list[Record | None] = []
         news: list[Record] = []
-        for stored, (_, key_length, old_length), key, held in zip(
-            records, heads, keys, items.get_many(keys), strict=True
+        for stored, (_, key_length, old_length), copy, held in zip(
+            records, heads, copies, items.get_many(copies), strict=True
         ):
             at = key_at + key_length
+            key, old = last.pop(copy, None) or (copy, None)
             if old_length:
-                old, new = stored[at : at + old_length - 1], stored[at + old_length - 1 :]
-            else:
-                old, new = last.pop(key, DELETED), stored[at:]
+                old = stored[at : at + old_length - 1] if old_length > record_bytes_min else None
+                at += old_length - 1
+            new = stored[at:]
             if held == new:  # A record has its revision, so this is the key's last change.
                 new = held
-            elif not is_gone(new):
-                last[key] = new
-            olds.append(old if old and not is_gone(old) else None)
+            elif len(new) >= record_bytes_min:
+                last[key] = key, new
+            keys.append(key)
+            olds.append(old)
             news.append(new)
         self._append(revisions, [time for time, _, _ in heads], keys, olds, news)
 

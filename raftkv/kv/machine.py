@@ -228,7 +228,7 @@ class Machine:
         invalid.
         """
         machine = cls(state.hash)
-        history, last = machine.open_history, dict[Key, Record]()
+        history, last = machine.open_history, dict[Key, tuple[Key, Record]]()
         tables = dict(machine._sections())
         for page in pages:
             if page.section is Section.HISTORY:

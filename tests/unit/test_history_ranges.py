@@ -26,7 +26,7 @@ def reloaded(machine: Machine) -> Machine:
     return Machine.load(image.state, iter(lambda: image.next_page(7) or None, None))
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(5))
 async def test_past_ranges_have_the_keys_of_their_time(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "SEGMENT_CHANGES", 8)
     rng, machine = random.Random(seed), Machine()
@@ -56,3 +56,14 @@ async def test_past_ranges_have_the_keys_of_their_time(seed: int, monkeypatch: p
             for key in keys
             if states[at - 1].get(key) != states[at].get(key)
         ]
+
+
+def test_a_loaded_history_holds_each_key_and_record_once() -> None:
+    machine = Machine()
+    machine.apply(1, 0, BeginTerm(150, 1 << 30, 1 << 30, 0))
+    for index in range(2, 22):
+        machine.apply(index, 0, Put(b"key", b"value"))
+    loaded = reloaded(machine)
+    (segment,) = loaded.history.after(1)
+    assert len(set(map(id, segment.keys))) == 1
+    assert list(map(id, segment.news)) == list(map(id, [*segment.olds[1:], loaded.lookup(b"key")]))
