@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from itertools import chain
 from typing import Final
 from zlib import crc32
 
@@ -93,7 +94,6 @@ async def _hash(request: Request, revision: int) -> tuple[int, int]:
             if items.extra_bytes is not None:  # The hash must not change when a value becomes cold.
                 deadline = deadline_in(request.timeout_s)  # for each batch, since there may be many
                 records = await service.resolver.records(records, deadline, keep=False)
-            for key, value in zip(keys, records, strict=True):
-                checksum = crc32(value, crc32(key, checksum))
+            checksum = crc32(b"".join(chain.from_iterable(zip(keys, records, strict=True))), checksum)
             await asyncio.sleep(0)
     return revision, checksum or EMPTY_HASH

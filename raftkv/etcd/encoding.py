@@ -112,7 +112,7 @@ def add_key_value(
     created, modified, version, extras = numbers
     lease, value_at = 0, record.HEAD_BYTES
     if keys_only:
-        lease, value_at = record.lease(stored), len(stored)
+        lease, value_at = record.lease(stored) if extras else 0, len(stored)
     elif extras:
         if record.is_reference(stored):
             raise not_inline(record.item(key, stored))
