@@ -32,6 +32,9 @@ class Heads:
 
     def __init__(self, records: Iterable[Record]) -> None:
         rows = tuple(records)
+        if len(rows) <= _ROWS_PER_CALL:  # as in the short ranges of locks
+            self._rows = _cutter(len(rows)).pack(*rows)
+            return
         parts = [rows[at : at + _ROWS_PER_CALL] for at in range(0, len(rows), _ROWS_PER_CALL)]
         self._rows = b"".join([_cutter(len(part)).pack(*part) for part in parts])
 
