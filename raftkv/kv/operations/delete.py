@@ -123,13 +123,14 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         if self.return_previous and not (limit >= ALL_KEYS and machine.level):
             limit = len(machine.items.read(self.start, self.end, limit, PREVIOUS_BYTES_MAX)[0])
         runs = machine.remove_range(self.start, self.end, limit, revision)
-        more = any(machine.items.blocks(self.start, self.end))
+        deleted = sum(len(run.keys) for run in runs)
+        more = deleted >= limit and any(machine.items.blocks(self.start, self.end))
         keys: list[Key] = []
         olds: list[Record] = []
         for run in runs if self.return_previous else ():
             keys += run.keys
             olds += run.olds
-        return RangeDeleted(machine.revision, sum(len(run.keys) for run in runs), more, Items(keys, olds))
+        return RangeDeleted(machine.revision, deleted, more, Items(keys, olds))
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("write", self.start, self.end)

@@ -80,7 +80,7 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def _deciding(self, block: Block, extremes: Extremes) -> Iterable[Record]:
         """Returns some of the block's records. If the comparison holds for them, it holds for all."""
         target, records = self.target, block.values()
-        if target == "value":
+        if target == "value" or len(block) <= 2:  # Two records are their own extremes.
             return records
         if target == "exists":
             return islice(records, 1)
