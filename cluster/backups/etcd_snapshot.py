@@ -13,6 +13,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.system.etcd_directory import etcd_database
 from raftkv.wire.parsing import quoted
 
@@ -61,7 +62,9 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     _warn_of_unwritable_items(machine, report)
     keys, leases = count_survivors(machine, report)
     report(f"etcd snapshot: revision {machine.revision}, {keys} keys, {leases} leases")
-    return Recovered(machine, 1, snapshot_file.SOURCE, None, 0, 0, 0, target, loaded.level)
+    # With etcd's own file, this release begins the data's life in raftkv, so it can give short revisions.
+    level = PROTOCOL if loaded.level is None else loaded.level
+    return Recovered(machine, 1, snapshot_file.SOURCE, None, 0, 0, 0, target, level)
 
 
 def _warn_of_unwritable_items(machine: Machine, report: Callable[[str], None]) -> None:

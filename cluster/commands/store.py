@@ -116,7 +116,7 @@ def disk_keys() -> DiskKeys:
 short_revisions_option = click.option(
     "--short-revisions",
     is_flag=True,
-    help="Keep revisions within 14 digits, also for data from etcd or from raftkv 0.3.0 and earlier. They go "
+    help="Keep revisions within 14 digits, also for data from raftkv 0.3.0 and earlier. They go "
     "back if an earlier restore of that data has issued longer ones.",
 )
 skip_lost_option = click.option(

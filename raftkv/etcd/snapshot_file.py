@@ -247,7 +247,7 @@ class Loaded:
     machine: Machine
     verified: bool
     had_auth: bool
-    level: int  # the protocol level of the raftkv cluster that saved the file, or 1 if unknown
+    level: int | None  # of the raftkv cluster that saved the file, 1 if unknown, or None if etcd saved it
 
 
 def load(data: bytes | mmap.mmap) -> Loaded:
@@ -267,9 +267,11 @@ def load(data: bytes | mmap.mmap) -> Loaded:
     return Loaded(machine, bool(trailer_bytes), stored_auth.is_enabled(database), _level(database))
 
 
-def _level(database: bbolt.Reader) -> int:
+def _level(database: bbolt.Reader) -> int | None:
     """Only etcd fills `members`. A level in its file is left over from an earlier move."""
-    return 1 if any(database.items(b"members")) else int(dict(database.items(b"meta")).get(_LEVEL_KEY, 1))
+    if any(database.items(b"members")):
+        return None
+    return int(dict(database.items(b"meta")).get(_LEVEL_KEY, 1))
 
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:

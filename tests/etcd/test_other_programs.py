@@ -83,7 +83,7 @@ def test_programs_work_after_a_move_and_through_the_loss_of_each_node(tmp_path: 
     with LocalCluster(tmp_path / "raftkv", base_port=base_port, tls=True) as cluster, ExitStack() as stack:
         members = [f"--member={n}={cluster.raft_address(n)},{cluster.api_url(n)}" for n in cluster.names]
         restore = ["backup", "restore", f"--from={tmp_path}/etcd.db", f"--data-dir={cluster.data_dir}"]
-        result = CliRunner().invoke(cli, [*restore, *members, "--short-revisions"])
+        result = CliRunner().invoke(cli, [*restore, *members])
         assert result.exit_code == 0, result.output
         cluster.start_all()
         cluster.wait_ready()

@@ -366,7 +366,7 @@ def test_leases_keep_their_keys_and_are_never_shortened():
 
 
 @pytest.mark.parametrize(
-    ("level", "through_etcd", "long"), [(6, False, True), (7, False, False), (7, True, True)]
+    ("level", "through_etcd", "long"), [(6, False, True), (7, False, False), (6, True, False)]
 )
 def test_a_file_that_an_earlier_release_may_have_restored_gets_long_revisions(
     tmp_path, level, through_etcd, long
