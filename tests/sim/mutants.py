@@ -525,8 +525,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "return self._majority_reached(",
             "return self.sequence\n    return self._majority_reached(",
         ),
-        nodes=5,
-        seed=76,
+        seed=300,
     ),
     _mutant(
         "followers-read-without-quorum",
