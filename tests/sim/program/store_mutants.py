@@ -33,7 +33,7 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="move",
-        seed=6,
+        seed=10,
     ),
     Mutant(
         "mirror-reflects-the-store",
