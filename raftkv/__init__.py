@@ -27,6 +27,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     objects/              PySyncObj's replicated objects, on top of the client
 
     model.py, errors.py   the values and errors that all layers share
+    levels.py             the protocol level that each feature needs
     budget.py             connection slots and memory, with a share for each caller
     encryption.py         encrypts backups and data directories
     metrics.py            counters and histograms, and their Prometheus export

@@ -13,13 +13,13 @@ from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError, SnapshotDamaged
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
+from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Item
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.loader import load_machine, read_section
 from raftkv.snapshot.store import Reader
 from raftkv.values.copying import affects_keys, copy_values, describe_lost, live_objects, read_pieces
 from raftkv.values.objects import Objects
-from raftkv.values.store import VALUES_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ def snapshots_argument(machine: Machine, values: Destination) -> str:
 
 def state_with_values(reader: Reader, manifest: Manifest) -> Machine | None:
     """Loads the snapshot only if it may refer to values in the store."""
-    if manifest.membership.level < VALUES_LEVEL or not read_section(reader, manifest, Section.OBJECTS):
+    if manifest.membership.level < WITH_STORED_VALUES or not read_section(reader, manifest, Section.OBJECTS):
         return None
     machine = load_machine(reader, manifest.id)
     return machine if has_values(machine) else None

@@ -59,9 +59,9 @@ from raftkv.errors import (
 )
 from raftkv.kv.operations import Put
 from raftkv.kv.record import Record, is_reference
+from raftkv.levels import WITH_HISTORY
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
-from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import seconds_until

@@ -25,8 +25,8 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.kv.operations import Command, Fenced, Get, GetRange, Transaction
 from raftkv.kv.record import Record
+from raftkv.levels import WITH_OWNED_KEYS
 from raftkv.metrics import Derive, RequestTimes
-from raftkv.raft.protocol import WITH_OWNED_KEYS
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.system.clock import Deadline, seconds_until

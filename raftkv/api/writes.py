@@ -16,8 +16,8 @@ from raftkv.api.request import Request
 from raftkv.errors import BadRequest, Forbidden, NotReady
 from raftkv.kv.operations import Command, Condition, EndLease, Fenced, KeyWrites, Put
 from raftkv.kv.record import Key
+from raftkv.levels import WITH_HISTORY
 from raftkv.model import Applied, Result
-from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.service.coordination import lock_prefix
 from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService

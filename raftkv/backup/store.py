@@ -17,7 +17,7 @@ above protocol level 1 calls `identify`, which converts it. The first release th
 
 In format 3, snapshots share chunks. A release that doesn't know this would delete chunks that are still
 needed, so it rejects the store. A store has format 2 until every member of the cluster knows format 3
-(`SHARING_LEVEL`). So a cluster that goes back to the older release still has its backups.
+(`WITH_SHARED_CHUNKS`). So a cluster that goes back to the older release still has its backups.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from raftkv.backup.catalogue import (
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.levels import WITH_SHARED_CHUNKS
 from raftkv.model import StoreIdentity
 from raftkv.snapshot.codec import SNAPSHOT_ID, Manifest
 
@@ -57,7 +58,6 @@ T = TypeVar("T")
 CHANGES_MAX: Final = 20
 FORMAT: Final = 3
 FORMAT_WITHOUT_SHARING: Final = 2
-SHARING_LEVEL: Final = 4  # the protocol level (`raft/protocol.py`) whose releases all support format 3
 OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
 
 _UPLOAD_OBJECT = re.compile(
@@ -241,7 +241,7 @@ class BackupStore:
         record, version = self._record()
         if record is None or record.format == FORMAT:
             return record is not None
-        if level < SHARING_LEVEL:
+        if level < WITH_SHARED_CHUNKS:
             return False
         self.bucket.swap(RECORD, encode(replace(record, format=FORMAT)), version)
         return False

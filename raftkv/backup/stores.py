@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import Final, Protocol
+from typing import Protocol
 
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.store import BackupStore
@@ -24,7 +24,6 @@ from raftkv.model import StoreIdentity
 
 # The protocol level (`raft/protocol.py`) that lists all stores, and whose releases read a patched log. Below
 # it, the membership has only the primary, whose registers name the others.
-LIST_LEVEL: Final = 7
 
 Addresses = Callable[[str], Sequence[str]]  # completes a recorded URL in every way that might lead there
 

@@ -28,7 +28,7 @@ from raftkv.etcd.errors import Refused
 from raftkv.etcd.stored_auth import PERMISSION_TYPES, role_permissions
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, User
-from raftkv.raft.protocol import WITH_EXPIRING_SIGN_INS
+from raftkv.levels import WITH_EXPIRING_SIGN_INS
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import NODE_OWNER
 from raftkv.wire.parsing import check_key

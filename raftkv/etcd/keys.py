@@ -39,6 +39,7 @@ from raftkv.kv.operations.operation import ALL_KEYS, RANGE_KEYS_MAX
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX, TransactionDone
 from raftkv.kv.record import Key, Record
+from raftkv.levels import WITH_LASTING_HISTORY, WITH_UNLIMITED_KEYS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.service.scans import KEYS_PER_STEP
@@ -180,7 +181,7 @@ def _encode_delete(request: Request, result: Deleted) -> Response:
 async def delete_range(request: Request, message: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
     """Below level 5 a large range is deleted in parts, because each part blocks every node's loop."""
     command = delete_of(message)
-    if isinstance(command, DeleteRange) and not request.service.machine.level:
+    if isinstance(command, DeleteRange) and request.service.machine.level < WITH_UNLIMITED_KEYS:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
     result = await write(request, command)
     parts = 1
@@ -237,7 +238,10 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     if message.revision == 0 and service.machine.history.is_whole:  # Nothing lies before it.
         return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):
-        if service.machine.level and 0 < message.revision <= service.machine.history.floor:
+        if (
+            service.machine.level >= WITH_LASTING_HISTORY
+            and 0 < message.revision <= service.machine.history.floor
+        ):
             with suppress(Compacted):  # the log notes the attempt, for the alarm `history_cut`
                 await write(request, Compact(message.revision - 1))
         raise Compacted(message.revision, oldest_revision=compacted(service.machine))

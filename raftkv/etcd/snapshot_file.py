@@ -42,8 +42,8 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
 from raftkv.kv.table import TableView
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
+from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.raft.protocol import WITH_LOGGED_LEASES
 from raftkv.values.resolver import BATCH_BYTES, Resolver, blank, stream_deadline
 from raftkv.wire.parsing import quoted
 

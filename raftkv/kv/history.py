@@ -62,6 +62,7 @@ from raftkv.kv.changes import DELETED as DELETED
 from raftkv.kv.changes import Changed, Changes, DeletedRun
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
+from raftkv.levels import WITH_LASTING_HISTORY
 
 EXPIRED: Final = b"x"  # its lease ended
 
@@ -357,7 +358,7 @@ class History:
 
     def note_compactor(self, revision: int, log_time_ms: int) -> None:
         """Records that a client has asked to compact up to `revision`, whether or not that was possible."""
-        if self.level:
+        if self.level >= WITH_LASTING_HISTORY:
             self.bounds.set(_COMPACTION, _encode((max(revision, self._compaction()[0]), log_time_ms)))
 
     def _compaction(self) -> tuple[int, int]:

@@ -29,6 +29,7 @@ from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
 from raftkv.kv.tokens import TokenTable
+from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
 
 _ENCODING_BYTES = 10  # the lengths of a key and its record in a snapshot
@@ -402,7 +403,13 @@ class Machine:
         return runs
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
-        self.leases.add(lease, ttl_ms, self.applied_index, self.log_time_ms if self.level else None, own=own)
+        self.leases.add(
+            lease,
+            ttl_ms,
+            self.applied_index,
+            self.log_time_ms if self.level >= WITH_LOGGED_LEASES else None,
+            own=own,
+        )
 
     def own_lease(self, ttl_ms: int) -> int:
         """Creates a lease for a single key, which ends with that key."""

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseTooOld
+from raftkv.levels import WITH_DECODED_SECRET
 from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node.commit_delay import CommitDelay
@@ -35,7 +36,6 @@ log = logging.getLogger("raftkv.node")
 
 EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
-LEVEL_WITHOUT_LEGACY_SECRET = 5  # at this level, no member reads the secret file the old way
 RELAY_S_MAX = 5.0  # the default timeout of a request
 
 
@@ -194,7 +194,7 @@ class Links:
                 self._on_fatal(error)
             self.known.keep_departing(engine.core.departing)
             self.known.effective = engine.membership
-            if engine.membership.level >= LEVEL_WITHOUT_LEGACY_SECRET:
+            if engine.membership.level >= WITH_DECODED_SECRET:
                 self.transport.drop_legacy_secret()
             self.known.learn(engine.core.committed_membership)
         self._on_members()

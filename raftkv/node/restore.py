@@ -35,10 +35,10 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
 from raftkv.kv.operations.users import AuthCommand
 from raftkv.kv.tokens import AuthState, IdentityToken
+from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HISTORY, WITH_OWNED_KEYS, WITH_ROLES, WITH_SHORT_REVISIONS
 from raftkv.model import Member, Membership
 from raftkv.node import startup
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
-from raftkv.raft import protocol
 from raftkv.raft.entries import NO_OP
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
@@ -114,7 +114,7 @@ def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted
     if max(recovered.machine.revision, recovered.source_revision) >= LONG_REVISION:
         if wanted == "short":
             report("WARNING: --short-revisions has no effect, because the old cluster has issued long ones")
-    elif wanted == "short" or recovered.source_level >= protocol.WITH_SHORT_REVISIONS:
+    elif wanted == "short" or recovered.source_level >= WITH_SHORT_REVISIONS:
         recovered.machine.open_history.allow_short_revisions()
     elif recovered.machine.history.cluster:  # A state without an owner makes no jump.
         report(
@@ -177,12 +177,11 @@ def level_of(machine: Machine) -> int:
         return max(machine.level, AuthCommand.since)
     if machine.history.window is None:
         return 1
-    if machine.level:
+    if machine.level >= WITH_ANNOUNCEMENTS:
         return machine.level
     tokens = machine.tokens
     if tokens.roles or any(
-        isinstance(token, IdentityToken) or CreateToken(token).level >= protocol.WITH_ROLES
-        for token in tokens
+        isinstance(token, IdentityToken) or CreateToken(token).level >= WITH_ROLES for token in tokens
     ):
-        return protocol.WITH_ROLES
-    return protocol.WITH_OWNED_KEYS if tokens.count else protocol.WITH_HISTORY
+        return WITH_ROLES
+    return WITH_OWNED_KEYS if tokens.count else WITH_HISTORY

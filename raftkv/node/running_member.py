@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable
 
 from raftkv.errors import Fatal, TransferFailed
+from raftkv.levels import WITH_HISTORY, WITH_SPACED_FRAMES
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.disk_space import DiskSpace
 from raftkv.node.links import Links
 from raftkv.node.threads import Executors
 from raftkv.node.waiting import Waiting
 from raftkv.raft.engine import Engine
-from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.system.clock import Deadline, deadline_in, now_s, seconds_until
 
 VERIFY_DISK_TICKS = 50
@@ -48,7 +48,7 @@ class RunningMember:
     def tick(self) -> None:
         engine = self.engine
         self._check_wall_clock()
-        engine.wal.allow_spaced_frames(engine.core.committed_membership.level > 1)
+        engine.wal.allow_spaced_frames(engine.core.committed_membership.level >= WITH_SPACED_FRAMES)
         engine.tick()
         if engine.core.is_leader:
             self._led_until = now_s() - engine.core.timing.election_timeout_s_max

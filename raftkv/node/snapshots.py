@@ -11,6 +11,7 @@ from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.errors import BadRequest, NotReady, SnapshotDamaged
+from raftkv.levels import FIRST_LEVEL
 from raftkv.model import StoreIdentity
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
@@ -208,7 +209,7 @@ class Snapshots:
             position,
             engine.compaction.manifest,
             membership.store,
-            level_1=membership.level == 1,
+            level_1=membership.level == FIRST_LEVEL,
             retired_index=engine.machine.objects.retired_index,
             has_values=engine.machine.objects.live_bytes > 0,
         )

@@ -28,11 +28,11 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import JournalDamaged, older_copy
+from raftkv.levels import WITH_MARKS
 from raftkv.model import Membership
 from raftkv.node.threads import Executors
 from raftkv.raft.core import Core
 from raftkv.raft.messages import Marks, Message
-from raftkv.raft.protocol import WITH_MARKS
 
 FILE: Final = "witness"
 SHARE_S: Final = 0.05  # the shortest time between two of the leader's messages

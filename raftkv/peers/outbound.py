@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable
 from time import monotonic
 from typing import cast
 
+from raftkv.levels import WITH_PINGS
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.port import SHUTDOWN_S, reason_of
@@ -27,7 +28,6 @@ from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
 from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Hello, Refused, Send
 from raftkv.peers.pings import PING, PONG, Pings
 from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
-from raftkv.raft.protocol import WITH_PINGS
 
 # The delay between attempts to move a connection to the newest secret. Until the peer knows that secret, each
 # attempt adds a line to its log.

@@ -30,6 +30,7 @@ import msgspec
 
 from raftkv.errors import older_copy
 from raftkv.journal.record import LogEntry
+from raftkv.levels import WITH_OPTIONAL_ECHO
 from raftkv.model import Membership
 from raftkv.raft import guards
 from raftkv.raft.election_timer import ElectionTimer, Timing
@@ -52,7 +53,6 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from raftkv.raft.progress import WINDOW_BYTES_MIN, Progress
-from raftkv.raft.protocol import WITH_OPTIONAL_ECHO
 from raftkv.raft.pysyncobj_adapter import Log, Role
 from raftkv.raft.quorum import is_majority, missing_quorum, quorum_index
 

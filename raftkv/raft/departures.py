@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.levels import WITH_DEPARTURES
 from raftkv.model import Membership
 from raftkv.raft.core import Core
 from raftkv.raft.messages import Removed
-from raftkv.raft.protocol import WITH_DEPARTURES
 
 DEPARTURE_S_MAX: Final = 70.0  # the longest `--drain-seconds`, and the shutdown after it
 

@@ -24,6 +24,7 @@ from raftkv.kv.discarded import DiscardedTable
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Forwarded
+from raftkv.levels import WITH_FORWARDING, WITH_HISTORY, WITH_LOGGED_LEASES
 from raftkv.metrics import SHORT_BUCKETS, Histogram
 from raftkv.model import Applied, Membership, Reconfigured, StoreList
 from raftkv.raft.agreement import Agreement
@@ -63,7 +64,6 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.ports import Ports
 from raftkv.raft.proposals import Done, Proposals
-from raftkv.raft.protocol import WITH_FORWARDING, WITH_HISTORY, WITH_LOGGED_LEASES
 from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.sync_timer import SyncTimer
 from raftkv.raft.transfer import Transfer
@@ -372,7 +372,7 @@ class Engine:
             if self._role_changed:
                 self._handle_role_change()
             if core.last_applied < core.commit_index and not self._state_discarded:
-                if self.machine.level and not core.is_leader:
+                if self.machine.level >= WITH_LOGGED_LEASES and not core.is_leader:
                     self._start_sync()  # Appends often bring a commit along, so apply while the disk works.
                 self._apply_batch()
             leading = core.leading

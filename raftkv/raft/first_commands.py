@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
-from raftkv.raft.protocol import WITH_LOGGED_LEASES
+from raftkv.levels import WITH_LOGGED_LEASES
 
 REVOKED_PER_ENTRY: Final = 100_000  # leases in one entry, which then has 2 MB
 

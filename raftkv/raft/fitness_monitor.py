@@ -18,11 +18,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from raftkv.levels import WITH_FITNESS
 from raftkv.raft.core import Core
 from raftkv.raft.disk_stages import Stage
 from raftkv.raft.fitness import Condition, Defect, assess, severity, symptoms
 from raftkv.raft.messages import FitnessReport
-from raftkv.raft.protocol import WITH_FITNESS
 from raftkv.raft.quorum import is_majority
 from raftkv.raft.sync_timer import SyncTimer
 

@@ -31,6 +31,7 @@ from raftkv.kv.command import encode
 from raftkv.kv.leases import Lease
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import EndLease, RenewLeases
+from raftkv.levels import WITH_LOGGED_LEASES
 
 STEP_S_MAX = 0.25  # ticks come every 20 ms
 READS_PER_TICK = 5_000
@@ -89,7 +90,7 @@ class Deadlines:
     def _inherited_end(self, lease: Lease) -> float:
         """Returns the end of a lease that was last granted or renewed before `restart`."""
         machine, remaining_s = self._machine(), lease.ttl_ms / 1000
-        if machine.level:
+        if machine.level >= WITH_LOGGED_LEASES:
             remaining_s = min(
                 remaining_s,
                 (machine.lease_end_ms(lease) - self._started_ms) / 1000 + min(remaining_s, GRACE_S),
@@ -140,7 +141,7 @@ class Deadlines:
         self._advance()
         if self._unread is not None:
             self._read_batch()
-        if self._leads and self._machine().level:
+        if self._leads and self._machine().level >= WITH_LOGGED_LEASES:
             self._checkpoint()
         queue = self._queue
         for _ in range(EXPIRIES_PER_TICK_MAX):

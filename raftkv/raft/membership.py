@@ -24,9 +24,9 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.errors import BadRequest, MemberExists, NoSuchMember, NotCaughtUp, QuorumAtRisk
+from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Member, Membership, StoreList
 from raftkv.raft.entries import MEMBERSHIP
-from raftkv.raft.protocol import WITH_PLACEHOLDERS
 from raftkv.raft.quorum import quorum_of
 
 MEMBERS_MAX = 9  # more than five voters only add latency; nine leaves room for learners

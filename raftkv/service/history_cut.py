@@ -12,6 +12,7 @@ from enum import Enum, auto
 
 from raftkv.kv.operations import Compact
 from raftkv.kv.operations.values import TrimHistory
+from raftkv.levels import WITH_LASTING_HISTORY
 from raftkv.service.kv_service import KVService
 
 log = logging.getLogger("raftkv.service.capacity")
@@ -46,7 +47,7 @@ class HistoryCut:
 
     def _drop_half(self) -> None:
         machine = self._service.machine
-        command = TrimHistory if machine.level else Compact
+        command = TrimHistory if machine.level >= WITH_LASTING_HISTORY else Compact
         self._state = _State.WRITING
         self._service.writes.write_own(command(machine.history.middle_revision()), self._written)
 

@@ -15,6 +15,7 @@ from raftkv.kv.operations import Command, MakeHistoryLast, Transaction
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.kv.operations.values import WithValues
 from raftkv.kv.record import Key, Record, cold_bytes
+from raftkv.levels import WITH_LASTING_HISTORY, WITH_UNLIMITED_KEYS
 from raftkv.model import Applied, Result
 from raftkv.raft.membership import Change
 from raftkv.raft.quorum import Quorum, quorum_of
@@ -157,7 +158,7 @@ class KVService:
         """Runs a command that only reads on this node's state, without the log. Pass a read barrier first."""
         machine = self.machine
         self.writes.check_response_size(command, command.response_bytes(Incoming(machine)))
-        if not machine.level or command.range_keys(machine) <= RANGE_KEYS_MAX:
+        if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
             command = await self._with_cold_values(command, deadline)
             result = command.apply(self.machine, self.machine.revision)  # A snapshot may have replaced it.
         else:
@@ -211,7 +212,7 @@ class KVService:
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
         history = self.machine.open_history
-        if history.lasts or not history.level or self._extends_history:
+        if history.lasts or history.level < WITH_LASTING_HISTORY or self._extends_history:
             return
 
         def ended(outcome: object) -> None:

@@ -18,6 +18,7 @@ from typing import Final
 from raftkv.errors import NoLeader, NoSuchLease, NotReady, RaftkvError
 from raftkv.kv.operations import RenewLeases
 from raftkv.kv.operations.leases import LeasesRenewed
+from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied
 from raftkv.service.consensus import Consensus
 from raftkv.service.reads import LINEARIZABLE, Reads
@@ -61,7 +62,7 @@ class Leases:
 
         Raises NotLeader if this node can neither renew nor forward, and NoLeader, NotReady, Draining or
         Overloaded."""
-        if not self._consensus.machine.level:
+        if self._consensus.machine.level < WITH_LOGGED_LEASES:
             return await self._renew_in_memory(ids, deadline)
         batches = [self._add(lease, deadline) for lease in ids]
         ttls_ms = []
@@ -95,7 +96,7 @@ class Leases:
         for lease in ids:
             consensus.keep_lease(lease)
         await self._reads.read_barrier(LINEARIZABLE, deadline=deadline)
-        if consensus.machine.level:
+        if consensus.machine.level >= WITH_LOGGED_LEASES:
             return await self.renew_all(ids, deadline=deadline)
         self._writes.check_leads()
         if consensus.leadership.term != term:

@@ -39,6 +39,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
+from raftkv.levels import WITH_LOCK_CLAIMS
 from raftkv.model import Applied, Result
 from raftkv.service.kv_service import KVService
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
@@ -104,7 +105,11 @@ class Claim:
         """Joins the queue, and returns the store's revision at that point. Raises NoSuchLease."""
         machine = self._service.machine
         revision = machine.revision
-        result = await (self._send(self._command()) if machine.level else self._write_for_older_members())
+        result = await (
+            self._send(self._command())
+            if machine.level >= WITH_LOCK_CLAIMS
+            else self._write_for_older_members()
+        )
         self.token = create_revision(self.stored())
         self.state = ClaimState.QUEUED
         return result.revision if isinstance(result, Written) else revision
@@ -127,7 +132,7 @@ class Claim:
         if self.state is not ClaimState.ABSENT:
             service = self._service
             await _Removal(
-                service, self._request, self._removal(), retries=bool(service.machine.level)
+                service, self._request, self._removal(), retries=service.machine.level >= WITH_LOCK_CLAIMS
             ).wait()
 
     def _command(self) -> Command:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.kv.operations import RenewLeases
+from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.service.kv_service import KVService
 
 IGNORED_BYTES_MAX: Final = 256 << 10  # Less than this is not worth waking an idle cluster and its backup.
@@ -25,7 +26,11 @@ class OutcomeExpiry:
         """Call it regularly, with the leader's current log time."""
         service, machine = self._service, self._service.machine
         ignored_bytes = min(IGNORED_BYTES_MAX, service.writes.keys.outcome_bytes_max // 4)
-        if not service.leads or not machine.level or machine.idempotency_bytes <= ignored_bytes:
+        if (
+            not service.leads
+            or machine.level < WITH_LOGGED_LEASES
+            or machine.idempotency_bytes <= ignored_bytes
+        ):
             return
         if not self._in_flight and machine.idempotency_due_ms + OVERDUE_MS <= log_time_ms:
             self._in_flight = COMMANDS_AT_ONCE

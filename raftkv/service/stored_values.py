@@ -18,6 +18,7 @@ from raftkv.backup.restorable import Restorable
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import NameMirror, NameRetention, NominateStore, SetMarks, SetValueMode
+from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Applied, Result
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
@@ -75,7 +76,7 @@ class StoredValues:
         """Raises BadRequest, NotReady, StoreUnavailable, or the error of the proposal."""
         if self._store is None:
             raise BadRequest("this node has no store for the values: start it with --snapshots")
-        if not (self._store.ready and self._consensus.machine.level):
+        if not (self._store.ready and self._consensus.machine.level >= WITH_STORED_VALUES):
             raise NotReady(
                 "values can move only once every member is upgraded, and the cluster has recorded the store "
                 f"{self._store.url}"
@@ -87,7 +88,7 @@ class StoredValues:
     async def turn_off(self, deadline: Deadline) -> None:
         """Starts moving the values back into memory. Raises BadRequest or NoRoom if they don't fit."""
         machine, capacity = self._consensus.machine, self._capacity
-        if not machine.level:
+        if machine.level < WITH_STORED_VALUES:
             return
         objects = machine.objects
         if objects.large_count:
@@ -135,7 +136,7 @@ class StoredValues:
 
         async def start_once_configured() -> float | None:
             if not consensus.machine.objects.is_configured:
-                if store.enabled and store.ready and consensus.machine.level:
+                if store.enabled and store.ready and consensus.machine.level >= WITH_STORED_VALUES:
                     await self._attempt("turn_on", lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
                 return POLL_S if store.enabled else RETRY_S
             supervisor.repeat("hold_objects", self.holds.renew)
@@ -151,7 +152,7 @@ class StoredValues:
         """Tells the others if this member's `--snapshots` is not the cluster's store, or is that again, and
         if its `--mirror` or its retention has changed."""
         machine, recorded, wanted = self._consensus.machine, store.recorded, store.stores.own.url
-        if recorded is None or store.level < NominateStore.since or not machine.level:
+        if recorded is None or store.level < NominateStore.since or machine.level < WITH_STORED_VALUES:
             return NOMINATE_S
         is_named = (machine.objects.nominee(self._name) or recorded.url) == wanted
         found = machine.objects.found_store(self._name)

@@ -29,6 +29,7 @@ from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RangeTran
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.kv.operations.values import WithValues
+from raftkv.levels import WITH_UNLIMITED_KEYS
 from raftkv.model import Applied
 from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.proposals import Done
@@ -324,7 +325,9 @@ class Writes:
     def check_response_size(self, command: Command, size_bytes: int) -> None:
         """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so from
         level 5 on its transactions are bounded only by the memory for writes in flight."""
-        is_from_etcd = type(command) is RangeTransaction and self._consensus.machine.level
+        is_from_etcd = (
+            type(command) is RangeTransaction and self._consensus.machine.level >= WITH_UNLIMITED_KEYS
+        )
         limit = self.etcd_response_bytes_max if is_from_etcd else self._response_bytes_max
         if size_bytes > limit:
             raise response_too_large(limit)

@@ -16,9 +16,10 @@ from typing import Final
 from raftkv.backup.failures import CONFLICTS_MAX
 from raftkv.backup.status import ArchiveStatus, MirrorStatus, MoveStatus, ScrubStatus
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stores import LIST_LEVEL, Addresses, OpenBucket
+from raftkv.backup.stores import Addresses, OpenBucket
 from raftkv.errors import StoreFenced
 from raftkv.kv.record import Record
+from raftkv.levels import WITH_STORE_LIST
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.system.supervisor import Supervisor
 from raftkv.values.jobs import Job, Member, find_users, take_inventory
@@ -99,7 +100,7 @@ class Maintenance:
             return None if backup.identity is None else StoreList(backup.identity)
         leaving = () if self._move.has_finished(listed.primary) else listed.leaving
         wanted = backup.successor or StoreList(listed.primary, self._copies(listed), leaving)
-        return wanted if membership.level >= LIST_LEVEL else StoreList(wanted.primary)
+        return wanted if membership.level >= WITH_STORE_LIST else StoreList(wanted.primary)
 
     def _copies(self, listed: StoreList) -> tuple[StoreIdentity, ...]:
         if self._mirror is not None:

@@ -24,8 +24,8 @@ from raftkv.backup.repair import Repair
 from raftkv.backup.schedule import Batch
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stores import LIST_LEVEL
 from raftkv.errors import ValueLost
+from raftkv.levels import WITH_STORE_LIST
 from raftkv.values.backed_up import BackedUp
 from raftkv.values.copying import supply_part
 from raftkv.values.jobs import RELIST_S, Job, Member
@@ -128,7 +128,7 @@ class Replica:
         if found and self._tried != (found, sources):
             with unless_full():
                 self._repair.restore_snapshots(sources)
-                self._repair.restore_log(sources if level >= LIST_LEVEL else ())
+                self._repair.restore_log(sources if level >= WITH_STORE_LIST else ())
             left = self._catalogue().losses
             log.warning(
                 "backup_damaged store=%s found=%s left=%d", self.store.url, ", ".join(found), len(left)

@@ -29,6 +29,7 @@ from raftkv.backup.stores import Addresses, OpenBucket, Stores
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUniqueObject
+from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Membership, StoreIdentity, StoreList
 from raftkv.system.futures import callback_for
 from raftkv.values.cache import Cache
@@ -40,7 +41,6 @@ T = TypeVar("T")
 # Runs a job in the daemon thread with the given name, and passes its result or exception to the callback.
 Run = Callable[[str, Callable[[], Any], Callable[[Any], None]], None]
 
-VALUES_LEVEL: Final = 5  # the protocol level (`raft/protocol.py`) that has references
 CALL_S: Final = 20.0  # longer than any store's own timeout
 READ_THREADS: Final = 8
 TRANSFER_THREADS: Final = 4  # Each holds up to three copies of a part.
@@ -106,7 +106,7 @@ class ValueStore:
     @property
     def ready(self) -> bool:
         """Whether objects may be written: the cluster supports references, and has recorded a store."""
-        return self.level >= VALUES_LEVEL and self.recorded is not None
+        return self.level >= WITH_STORED_VALUES and self.recorded is not None
 
     @property
     def divergence(self) -> StoreUnavailable | None:

@@ -14,8 +14,8 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import PUT
 from raftkv.kv.operations import EndLease, GrantLease, LeasedPut, Put, Transaction
+from raftkv.levels import WITH_FORWARDING
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.protocol import WITH_FORWARDING
 from raftkv.service.writes import TOGETHER_BYTES_MAX
 from raftkv.system.clock import Deadline, deadline_in
 from tests.contract.conftest import Node, start_node

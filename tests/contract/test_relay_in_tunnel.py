@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.raft.protocol import WITH_TUNNEL
+from raftkv.levels import WITH_TUNNEL
 from tests.contract.conftest import start_node
 from tests.contract.plain import request
 from tests.waiting import until

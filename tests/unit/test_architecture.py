@@ -20,7 +20,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 # The imports allowed to each part. A part is a folder or file of raftkv/.
-FOUNDATION = {"errors", "model", "system"}
+FOUNDATION = {"errors", "levels", "model", "system"}
 SERVING = FOUNDATION | {
     "access",
     "budget",
@@ -35,6 +35,7 @@ SERVING = FOUNDATION | {
 }
 PARTS = {
     "errors": set[str](),
+    "levels": set[str](),
     "model": {"errors"},
     "system": {"errors"},
     "budget": set[str](),

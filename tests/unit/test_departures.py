@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.levels import WITH_DEPARTURES
 from raftkv.raft import departures
 from raftkv.raft.membership import Add, Remove
 from raftkv.raft.messages import Removed
-from raftkv.raft.protocol import WITH_DEPARTURES
 from tests.unit.test_fitness import Cluster
 
 

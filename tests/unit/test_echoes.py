@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.levels import WITH_OPTIONAL_ECHO
 from raftkv.raft.messages import Echo
-from raftkv.raft.protocol import WITH_OPTIONAL_ECHO
 from tests.unit.test_engine import Node, Trio, applied
 
 

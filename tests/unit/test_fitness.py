@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 
+from raftkv.levels import WITH_FITNESS
 from raftkv.raft.core import Timing
 from raftkv.raft.disk_stages import Stage
 from raftkv.raft.fitness import Condition, assess
 from raftkv.raft.fitness_monitor import PATIENCE_S
 from raftkv.raft.messages import FitnessReport, TimeoutNow
 from raftkv.raft.progress import IN_FLIGHT_MESSAGES_MAX
-from raftkv.raft.protocol import WITH_FITNESS
 from tests.unit.test_engine import Node, Trio, applied
 from tests.unit.test_failover import kill
 

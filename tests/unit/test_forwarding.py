@@ -13,13 +13,13 @@ from raftkv.kv.command import encode
 from raftkv.kv.operations import Append, Command, DeletePrefix, Put
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.values import Move, MoveValues, ReserveObject, SetValueMode, TrimHistory, WithValues
+from raftkv.levels import WITH_FORWARDING
 from raftkv.model import Cold
 from raftkv.raft import long_entries
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import Forward, ForwardRejected
 from raftkv.raft.proposals import Done
-from raftkv.raft.protocol import WITH_FORWARDING
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
 from raftkv.service.idempotency import keyed

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import Hello, Refusal, Refused, check_admission
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, Introduce, Move, Raise, Redirect, Remove, Reserve, changed
-from raftkv.raft.protocol import WITH_PLACEHOLDERS
 
 MEMBERS = tuple(Member(f"n{i}", f"10.0.0.{i}:8401", f"http://10.0.0.{i}:8400") for i in (1, 2, 3))
 FOUNDING = Membership("c" * 32, MEMBERS, tuple((f"n{i}", str(i) * 32) for i in (1, 2, 3)))

@@ -6,9 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.errors import BadRequest, CommitTimeout, NoSuchMember, QuorumAtRisk
+from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Member, StoreIdentity, StoreList
 from raftkv.raft.membership import MEMBERS_MAX, Add, Introduce, Move, Redirect, Remove, Reserve, changed
-from raftkv.raft.protocol import PROTOCOL, WITH_PLACEHOLDERS
+from raftkv.raft.protocol import PROTOCOL
 from tests.unit.core_bench import membership_of
 from tests.unit.test_compaction import Solo
 from tests.unit.test_engine import applied

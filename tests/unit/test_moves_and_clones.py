@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftkv.levels import WITH_PINGS
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import DUPLICATE, AdmissionState
 from raftkv.peers.transport import Limits
@@ -111,7 +112,7 @@ async def test_a_restarted_member_is_no_clone_although_its_old_connections_stay_
 async def test_a_member_that_knows_no_pings_proves_its_life_by_a_handshake(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(protocol, "PROTOCOL", protocol.WITH_PINGS - 1)
+    monkeypatch.setattr(protocol, "PROTOCOL", WITH_PINGS - 1)
     async with Node("n1") as n1, Node("n2") as n2, Node("n2", limits=FAST_RECONNECT) as clone:
         recorded = founding_of(n1.member, n2.member)
         run_as_member(n1, recorded)

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftkv.errors import JournalDamaged
+from raftkv.levels import WITH_MARKS
 from raftkv.node.witness import FILE, Witness, binding_marks, load_marks
 from raftkv.raft.messages import Marks
-from raftkv.raft.protocol import WITH_MARKS
 from tests.unit.core_bench import membership_of
 from tests.unit.test_engine import Node
 from tests.unit.test_fitness import Cluster

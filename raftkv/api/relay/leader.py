@@ -13,8 +13,8 @@ from raftkv.api.relay.exchange import Body, Exchange, Way
 from raftkv.api.request import Request
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.errors import NoLeader
+from raftkv.levels import WITH_TUNNEL
 from raftkv.net.tls.credentials import Credentials
-from raftkv.raft.protocol import WITH_TUNNEL
 from raftkv.service.kv_service import KVService
 from raftkv.wire.parsing import split_target
 from raftkv.wire.responses import Response

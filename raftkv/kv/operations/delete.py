@@ -26,6 +26,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.parameter import PREV, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
+from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Item, Result
 
 PREVIOUS_BYTES_MAX: Final = 8 << 20  # the default size of a list page
@@ -109,7 +110,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         ),
         PREV,
     )
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_RANGES
 
     return_previous: bool = False
     idempotency: Idempotency | None = None
@@ -120,7 +121,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
 
     def apply(self, machine: Machine, revision: int) -> RangeDeleted:
         limit = self.limit
-        if self.return_previous and not (limit >= ALL_KEYS and machine.level):
+        if self.return_previous and not (limit >= ALL_KEYS and machine.level >= WITH_UNLIMITED_KEYS):
             limit = len(machine.items.read(self.start, self.end, limit, PREVIOUS_BYTES_MAX)[0])
         runs = machine.remove_range(self.start, self.end, limit, revision)
         deleted = sum(len(run.keys) for run in runs)
@@ -143,7 +144,9 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         if self.limit < ALL_KEYS:
             return incoming.first_of(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
         size = incoming.first_of(self.start, self.end, self.limit, None)
-        return size if incoming.machine.level or size < PREVIOUS_BYTES_MAX else TOO_MUCH
+        return (
+            size if incoming.machine.level >= WITH_UNLIMITED_KEYS or size < PREVIOUS_BYTES_MAX else TOO_MUCH
+        )
 
     def searched(self, machine: Machine) -> int:
         return min(max(self.limit, 0), machine.items.count_within(self.start, self.end))

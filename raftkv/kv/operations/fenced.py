@@ -12,6 +12,7 @@ from raftkv.kv.leases import LOCK_KEYS_MAX
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations.operation import Idempotency, Incoming, Operation, Rights, Sizes
 from raftkv.kv.record import Key
+from raftkv.levels import WITH_LEASES
 from raftkv.model import Reference, Refused, Result
 
 
@@ -24,7 +25,7 @@ class LockLost(Refused, frozen=True, gc=False, tag="k!"):
 class Fenced(Operation, frozen=True, tag="f"):
     """Applies `command` only if `token` is the fencing token of the lock's holder. See `Machine.holder`."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_LEASES
 
     lock: Key
     token: int

@@ -27,6 +27,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
+from raftkv.levels import WITH_RANGES
 from raftkv.model import Item, Reference, Result
 
 Order = Literal["key", "value", "version", "create_revision", "mod_revision"]
@@ -80,7 +81,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         Parameter("descending", "boolean", "The highest first."),
         Parameter("keys_only", "boolean", "Omit the values."),
     )
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_RANGES
 
     bytes_max: int
     order: Order = "key"

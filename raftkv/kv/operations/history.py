@@ -7,6 +7,7 @@ from typing import ClassVar
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import ClusterOperation, Idempotency
+from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HISTORY, WITH_LASTING_HISTORY, WITH_LOGGED_LEASES
 from raftkv.model import Refused, Result
 
 
@@ -29,7 +30,7 @@ class KeepHistory(ClusterOperation, frozen=True, tag="h"):
     The first one starts the history, and moves an empty store to revision 1.
     """
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_HISTORY
 
     changes: int
     bytes: int
@@ -46,7 +47,7 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
     """Replaces `KeepHistory` from level 5 on. It also tells the state machine the cluster's level, and the
     window for etcd's clients if that differs."""
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_ANNOUNCEMENTS
 
     lasting: Window | None = None
     cluster_level: int = 5
@@ -56,7 +57,7 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
         history = machine.open_history
         history.set_lasting(self.lasting or Window(self.changes, self.bytes, self.age_ms))
         if self.cluster_level > history.level:
-            since_ms = history.leases_since_ms if history.level else machine.log_time_ms
+            since_ms = history.leases_since_ms if history.level >= WITH_LOGGED_LEASES else machine.log_time_ms
             history.set_level(self.cluster_level, since_ms)
         return kept
 
@@ -64,7 +65,7 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
 class MakeHistoryLast(ClusterOperation, frozen=True, tag="M"):
     """A client of etcd's API has appeared, so the window for such clients applies from now on."""
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_LASTING_HISTORY
 
     idempotency: Idempotency | None = None
 
@@ -78,7 +79,7 @@ class Adopt(ClusterOperation, frozen=True, tag="C"):
     its revision jumps above any that the other cluster can have issued: see `kv.history`.
     """
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_HISTORY
 
     cluster: str
     point: int  # from `History.adoption_point`
@@ -87,7 +88,7 @@ class Adopt(ClusterOperation, frozen=True, tag="C"):
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
         history, before = machine.open_history, machine.revision
         machine.revision = history.adopt(self.cluster, before, self.point)
-        if history.level and machine.revision != before:
+        if history.level >= WITH_LASTING_HISTORY and machine.revision != before:
             # The restore may have rolled back renewals, so every lease restarts.
             history.set_level(history.level, machine.log_time_ms)
         return HistoryKept(history.floor)
@@ -96,7 +97,7 @@ class Adopt(ClusterOperation, frozen=True, tag="C"):
 class Compact(ClusterOperation, frozen=True, tag="c"):
     """Discards the history before `revision`, which stays readable."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_HISTORY
 
     revision: int
     idempotency: Idempotency | None = None

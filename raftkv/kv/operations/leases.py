@@ -9,6 +9,7 @@ from raftkv.kv.history import DELETED, EXPIRED
 from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, is_id
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
+from raftkv.levels import WITH_LEASES, WITH_LOGGED_LEASES, WITH_UNLIMITED_KEYS
 from raftkv.model import Refused, Result
 
 
@@ -45,13 +46,15 @@ def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
     entry = leases.get(lease)
     if entry is None:
         return LeaseRefused("missing")
-    return LeaseRefused("too_many") if entry.keys >= KEYS_MAX and not machine.level else None
+    return (
+        LeaseRefused("too_many") if entry.keys >= KEYS_MAX and machine.level < WITH_UNLIMITED_KEYS else None
+    )
 
 
 class GrantLease(Operation, frozen=True, tag="l"):
     """If `lease` is 0, the state machine generates an id."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_LEASES
 
     ttl_ms: int
     lease: int = 0
@@ -81,7 +84,7 @@ class RenewLeases(Operation, frozen=True, tag="N"):
     time tells later leaders how much time has passed.
     """
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_LOGGED_LEASES
 
     ids: tuple[int, ...]
     idempotency: Idempotency | None = None
@@ -101,7 +104,7 @@ class EndLease(Operation, frozen=True, tag="e"):
     nonzero `granted` matches only the lease granted at that log index, not a later one with the same id.
     """
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_LEASES
 
     lease: int
     expired: bool = False
@@ -114,7 +117,9 @@ class EndLease(Operation, frozen=True, tag="e"):
         if entry is None or (self.granted and self.granted != entry.granted):
             return LeaseRefused("missing")
         remaining_ms = (
-            machine.lease_end_ms(entry) - machine.log_time_ms if self.expired and machine.level else 0
+            machine.lease_end_ms(entry) - machine.log_time_ms
+            if self.expired and machine.level >= WITH_LOGGED_LEASES
+            else 0
         )
         if remaining_ms > 0:  # a renewal was logged after the leader's timer ran out
             leases.news.append((self.lease, remaining_ms))

@@ -16,6 +16,7 @@ from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operat
 from raftkv.kv.operations.put import LeasedPut, Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
+from raftkv.levels import WITH_LOCK_CLAIMS, WITH_REPEATABLE_CLAIMS
 
 
 class ClaimLock(LeasedPut, frozen=True, tag="L"):
@@ -24,7 +25,7 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
     With `ttl_ms`, it also grants the lease or renews it. With `replaces`, an existing key gets the value.
     """
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_LOCK_CLAIMS
 
     waiter: bytes = b""
     replaces: bool = False
@@ -55,7 +56,7 @@ class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
     """A `ClaimLock` that may be applied twice, as after a timeout. The second `ClaimLock` of a request would
     take the first for an earlier request's, and the request could then no longer abandon the lock."""
 
-    since: ClassVar[int] = 6
+    since: ClassVar[int] = WITH_REPEATABLE_CLAIMS
 
     def write(
         self, machine: Machine, block: Block, old: Record | None, revision: int
@@ -73,7 +74,7 @@ class ReleaseLock(Operation, frozen=True, tag="L-"):
     Both are decided here, because a client may use the lease for another lock, or claim this one again, while
     the release is on its way."""
 
-    since: ClassVar[int] = 6
+    since: ClassVar[int] = WITH_REPEATABLE_CLAIMS
 
     key: Key
     token: int
@@ -101,7 +102,7 @@ def has_own_lease(machine: Machine, key: Key, lease: int) -> bool:
 class AbandonLock(ClusterOperation, frozen=True, tag="A"):
     """Deletes the key if the request `waiter` still waits for it. With `revokes`, ends its lease instead."""
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_LOCK_CLAIMS
 
     key: Key
     lease: int

@@ -19,6 +19,7 @@ from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.kv.tokens import Token
+from raftkv.levels import FIRST_LEVEL, WITH_UNLIMITED_KEYS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 # The most keys that a transaction's ranges may cover below level 5. That many take 5 to 50 ms.
@@ -100,7 +101,7 @@ class Incoming(dict[Key, int]):
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
             cold = 0 if items.extra_bytes is None else sum(map(items.extra_bytes, records))
             return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + cold + added)
-        if not self.machine.level:
+        if self.machine.level < WITH_UNLIMITED_KEYS:
             return TOO_MUCH
         size = items.bytes_within(
             start, items.end_of(start, end, limit), COUNTED_BYTES_MAX, keys_only=keys_only
@@ -139,7 +140,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
 
     name: ClassVar[str] = ""  # its name in requests; empty if it can't be requested by name
     takes: ClassVar[tuple[Parameter, ...]] = ()  # its parameters other than keys
-    since: ClassVar[int] = 1  # the first protocol level (`raft/protocol.py`) that has it
+    since: ClassVar[int] = FIRST_LEVEL  # the first protocol level that has it
 
     def apply(self, machine: Machine, revision: int) -> Result:
         """Applies the operation. Any change gets `revision`, which becomes the store's revision. It never

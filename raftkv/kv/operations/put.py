@@ -13,6 +13,7 @@ from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWri
 from raftkv.kv.operations.parameter import LEASE, PREV, TTL, VALUE, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
+from raftkv.levels import WITH_LEASES
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
 
 
@@ -76,7 +77,7 @@ class LeasedPut(Put, frozen=True, tag="P"):
     """A put that attaches the key to `lease`, or, if that is 0, to a new lease of its own with `ttl_ms`."""
 
     name: ClassVar[str] = ""  # requested as a put
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_LEASES
 
     lease: int = 0
     ttl_ms: int = 0

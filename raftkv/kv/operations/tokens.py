@@ -8,6 +8,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operation, Rights, Sizes
 from raftkv.kv.operations.users import UserCommand
 from raftkv.kv.tokens import PREFIX_ROLES, ROLES_MAX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
+from raftkv.levels import WITH_ROLES
 from raftkv.model import Refused, Result
 
 
@@ -62,7 +63,7 @@ class CreateToken(Operation, frozen=True, tag="k"):
 
 
 class CreateIdentityToken(Operation, frozen=True, tag="K"):
-    since: ClassVar[int] = 4
+    since: ClassVar[int] = WITH_ROLES
 
     token: IdentityToken
     idempotency: Idempotency | None = None
@@ -119,7 +120,7 @@ class RevokeToken(Operation, frozen=True, tag="r"):
 class SetRole(ClusterOperation, frozen=True, tag="R"):
     """Defines or replaces a role, with immediate effect on every token that has it."""
 
-    since: ClassVar[int] = 4
+    since: ClassVar[int] = WITH_ROLES
 
     role: Role
     idempotency: Idempotency | None = None
@@ -139,7 +140,7 @@ class SetRole(ClusterOperation, frozen=True, tag="R"):
 class DeleteRole(ClusterOperation, frozen=True, tag="R-"):
     """Tokens keep the role's name, which permits nothing until the role is defined again."""
 
-    since: ClassVar[int] = 4
+    since: ClassVar[int] = WITH_ROLES
 
     role: str
     idempotency: Idempotency | None = None

@@ -21,6 +21,7 @@ from raftkv.kv.operations.parameter import LEASE, TTL, Parameter
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
+from raftkv.levels import WITH_LEASES
 from raftkv.model import Result
 
 
@@ -33,7 +34,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     )
     takes: ClassVar[tuple[Parameter, ...]] = (TTL, LEASE)
     result_type: ClassVar[type[Result]] = Written
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_LEASES
 
     key: Key
     lease: int = 0

@@ -28,6 +28,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block, Table
+from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Reference, Refused, Result
 
 CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "exists"]
@@ -142,13 +143,13 @@ class Transaction(Operation, frozen=True, tag="t"):
     def apply(self, machine: Machine, revision: int) -> Result:
         """Chooses every branch, including nested ones, before applying any operation."""
         level = machine.level
-        if not level and self.searched(machine) > RANGE_KEYS_MAX:
+        if level < WITH_UNLIMITED_KEYS and self.searched(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
         succeeded = self.holds(machine)
         branch = self.success if succeeded else self.failure
         # An operation on one key is atomic by itself, so it needs no undo log. Below level 5 it gets one all
         # the same: that changes the order in which a lease's changes enter the state hash.
-        if len(branch) == 1 and isinstance(branch[0], KeyOperation) and level:
+        if len(branch) == 1 and isinstance(branch[0], KeyOperation) and level >= WITH_UNLIMITED_KEYS:
             result = branch[0].apply(machine, revision)
             if result.failed:
                 return result
@@ -241,7 +242,7 @@ class Transaction(Operation, frozen=True, tag="t"):
 class RangeTransaction(Transaction, frozen=True, tag="T"):
     """A transaction that can also compare ranges."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = WITH_RANGES
 
     ranges: tuple[RangeCompare, ...] = ()
 

@@ -26,6 +26,7 @@ from raftkv.kv.tokens import (
     TokenTable,
     User,
 )
+from raftkv.levels import WITH_USERS
 from raftkv.model import Refused, Result
 
 Reason = Literal[
@@ -57,7 +58,7 @@ class AuthCommand(ClusterOperation, frozen=True):
     """`anonymous`: the request was admitted without a token. It must not take effect if `auth enable` got
     into the log before it."""
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_USERS
 
     anonymous: bool
 

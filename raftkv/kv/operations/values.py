@@ -33,6 +33,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.put import LeasedPut, Put, Written
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
+from raftkv.levels import WITH_NAMED_STORES, WITH_STORE_LIST, WITH_STORED_VALUES, WITH_UNIQUE_OBJECTS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result, Unsigned
 
 NONCE_BITS: Final = 12
@@ -62,7 +63,7 @@ class ReservationLost(Refused, frozen=True, gc=False, tag="Vx"):
 class ValueCommand(ClusterOperation, frozen=True):
     """A command that a node proposes on its own authority."""
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_STORED_VALUES
 
 
 class SetValueMode(ValueCommand, frozen=True, tag="Vm"):
@@ -75,7 +76,11 @@ class SetValueMode(ValueCommand, frozen=True, tag="Vm"):
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         objects = machine.objects
-        if not machine.level or self.mode == objects.mode or (self.initial and objects.is_configured):
+        if (
+            machine.level < WITH_STORED_VALUES
+            or self.mode == objects.mode
+            or (self.initial and objects.is_configured)
+        ):
             return ObjectsChanged(0)
         if self.mode == "off" and (objects.mode != "draining" or objects.live_bytes):
             return ObjectsChanged(0)
@@ -107,7 +112,7 @@ class ReserveUniqueObject(ReserveObject, frozen=True, tag="Vu"):
     of its lost future. So numbers jump to the proposer's time. `nonce` separates two histories whose clocks
     agree, or are both behind the last number."""
 
-    since: ClassVar[int] = 6
+    since: ClassVar[int] = WITH_UNIQUE_OBJECTS
 
     unix_ms: Unsigned = 0
     nonce: Unsigned = 0
@@ -165,7 +170,7 @@ class AbandonObject(ValueCommand, frozen=True, tag="Va"):
 class AbandonUpload(AbandonObject, frozen=True, tag="Vb"):
     """Counts only the `size` that has arrived as garbage, and not what the client had announced."""
 
-    since: ClassVar[int] = 6
+    since: ClassVar[int] = WITH_UNIQUE_OBJECTS
 
     def _written(self, reservation: StoredObject | None) -> int:
         return self.size
@@ -174,7 +179,7 @@ class AbandonUpload(AbandonObject, frozen=True, tag="Vb"):
 class PutReference(KeyWrite, frozen=True, tag="Vp"):
     """A put of a large value, which fills a reserved object. `lease` and `ttl_ms` are as in `LeasedPut`."""
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_STORED_VALUES
     result_type: ClassVar[type[Result]] = Written
 
     key: Key
@@ -247,7 +252,7 @@ class SetMarks(ValueCommand, frozen=True, tag="Vk"):
 class NominateStore(ValueCommand, frozen=True, tag="Vn"):
     """Tells the leader which store `member` was started with. A majority can move the cluster there."""
 
-    since: ClassVar[int] = 6
+    since: ClassVar[int] = WITH_NAMED_STORES
 
     member: str
     url: str
@@ -255,7 +260,7 @@ class NominateStore(ValueCommand, frozen=True, tag="Vn"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
-        if not machine.level:  # Older snapshots have no table of objects.
+        if machine.level < WITH_STORED_VALUES:  # Older snapshots have no table of objects.
             return ObjectsChanged(0)
         machine.objects.nominate(self.member, self.url, self.store_id)
         return ObjectsChanged(1)
@@ -264,14 +269,14 @@ class NominateStore(ValueCommand, frozen=True, tag="Vn"):
 class NameMirror(ValueCommand, frozen=True, tag="Vy"):
     """Tells the other members which mirror `member` was started with, so that they notice if they lack it."""
 
-    since: ClassVar[int] = 6
+    since: ClassVar[int] = WITH_NAMED_STORES
 
     member: str
     url: str  # empty for none
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
-        if not machine.level:  # Older snapshots have no table of objects.
+        if machine.level < WITH_STORED_VALUES:  # Older snapshots have no table of objects.
             return ObjectsChanged(0)
         machine.objects.name_mirror(self.member, self.url)
         return ObjectsChanged(1)
@@ -280,7 +285,7 @@ class NameMirror(ValueCommand, frozen=True, tag="Vy"):
 class NameRetention(ValueCommand, frozen=True, tag="Vz"):
     """Tells the other members which backups `member` keeps, so that none of them deletes those."""
 
-    since: ClassVar[int] = 7
+    since: ClassVar[int] = WITH_STORE_LIST
 
     member: str
     seconds: float  # the window, or with a `count` the greatest age
@@ -288,7 +293,7 @@ class NameRetention(ValueCommand, frozen=True, tag="Vz"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
-        if not machine.level:  # Older snapshots have no table of objects.
+        if machine.level < WITH_STORED_VALUES:  # Older snapshots have no table of objects.
             return ObjectsChanged(0)
         machine.objects.name_retention(self.member, self.seconds, self.count)
         return ObjectsChanged(1)
@@ -383,7 +388,7 @@ def _relocate(machine: Machine, key: Key, old: Record, new: Record) -> None:
 class WithValues(Operation, frozen=True, tag="Vw"):
     """A command that was refused as `Cold`, with the values that it needs, by their digests."""
 
-    since: ClassVar[int] = 5
+    since: ClassVar[int] = WITH_STORED_VALUES
 
     command: operations.Command
     values: tuple[tuple[bytes, bytes], ...]

@@ -160,7 +160,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "new-leader-restarts-ttl",
         "a new leader gives every lease its full time again",
-        (Edit(lease_deadlines.Deadlines, "_inherited_end", "if machine.level:", "if False:"),),
+        (
+            Edit(
+                lease_deadlines.Deadlines,
+                "_inherited_end",
+                "if machine.level >= WITH_LOGGED_LEASES:",
+                "if False:",
+            ),
+        ),
         exposed_by=scenario("handovers"),
     ),
     Mutant(

@@ -1,0 +1,47 @@
+"""The protocol level that each feature needs. `raft/protocol.py` explains how a cluster's level rises.
+
+Code compares a level with one of these names, never with a number, so a search for a name finds what is kept
+for older members. A command names its level as `since`. The values are stored, and must never change.
+
+Two places have a level. The membership's says what may be sent and logged now. `Machine.level` says under
+which rules an entry is applied, so that replaying an old log gives the old results.
+"""
+
+from typing import Final
+
+FIRST_LEVEL: Final = 1
+
+WITH_HISTORY: Final = 2  # the history of changes (`kv.history`), and the watches that read it
+WITH_LEASES: Final = 2  # leases, and writes that are fenced by one (`kv.leases`)
+WITH_RANGES: Final = 2  # commands that read or delete a range of keys
+WITH_SPACED_FRAMES: Final = 2  # the journal's second frame format (`journal.record`)
+
+WITH_OWNED_KEYS: Final = 3  # idempotency keys that belong to a token (`kv.idempotency`)
+
+WITH_ROLES: Final = 4  # roles, and tokens for identities (`kv.tokens`)
+WITH_SHARED_CHUNKS: Final = 4  # snapshots share chunks in the store (`backup.store`)
+
+WITH_ANNOUNCEMENTS: Final = 5  # the log announces the level to the state machine (`Machine.level`)
+WITH_FORWARDING: Final = 5  # followers forward operations to the leader (`raft.forwarding`)
+WITH_LOGGED_LEASES: Final = 5  # lease renewals are logged (`kv.leases`)
+WITH_LOCK_CLAIMS: Final = 5  # a lock is claimed in one write, which names its request
+WITH_UNLIMITED_KEYS: Final = 5  # transactions and leases may have any number of keys
+WITH_LASTING_HISTORY: Final = 5  # the history lasts longer for etcd's clients (`kv.history`)
+WITH_PLACEHOLDERS: Final = 5  # members that are added by their address alone (`raft.membership`)
+WITH_USERS: Final = 5  # users, key ranges in roles, and `auth enable` (`kv.tokens`)
+WITH_OPTIONAL_ECHO: Final = 5  # entries that ask for no echo (`raft.messages.AppendEntries`)
+WITH_STORED_VALUES: Final = 5  # values in the store (`kv.objects`)
+WITH_DECODED_SECRET: Final = 5  # no member reads the secret file the old way (`node.links`)
+
+WITH_TUNNEL: Final = 6  # requests that need the leader travel over the Raft connection (`peers.tunnel`)
+WITH_FITNESS: Final = 6  # members report their fitness (`raft.fitness_monitor`)
+WITH_MARKS: Final = 6  # members remember how far each other's logs have reached (`node.witness`)
+WITH_DEPARTURES: Final = 6  # a member that is removed stops gracefully (`raft.departures`)
+WITH_EXPIRING_SIGN_INS: Final = 6  # tokens of users that expire (`access.sign_ins`)
+WITH_REPEATABLE_CLAIMS: Final = 6  # lock claims that may be repeated, and releases in one step
+WITH_UNIQUE_OBJECTS: Final = 6  # object numbers that never repeat, and uploads that can be abandoned
+WITH_NAMED_STORES: Final = 6  # members name their store and their mirror (`kv.operations.values`)
+
+WITH_SHORT_REVISIONS: Final = 7  # revisions of at most 14 digits after a restore (`node.restore`)
+WITH_PINGS: Final = 7  # pings between members, as soon as both ends support them (`peers.pings`)
+WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patches (`backup.stores`)
