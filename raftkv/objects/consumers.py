@@ -18,6 +18,7 @@ import dataclasses
 import inspect
 import logging
 import os
+import sys
 import threading
 import types
 import weakref
@@ -331,7 +332,8 @@ class Consumers:
                 call.fail(CallFailed(DISCARDED, "a hook made this call for a change from before the start"))
                 call.exception()
             else:
-                self._sender.submit(encoded, call, origins.next_for((name, method.origName, args, kwargs)))
+                origin = origins.next_for(sys._getframe(1).f_code, (name, method.origName, args, kwargs))
+                self._sender.submit(encoded, call, origin)
             return call.result() if sync else call
 
         return override

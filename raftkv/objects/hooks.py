@@ -23,6 +23,8 @@ from raftkv.objects.fingerprints import fingerprint
 
 # Their frames only pass a call on, as `contextlib`'s do.
 _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
+# Processes may run different versions of Python, and only 3.11 gives a comprehension a name of its own.
+_UNNAMED_SCOPES: Final = frozenset(("<locals>", "<listcomp>", "<dictcomp>", "<setcomp>"))
 
 
 class Origins:
@@ -33,10 +35,15 @@ class Origins:
         self._cause = entry_id, number
         self._counts: dict[str, int] = {}
 
-    def next_for(self, call: object) -> str:
-        """Equal calls are numbered, because a process that makes two of them means both. Other calls don't
-        count, because they may come from hooks that only some processes have."""
-        digest = fingerprint((*self._cause, call)).removeprefix("#")
+    def next_for(self, caller: CodeType, call: object) -> str:
+        """Equal calls of one function are numbered, because a process that makes two of them means both.
+        Other calls don't count, because they may come from hooks that only some processes have.
+
+        The function's module is left out, since it differs between a program that is run and one that is
+        imported.
+        """
+        function = [scope for scope in caller.co_qualname.split(".") if scope not in _UNNAMED_SCOPES]
+        digest = fingerprint((*self._cause, function, call)).removeprefix("#")
         self._counts[digest] = self._counts.get(digest, 0) + 1
         self.given.append(f"{digest}-{self._counts[digest]}")
         return self.given[-1]

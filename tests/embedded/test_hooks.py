@@ -134,3 +134,18 @@ async def test_a_log_keeps_its_rule_for_hooks_until_a_writer_chooses_another(sto
         board.hooks.append(lambda news, board=board: board.note(news))
         async with Replica(store, "app", {"it": board}, hooks=hooks):
             assert await board.announce("news") == results
+
+
+async def test_equal_calls_of_different_hooks_both_take_effect(store) -> None:
+    def send_mail(news: object) -> None:
+        one.note("sent")
+
+    def send_text(news: object) -> None:
+        two.note("sent")
+
+    one, two = Board(), Board()
+    one.hooks, two.hooks = [send_mail], [send_text]
+    async with Replica(store, "app", {"it": one}), Replica(store, "app", {"it": two}) as second:
+        await one.announce(1)
+        await second.refresh()
+    assert two.notes == [("sent",), ("sent",)]
