@@ -13,6 +13,7 @@ the spot that is also in the log. It doesn't apply to entries without hooks, who
 from __future__ import annotations
 
 import dis
+import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
@@ -20,11 +21,59 @@ from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from raftkv.objects.fingerprints import fingerprint
+from raftkv.objects.log import Entry
+
+log = logging.getLogger("raftkv.objects")
 
 # Their frames only pass a call on, as `contextlib`'s do.
 _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
 # Processes may run different versions of Python, and only 3.11 gives a comprehension a name of its own.
 _UNNAMED_SCOPES: Final = frozenset(("<locals>", "<listcomp>", "<dictcomp>", "<setcomp>"))
+
+
+class HookRule:
+    """Decides whether this process's entries have hooks. Unless the program has `chosen`, they follow the
+    log, which keeps an upgraded program's results, and agrees with its older processes.
+
+    Neither the code nor an empty log shows whether a program was written for release 0.2.0, which had no
+    hooks. So this class warns where such a program would get other results.
+    """
+
+    def __init__(self, prefix: str, chosen: bool | None) -> None:
+        self._prefix = prefix
+        self._chosen = chosen
+        self._log_has_hooks = True
+        self._log_has_calls_of_hooks = False
+        self._warned: set[str] = set()  # of these events
+
+    @property
+    def has_hooks(self) -> bool:
+        return self._log_has_hooks if self._chosen is None else self._chosen
+
+    def note_entry(self, entry: Entry) -> None:
+        self._log_has_calls_of_hooks |= bool(entry.origins)
+        if entry.version is not None or not self._log_has_calls_of_hooks:
+            self._log_has_hooks = entry.has_hooks
+        # Following 0.2.0 now would not undo what it has applied twice, and would make real hooks diverge.
+        elif self._is_first("hooks_unsupported"):
+            reason = (
+                "a process of 0.2.0 writes here, and repeats the calls of any hook that it has; upgrade it"
+            )
+            log.warning("hooks_unsupported prefix=%r reason=%s", self._prefix, reason)
+
+    def note_call_of_hook(self) -> None:
+        if self._chosen is None and self._is_first("call_deferred"):
+            advice = (
+                "a replicated method made a call through a hook, a table or an alias, so that call runs "
+                "afterwards and returns a future. Pass hooks=True to the Replica if that is meant, or "
+                "hooks=False to run it as part of the method"
+            )
+            log.warning("call_deferred prefix=%r advice=%s", self._prefix, advice)
+
+    def _is_first(self, event: str) -> bool:
+        is_first = event not in self._warned
+        self._warned.add(event)
+        return is_first
 
 
 class Origins:

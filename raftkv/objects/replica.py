@@ -29,7 +29,7 @@ from raftkv.client.watching import Update, follow
 from raftkv.objects.checkpoints import Capture
 from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, Call, CallFailed, Consumers
-from raftkv.objects.hooks import Origins
+from raftkv.objects.hooks import HookRule, Origins
 from raftkv.objects.log import APPEND_OPERATIONS, NO_HOOKS, QUIET_CHECKPOINT, Chunk, Entry, Log, ReplicaError
 from raftkv.objects.outbox import Applied, Batch, Outbox, Outgoing
 from raftkv.objects.results import Home, Refresh, Result
@@ -94,8 +94,9 @@ class Replica:
         `@replicated(ver=N)` for this process's calls, like PySyncObj's `setCodeVersion`.
 
         With `hooks=False`, every call that a replicated method makes is part of it, however it is reached.
-        With True, the calls of change hooks go through the log. The default is that of the log's last entry,
-        and True for a new log.
+        With True, the calls of change hooks go through the log. The default is the choice that the log
+        remembers, and True for a new log. Without hooks, an attribute that is set before `super().__init__()`
+        stays local if it can't be saved, or if processes start with different values in it.
         """
         if not prefix.strip("/"):
             raise ValueError("prefix must not be empty")
@@ -106,14 +107,13 @@ class Replica:
         self._client = client._asynchronous if isinstance(client, SyncClient) else client
         self._log = Log(self._client, prefix)
         self._consumers = Consumers(objects, Codec(types), version)
-        self._hooks = hooks
+        self._hook_rule = HookRule(self._log.prefix, hooks)
         self._copies_results = not Compat.LIVE_RESULTS.enabled()
         self._value_bytes = VALUE_BYTES
         self._origins_max = 1  # in one entry
 
         self._revision: int | None = None  # up to which the log has been applied
         self._last_entry = ""
-        self._log_has_hooks = True  # as its last entry says
         self._segment = self._segment_entries = self._segment_bytes = 0
         self._log_bytes = 0  # since the last checkpoint
         self._checkpoint_bytes = 0
@@ -352,7 +352,7 @@ class Replica:
         self._consumers.is_loading = False
 
     def _apply(self, entry: Entry, *, compares: bool = True) -> None:
-        self._log_has_hooks = entry.has_hooks
+        self._hook_rule.note_entry(entry)
         if entry.starts_checkpoint and entry.token == self._outbox.batch.token:
             self._begin_checkpoint(entry.segment)
         elif compares and entry.starts_checkpoint:
@@ -364,10 +364,12 @@ class Replica:
         self._segment_bytes += size
         self._log_bytes += size
         self._last_entry = entry.id
-        version = entry.version
+        version, has_hooks = entry.version, entry.has_hooks
         for number, encoded in enumerate(entry.calls):
             origins = Origins(entry.id, number)
-            result, error = self._consumers.apply(encoded, version, origins if self._log_has_hooks else None)
+            result, error = self._consumers.apply(encoded, version, origins if has_hooks else None)
+            if origins.given:
+                self._hook_rule.note_call_of_hook()
             if (call := self._outbox.call_at(entry, number)) is not None:
                 result = self._consumers.copy_of(result) if self._copies_results else result
                 applied = Applied(result, error, origins.given)
@@ -398,7 +400,7 @@ class Replica:
                 raise self._diverged(reason)
 
     def _diverged(self, reason: str) -> ReplicaError:
-        advice = _ADVICE if self._log_has_hooks else _ADVICE + _HOOKS_ADVICE
+        advice = _ADVICE if self._hook_rule.has_hooks else _ADVICE + _HOOKS_ADVICE
         return ReplicaError(
             f"this process and another one have diverged under {self._log.prefix!r}: {reason}. {advice}"
         )
@@ -406,7 +408,7 @@ class Replica:
     def _begin_checkpoint(self, segment: int) -> None:
         """A checkpoint that fails loses nothing. The log grows until a later one succeeds."""
         try:
-            if self._hooks is None and not self._log_has_hooks:  # the program comes from release 0.2.0
+            if not self._hook_rule.has_hooks:  # the program expects the rules of release 0.2.0
                 self._consumers.checkpoints.leave_unsavable_local()
             state = self._consumers.checkpoints.create()
         except Exception as error:  # noqa: BLE001 (saving and loading run the application's code)
@@ -465,9 +467,7 @@ class Replica:
                 await asyncio.sleep(RETRY_S)
 
     def _entry_for(self, batch: Batch, starts_checkpoint: bool) -> Entry:
-        # Following the log keeps an upgraded program's results, and agrees with its older processes.
-        has_hooks = self._log_has_hooks if self._hooks is None else self._hooks
-        marks = "" if has_hooks else NO_HOOKS
+        marks = "" if self._hook_rule.has_hooks else NO_HOOKS
         # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them.
         if starts_checkpoint and self._consumers.has_undecided_attributes:
             marks += QUIET_CHECKPOINT

@@ -33,9 +33,11 @@ def short_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 class Process:
     """A replica of some objects and a counter, in a task of its own, so that its failure cancels no test."""
 
-    def __init__(self, client: Client, types=(), version: int = 0, **objects) -> None:
+    def __init__(self, client: Client, types=(), version: int = 0, hooks=None, **objects) -> None:
         self.ticks = ReplCounter()
-        self.replica = Replica(client, "app", {**objects, "ticks": self.ticks}, types=types, version=version)
+        self.replica = Replica(
+            client, "app", {**objects, "ticks": self.ticks}, types=types, version=version, hooks=hooks
+        )
         self._leave = asyncio.Event()
 
     async def __aenter__(self) -> Process:
@@ -747,9 +749,11 @@ async def test_what_a_program_sets_itself_is_neither_lost_nor_replicated(client:
     assert "checkpoint_failed" not in caplog.text
 
 
-async def test_a_program_of_0_2_0_gets_checkpoints_without_its_local_helper(client: Client, caplog) -> None:
-    await Log(client, "app").append(Entry(1, "no-version", []), 0)
-    async with Process(client, it=(consumer := Awkward())) as process:
+@pytest.mark.parametrize("hooks", [None, False])
+async def test_a_program_of_0_2_0_gets_checkpoints_without_its_local_helper(client, caplog, hooks) -> None:
+    if hooks is None:
+        await Log(client, "app").append(Entry(1, "no-version", []), 0)
+    async with Process(client, hooks=hooks, it=(consumer := Awkward())) as process:
         for _ in range(2):
             await consumer.spoil("helper")
             await process.checkpoint()

@@ -14,7 +14,7 @@ from pysyncobj import SyncObjConsumer, replicated
 from raftkv.client import Client
 from raftkv.client.responses import Unavailable, transient
 from raftkv.objects import Replica, replica
-from raftkv.objects.log import Log
+from raftkv.objects.log import Entry, Log
 from tests.embedded.memory_store import MemoryStore
 from tests.seeds import seeds
 
@@ -149,3 +149,28 @@ async def test_equal_calls_of_different_hooks_both_take_effect(store) -> None:
         await one.announce(1)
         await second.refresh()
     assert two.notes == [("sent",), ("sent",)]
+
+
+@pytest.mark.parametrize(("hooks", "warnings"), [(None, 1), (True, 0), (False, 0)])
+async def test_a_deferred_call_warns_once_unless_the_program_has_chosen(
+    store, caplog, hooks, warnings
+) -> None:
+    async with Replica(store, "app", {"it": (board := Board())}, hooks=hooks):
+        await board.dispatch("note")
+        assert "call_deferred" not in caplog.text
+        board.hooks.append(lambda news: board.note(news))
+        await asyncio.gather(board.announce(1), board.announce(2))
+    assert caplog.text.count("call_deferred") == warnings
+
+
+async def test_a_write_of_0_2_0_does_not_turn_off_hooks_that_are_in_use(store, caplog) -> None:
+    one, two = Board(), Board()
+    one.hooks.append(lambda news: one.note(news))
+    async with Replica(store, "app", {"it": one}) as first:
+        await one.announce(1)
+        await Log(store, "app").append(Entry(1, "no-version", []), 1)
+        await first.refresh()
+        await one.announce(2)
+    assert caplog.text.count("hooks_unsupported") == 1
+    async with Replica(store, "app", {"it": two}):
+        assert one.notes == two.notes == [(1,), (2,)]
