@@ -16,7 +16,7 @@ processes.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import MemberDescriptorType
@@ -133,16 +133,15 @@ class Attributes:
                 yield name
 
     def leave_unsavable_local(self) -> list[str]:
-        """Makes the attributes that can't be encoded local for good, and returns them, if the class chose
-        to set them before `super().__init__()`. A dataclass has no choice."""
-        fields = getattr(self._kind, "__dataclass_fields__", ())
-        early = self._dict["_SyncObjConsumer__properies"].difference(fields)
+        """Makes the early attributes that can't be encoded local for good, and returns them."""
         state = self.by_name(self.state())
-        names = list(self.unsavable({name: state[name] for name in state.keys() & early}))
-        self._local.update(names)
-        self._adopted -= self._local
-        self._used -= self._local
-        return names
+        return self._leave_local(self.unsavable({name: state[name] for name in state.keys() & self._early()}))
+
+    def leave_individual_local(self, defaults: Mapping[str, str]) -> list[str]:
+        """Makes the early attributes local for good whose initial values differ from another process's
+        `defaults`, and returns them."""
+        names = self._early() & defaults.keys()
+        return self._leave_local(name for name in names if defaults[name] != self.defaults.get(name))
 
     def by_name(self, state: Any) -> Mapping[str, Any]:
         if self._serializes_itself:
@@ -223,6 +222,19 @@ class Attributes:
             is_property = hasattr(getattr(self._kind, name, None), "__set__") and not _slot(self._kind, name)
             if not is_property and not self._is_always_local(name):
                 yield name, self._data_in(_read(self._kind, self._consumer, name))
+
+    def _early(self) -> set[str]:
+        """Returns the undecided attributes that the class chose to set before `super().__init__()`. A
+        dataclass has no choice."""
+        fields = getattr(self._kind, "__dataclass_fields__", ())
+        return set(self._dict["_SyncObjConsumer__properies"]).difference(fields, self._local)
+
+    def _leave_local(self, attributes: Iterable[str]) -> list[str]:
+        names = sorted(attributes)
+        self._local.update(names)
+        self._adopted -= self._local
+        self._used -= self._local
+        return names
 
     def _is_always_local(self, name: str) -> bool:
         return name in self._local or is_cached_property(self._kind, name)

@@ -105,8 +105,12 @@ class Checkpoints:
         }
         return b"\n".join((self._codec.encode(header), *(each.line for each in saved.values())))
 
-    def restore(self, checkpoint: bytes | None) -> None:
-        """Replaces the state of all objects; None stands for the initial state. Raises ReplicaError."""
+    def restore(self, checkpoint: bytes | None, *, keeps_individual: bool = False) -> None:
+        """Replaces the state of all objects; None stands for the initial state. Raises ReplicaError.
+
+        With `keeps_individual`, an attribute that PySyncObj would not save stays as it is if the writer
+        started with another value in it. Like `leave_unsavable_local`, that suits programs of release 0.2.0.
+        """
         saved = {} if checkpoint is None else self._parse(checkpoint)[0]
         for name in saved.keys() - self._objects.keys():
             raise ReplicaError(f"the log has an object named {name!r}, but this Replica has none")
@@ -117,6 +121,8 @@ class Checkpoints:
             for name, attributes in self._objects.items():
                 each = saved.get(name, self._initial[name])
                 state = (states.get(name) or initial[name])[0]
+                for attribute in attributes.leave_individual_local(each.defaults) if keeps_individual else ():
+                    log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
                 attributes.learn_defaults(state, {*each.deleted, *each.undecided}, each.defaults)
                 attributes.restore(initial[name][0], state, each.deleted)
         except Exception as error:  # including whatever an object's `_deserialize` raises

@@ -338,7 +338,9 @@ class Replica:
             entries = contents.entries[ids.index(self._last_entry) + 1 :]
         else:
             entries = contents.entries
-            self._consumers.checkpoints.restore(contents.checkpoint)
+            # The first entry is that of the checkpoint's writer.
+            keeps_individual = bool(entries) and not entries[0].has_hooks
+            self._consumers.checkpoints.restore(contents.checkpoint, keeps_individual=keeps_individual)
             self._comparisons.clear()
             is_disputed = contents.first_segment in dict(self._log.disputes_in(listing.changes))
             self._own_checkpoint = 0 if is_disputed else contents.first_segment

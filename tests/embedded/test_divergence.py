@@ -763,6 +763,26 @@ async def test_a_program_of_0_2_0_gets_checkpoints_without_its_local_helper(clie
     ]
 
 
+@pytest.mark.parametrize(("entry_id", "owner"), [("no-version", "second"), ("version.0", "first")])
+async def test_only_a_program_of_0_2_0_keeps_what_each_process_starts_with(client, entry_id, owner) -> None:
+    class Worker(SyncObjConsumer):
+        def __init__(self, name: str) -> None:
+            self.status, self.jobs = {"owner": name}, 0
+            super().__init__()
+
+        @replicated
+        def work(self) -> None:
+            self.status["busy"] = True
+            self.jobs += 1
+
+    await Log(client, "app").append(Entry(1, entry_id, []), 0)
+    async with Process(client, it=(first := Worker("first"))) as process:
+        await first.work()
+        await process.checkpoint()
+    second = await restarted(client, Worker("second"))
+    assert (second.status["owner"], second.jobs) == (owner, 1)
+
+
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize(("kept", "reverted"), [(1, 1), (3, 1), (2, 6)])
 async def test_a_revert_stops_running_replicas(
