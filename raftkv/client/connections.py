@@ -156,7 +156,7 @@ class Connections:
                 skip_auto_headers=("Content-Type",),
                 auto_decompress=True,
                 cookie_jar=aiohttp.DummyCookieJar(),
-                trace_configs=[_link_tracing(), _pacing()],
+                trace_configs=[_link_tracing(), _pacing(), _original_errors()],
                 middlewares=(send_once,),
             )
             self._sessions[fresh] = session
@@ -205,7 +205,25 @@ async def send_once(
     except aiohttp.ClientConnectorError:
         raise
     except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise aiohttp.ClientConnectionError(str(error)) from error
+        raise _Dropped(str(error)) from error
+
+
+class _Dropped(aiohttp.ClientConnectionError):
+    """Carries its cause past aiohttp's decision to resend."""
+
+
+def _original_errors() -> aiohttp.TraceConfig:
+    """Raises the error that `send_once` has replaced, because users of `Client.session` catch it by type."""
+
+    async def restore(
+        _session: object, _context: object, failure: aiohttp.TraceRequestExceptionParams
+    ) -> None:
+        if isinstance(failure.exception, _Dropped) and (original := failure.exception.__cause__):
+            raise original from original.__cause__
+
+    tracing = aiohttp.TraceConfig()
+    tracing.on_request_exception.append(restore)
+    return tracing
 
 
 async def read_lines(

@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from random import Random
 
+import aiohttp
 import pytest
 from click.testing import CliRunner
 
@@ -147,3 +148,21 @@ async def test_the_first_clients_low_level_requests_still_work() -> None:
                 assert (step, json.loads(await response.content.readline())["key"]) == (Accept(), "a")
     finally:
         await node.close()
+
+
+@pytest.mark.filterwarnings("ignore:Client.* is deprecated")
+async def test_the_session_raises_aiohttps_own_error_and_does_not_resend() -> None:
+    async def respond_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.close()
+
+    requests: list[bytes] = []
+    async with await asyncio.start_server(respond_once, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with Client(url) as client:
+            await client.session().delete(url)
+            with pytest.raises(aiohttp.ServerDisconnectedError):
+                await client.session().delete(url)
+    assert len(requests) == 2
