@@ -8,7 +8,8 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +19,12 @@ from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
 from cluster.local import LocalCluster
 from raftkv.backup import restore_plan
+from raftkv.backup.bucket import Bucket
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.moments import text_of
 from raftkv.backup.recovery import Recovered, Target, recover
 from raftkv.backup.store import BackupStore
+from raftkv.backup.wrappers import LazyBucket
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal, StoreUnavailable
 from raftkv.model import Member, Membership
@@ -68,10 +71,10 @@ def restore_from(
     """`keys` decrypt the store, and determine how the directories are encrypted. `report` receives reports of
     what was read and how long it took. A terminal also shows a progress bar. Raises RaftkvError.
 
-    With `new_cluster`, other machines may restore other members of the same cluster. Its store therefore
+    With `new_cluster`, other machines may restore other members of the same cluster. A store therefore
     holds a shared plan, and records which members have been restored (`restore_plan`).
 
-    `values` names the new cluster's store, by default the one at `url`. Nothing is written anywhere else.
+    `values` names the new cluster's store, by default the one at `url`.
     """
     for directory in directories.values():  # fail before spending minutes on reading
         refuse_unless_empty(directory, alone=len(directories) == 1)
@@ -84,25 +87,23 @@ def restore_from(
             cluster = new_cluster and _id_for_state(new_cluster, recovered)
             return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
     values = values or Destination(url)
-    with open_store(url, keys.keys) as remote, ProgressBar(report) as bar, ExitStack() as stores:
-        shared = remote
+    new_store = LazyBucket(values.url, partial(open_bucket, values.url, os.environ, keys.keys))
+    with open_store(url, keys.keys) as remote, ProgressBar(report) as bar, closing(new_store):
+        records = restore_plan.Records(remote.bucket, None if values.url == url else new_store, bar.report)
         if new_cluster:
-            # Earlier releases kept the plan in the source, and its claims must still count.
-            if values.url != url and not restore_plan.read_plan(
-                remote.bucket, membership_of(new_cluster, members), target
-            ):
-                shared = stores.enter_context(open_store(values.url, keys.keys))
             for name, directory in directories.items():
                 claimant = unfinished_claimant(directory)
-                restore_plan.refuse_if_claimed(shared.bucket, new_cluster, name, claimant)
-            recovered = _read_as_planned(remote, shared, target, membership_of(new_cluster, members), bar)
+                restore_plan.refuse_if_claimed(records, new_cluster, name, claimant)
+            recovered = _read_as_planned(
+                remote, new_store, records, target, membership_of(new_cluster, members), bar
+            )
         else:
             recovered = _read(remote, target, bar)
         choose_revisions(recovered, bar.report, revisions)
 
         def claim(name: str, claimant: str) -> None:
             if new_cluster:
-                restore_plan.claim_member(shared.bucket, new_cluster, name, claimant, directories[name])
+                restore_plan.claim_member(records, new_cluster, name, claimant, directories[name])
 
         cluster = prepare_store(recovered, url, values, keys.keys, bar, new_cluster)
         return recovered, _write(
@@ -137,20 +138,20 @@ def _id_for_state(new_cluster: str, recovered: Recovered) -> str:
 
 
 def _read_as_planned(
-    remote: BackupStore, shared: BackupStore, requested: Target, membership: Membership, bar: ProgressBar
+    remote: BackupStore,
+    new_store: Bucket,
+    records: restore_plan.Records,
+    requested: Target,
+    membership: Membership,
+    bar: ProgressBar,
 ) -> Recovered:
-    plan = restore_plan.read_plan(shared.bucket, membership, requested)
+    plan = restore_plan.read_plan(records, membership, requested)
     if plan is None:
-        for store in (remote, shared):
-            _refuse_used_id(store, membership.cluster)
+        _refuse_used_id(remote, membership.cluster)
+        with suppress(StoreUnavailable):  # It need not exist yet.
+            _refuse_used_id(BackupStore(new_store), membership.cluster)
         recovered = _read(remote, requested, bar)
-        try:
-            if shared is not remote:
-                shared.bucket.prepare()
-            plan = restore_plan.make_plan(shared.bucket, membership, requested, recovered)
-        except StoreUnavailable as error:
-            advice = "the machines agree on the state in the new cluster's store, which --snapshots can name"
-            raise StoreUnavailable(f"{advice}: {error}", reason=error.reason) from error
+        plan = restore_plan.make_plan(records, membership, requested, recovered)
         if plan.target == recovered.target:
             return recovered
     bar.report("another machine is also restoring this cluster: reading the state that it found")

@@ -103,7 +103,7 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     "--snapshots",
     metavar="URL",
     help="The new cluster's store. It gets the values in the store, and the records of a restore with "
-    "--only. [default: that of --from; for `raftkv up`, DATA_DIR/store]",
+    "--only if --from is read-only or full. [default: that of --from; for `raftkv up`, DATA_DIR/store]",
 )
 @skip_lost_option
 @short_revisions_option

@@ -1,4 +1,4 @@
-"""Coordinates machines that each restore one member of a cluster, through two kinds of objects in its store.
+"""Coordinates machines that each restore one member of a cluster, through two kinds of objects in a store.
 
     <new cluster>.restore            Plan: which state, and who the members are. The first machine decides;
                                      the others follow, even if the store has grown meanwhile
@@ -14,17 +14,21 @@ An interrupted restore can continue: `restore-unfinished` on the disk has the id
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.recovery import Recovered, Target
-from raftkv.errors import BadRequest, MemberExists, SnapshotDamaged, SnapshotMissing
+from raftkv.errors import BadRequest, MemberExists, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.model import Membership
 
 T = TypeVar("T")
+
+_REFUSALS: Final = ("full", "no_caps", "refused", "io")  # A read-only file system gives "io".
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -46,12 +50,66 @@ class Claim(msgspec.Struct, frozen=True):
     directory: str
 
 
-def read_plan(bucket: Bucket, membership: Membership, target: Target) -> Plan | None:
+class Records:
+    """Keeps plans and claims in the `source`, the one store that all machines are known to share.
+
+    If that is read-only or full, they go to the `fallback`, the new cluster's store. That can differ from one
+    machine to the next, so a writer reads both stores afterwards: of two rivals, at least one sees the other.
+    """
+
+    def __init__(self, source: Bucket, fallback: Bucket | None, report: Callable[[str], None]) -> None:
+        self._source = source
+        self._fallback = fallback
+        self._report = report
+        self._required = [source]  # Until it is needed, the fallback may be out of reach.
+
+    def read(self, name: str, kind: type[T]) -> list[T]:
+        """Returns the record from each store that has it."""
+        found = []
+        for bucket in filter(None, (self._source, self._fallback)):
+            try:
+                with suppress(SnapshotMissing):
+                    found.append(_decode(bucket, name, kind))
+            except StoreUnavailable:
+                if bucket in self._required:
+                    raise
+        return found
+
+    def create(self, name: str, record: Plan | Claim) -> None:
+        """Leaves an existing record as it is. Raises StoreUnavailable."""
+        data = msgspec.json.encode(record)
+        with suppress(FileExistsError):
+            try:
+                self._source.create(name, data)
+            except StoreUnavailable as error:
+                if error.reason not in _REFUSALS:
+                    raise
+                self._fall_back(error).create(name, data)
+
+    def _fall_back(self, refusal: StoreUnavailable) -> Bucket:
+        if self._fallback is None:
+            advice = "the machines must agree on the state in a writable store, which --snapshots can name"
+            raise StoreUnavailable(f"{advice}: {refusal}", reason=refusal.reason) from refusal
+        if self._fallback not in self._required:
+            self._fallback.prepare()
+            self._required.append(self._fallback)
+            self._report(
+                "note: the source takes no writes, so the machines agree on the state in "
+                f"{self._fallback.url}. All of them must see the same store there"
+            )
+        return self._fallback
+
+
+def read_plan(records: Records, membership: Membership, target: Target) -> Plan | None:
     """Returns the new cluster's plan, or None. Raises BadRequest if it was made for a different request."""
-    try:
-        plan = _decode(bucket, f"{membership.cluster}.restore", Plan)
-    except SnapshotMissing:
+    plans = records.read(f"{membership.cluster}.restore", Plan)
+    if not plans:
         return None
+    if (plan := plans[0]) != plans[-1]:
+        raise BadRequest(
+            f"two machines have begun to restore cluster {membership.cluster} differently: restore all "
+            "members anew, with another --new-cluster-id"
+        )
     for label, planned, requested in (
         ("members", plan.membership, membership),
         ("state", plan.asked, target),
@@ -64,14 +122,11 @@ def read_plan(bucket: Bucket, membership: Membership, target: Target) -> Plan | 
     return plan
 
 
-def make_plan(bucket: Bucket, membership: Membership, target: Target, recovered: Recovered) -> Plan:
+def make_plan(records: Records, membership: Membership, target: Target, recovered: Recovered) -> Plan:
     """Stores and returns a plan for `recovered`, or returns the plan that another machine stored first."""
     plan = Plan(membership, target, recovered.target, recovered.machine.state_hash.hex())
-    try:
-        bucket.create(f"{membership.cluster}.restore", msgspec.json.encode(plan))
-    except FileExistsError:
-        return read_plan(bucket, membership, target) or plan
-    return plan
+    records.create(f"{membership.cluster}.restore", plan)
+    return read_plan(records, membership, target) or plan
 
 
 def check_matches_plan(plan: Plan, recovered: Recovered) -> None:
@@ -84,28 +139,24 @@ def check_matches_plan(plan: Plan, recovered: Recovered) -> None:
         )
 
 
-def refuse_if_claimed(bucket: Bucket, cluster: str, name: str, claimant: str | None) -> None:
+def refuse_if_claimed(records: Records, cluster: str, name: str, claimant: str | None) -> None:
     """Raises MemberExists if another disk has become this member."""
-    try:
-        claim = _decode(bucket, f"{cluster}.{name}.claim", Claim)
-    except SnapshotMissing:
-        return
-    if claim.claimant != claimant:
-        raise MemberExists(
-            f"{name} of cluster {cluster} was restored already, into {claim.directory} on {claim.host}. A "
-            f"second copy would be a member that has forgotten its votes and newest entries. If that disk is "
-            f"lost, start {name} with an empty data directory and run: raftkv member replace {name}"
-        )
+    for claim in records.read(f"{cluster}.{name}.claim", Claim):
+        if claim.claimant != claimant:
+            raise MemberExists(
+                f"{name} of cluster {cluster} was restored already, into {claim.directory} on {claim.host}. "
+                "A second copy would be a member that has forgotten its votes and newest entries. If that "
+                f"disk is lost, start {name} with an empty data directory and run: raftkv member replace "
+                f"{name}"
+            )
 
 
-def claim_member(bucket: Bucket, cluster: str, name: str, claimant: str, directory: Path) -> None:
+def claim_member(records: Records, cluster: str, name: str, claimant: str, directory: Path) -> None:
     """Raises MemberExists if another disk has become this member. After StoreUnavailable it is safe to try
     again."""
     claim = Claim(claimant, socket.gethostname(), str(directory.absolute()))
-    try:
-        bucket.create(f"{cluster}.{name}.claim", msgspec.json.encode(claim))
-    except FileExistsError:
-        refuse_if_claimed(bucket, cluster, name, claimant)
+    records.create(f"{cluster}.{name}.claim", claim)
+    refuse_if_claimed(records, cluster, name, claimant)
 
 
 def _decode(bucket: Bucket, name: str, kind: type[T]) -> T:

@@ -155,19 +155,64 @@ def test_prune_keeps_plans_and_claims(source: Source, tmp_path: Path) -> None:
         restore_one(source, "n1", tmp_path / "again")
 
 
-def test_a_restore_into_another_store_only_reads_its_source(source: Source, tmp_path: Path) -> None:
-    newest, new = source.archive(15), tmp_path / "new"
-    first = restore_one(source, "n1", tmp_path / "n1", store=new)
+def refuse_writes(source: Source, monkeypatch: pytest.MonkeyPatch, reason: str = "full") -> None:
+    create = DirectoryBucket.create
+
+    def refuse(self: DirectoryBucket, name: str, data: bytes) -> None:
+        if self.url == source.store.url:
+            raise StoreUnavailable("no writes", reason=reason)
+        create(self, name, data)
+
+    monkeypatch.setattr(DirectoryBucket, "create", refuse)
+
+
+@pytest.mark.parametrize("reason", ["full", "no_caps"])
+@pytest.mark.parametrize("refused", [{"n1"}, {"n2"}, {"n1", "n2"}])
+def test_the_new_store_takes_the_records_that_the_source_refuses(
+    source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str, refused: set[str]
+) -> None:
+    newest, new = None, tmp_path / "new"
+    for name, last in (("n1", 15), ("n2", 20)):
+        newest = source.archive(last, newest=newest)
+        with monkeypatch.context() as patch:
+            if name in refused:
+                refuse_writes(source, patch, reason)
+            assert restore_one(source, name, tmp_path / name, store=new).manifest.index == 15
+        with pytest.raises(MemberExists):
+            restore_one(source, name, tmp_path / "again", store=new)
+
+
+def test_a_restore_fails_if_no_store_takes_its_plan(source: Source, tmp_path: Path, monkeypatch) -> None:
+    refuse_writes(source, monkeypatch)
+
+    with pytest.raises(StoreUnavailable, match="--snapshots"):
+        restore_one(source, "n1", tmp_path / "n1")
+
+
+def test_machines_agree_even_if_they_do_not_share_the_new_store_yet(source: Source, tmp_path: Path) -> None:
+    newest, unusable = source.archive(15), tmp_path / "file"
+    unusable.touch()
+    restore_one(source, "n1", tmp_path / "n1", store=tmp_path / "unmounted")
     source.archive(20, newest=newest)
 
-    assert restore_one(source, "n2", tmp_path / "n2", store=new).manifest.index == first.manifest.index
-    assert source.bucket.names(NEW) == []
+    for name, store in (("n2", tmp_path / "mounted"), ("n3", unusable)):
+        assert restore_one(source, name, tmp_path / name, store=store).manifest.index == 15
     with pytest.raises(MemberExists):
-        restore_one(source, "n1", tmp_path / "again", store=new)
+        restore_one(source, "n1", tmp_path / "again")
 
 
-def test_a_claim_in_the_source_still_counts(source: Source, tmp_path: Path) -> None:
-    restore_one(source, "n1", tmp_path / "n1")
+def test_two_disks_cannot_claim_a_member_in_different_stores(
+    source: Source, tmp_path: Path, monkeypatch
+) -> None:
+    write_journal, new = restore._write_journal, tmp_path / "new"
 
+    def race_with_other_disk(*arguments: object) -> None:
+        monkeypatch.undo()
+        with monkeypatch.context() as patch:
+            refuse_writes(source, patch)
+            restore_one(source, "n1", tmp_path / "quicker", store=new)
+        write_journal(*arguments)
+
+    monkeypatch.setattr(restore, "_write_journal", race_with_other_disk)
     with pytest.raises(MemberExists):
-        restore_one(source, "n1", tmp_path / "again", store=tmp_path / "new")
+        restore_one(source, "n1", tmp_path / "slower", store=new)
