@@ -184,9 +184,10 @@ class _StoreSnapshots:
         try:
             manifest = verify_everything(self._snapshots, name)
         except SnapshotDamaged:
-            with suppress(StoreUnavailable):  # This user may only be allowed to read.
-                self._snapshots.verify(name)  # It records the damage, for the leader to repair.
+            self._record_condition(name)
             raise
+        if any(each.damage for each in self._snapshots.catalogue().snapshots if each.snapshot == name):
+            self._record_condition(name)
         machine, objects = state_with_values(self._snapshots, manifest), self.objects(manifest.cluster)
         if machine is not None:
             with ProgressBar(click.echo) as bar:
@@ -196,6 +197,11 @@ class _StoreSnapshots:
                     click.echo(f"lost: {escaped(key_text(key))}")
                 raise SnapshotDamaged(describe_lost(machine, objects, lost))
         return describe_snapshot(manifest)
+
+    def _record_condition(self, name: str) -> None:
+        """Tells the leader and `backup list` that the snapshot is damaged, or no longer is."""
+        with suppress(StoreUnavailable):  # This user may only be allowed to read.
+            self._snapshots.verify(name)
 
     def objects(self, cluster: str) -> Objects:
         return Objects(self._store.bucket, cluster)

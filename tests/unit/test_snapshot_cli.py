@@ -72,6 +72,14 @@ def test_verify_distinguishes_intact_from_damaged_snapshots(
     assert "the previous snapshot and the log after it" in result.stderr
 
 
+def test_verify_records_damage_and_its_end(url: str, published: list[Manifest], tmp_path: Path) -> None:
+    (chunk,) = (tmp_path / "shared" / "objects").glob(f"*{published[2].id}*.00000.0")
+    for data, is_damaged in ((b"", True), (chunk.read_bytes(), False)):
+        chunk.write_bytes(data)
+        assert run("backup", "verify", "--from", url).exit_code == is_damaged
+        assert ("DAMAGED" in run("backup", "list", "--from", url).stdout) == is_damaged
+
+
 def test_a_download_is_a_standalone_store(url: str, published: list[Manifest], tmp_path: Path) -> None:
     for name in (published[1].id, "latest"):
         result = run("snapshot", "download", name, str(tmp_path / "copy"), "--from", url)
