@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftkv.backup.catalogue import Catalogue, Extent, Upload, encode_with_locations
 from raftkv.backup.failures import unless_full
+from raftkv.backup.ranges import Range
 from raftkv.backup.schedule import Batch, next_batch
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore
@@ -121,11 +122,24 @@ class Repair:
         known = self._snapshots.catalogue()
         self._verify(lambda _: False, lambda part: known.has_lost(*part))  # The objects may be back.
         for source in sources:
-            log = StoredLog(source, self._cluster)
             for lost in self._snapshots.catalogue().lost:
-                newest = log.newest()
-                for found in log.ranges_after(source.catalogue(self._cluster), lost.first - 1, newest):
-                    if found.head.first > lost.last:
-                        break
-                    self._step()
-                    self._log.patch(lost, found)
+                # A patch overwrites the range, which may only lack a permission or a key for now.
+                if self._log.is_beyond_recovery(lost.first) or self._has_all(source, lost):
+                    for found in self._ranges(source, lost):
+                        self._log.patch(lost, found)
+
+    def _has_all(self, source: BackupStore, entries: Extent) -> bool:
+        needed = entries.first
+        for found in self._ranges(source, entries):
+            if found.head.first <= needed:
+                needed = found.head.last + 1
+        return needed > entries.last
+
+    def _ranges(self, source: BackupStore, entries: Extent) -> Iterator[Range]:
+        log = StoredLog(source, self._cluster)
+        newest = log.newest()
+        for found in log.ranges_after(source.catalogue(self._cluster), entries.first - 1, newest):
+            if found.head.first > entries.last:
+                return
+            self._step()
+            yield found

@@ -169,6 +169,15 @@ class StoredLog:
         self._bucket.write([(object_name(self.cluster, first), data)])
         self._store.change(self.cluster, partial(decisions.with_patch, patch=Extent(first, last)))
 
+    def is_beyond_recovery(self, first: int) -> bool:
+        """Whether the range that begins at `first` is gone or altered, and not just inaccessible."""
+        try:
+            with suppress(StoreUnavailable):
+                ranges.read_range(self._bucket, self.cluster, first)
+        except (SnapshotMissing, SnapshotDamaged):
+            return True
+        return False
+
     def _seal(self, head: Head, entries: Sequence[Entry]) -> Range:
         """Stores a sealed range, or returns the existing one. Raises `other_history` if the two conflict."""
         sealed, data = encode_range(replace(head, as_of_ms=0), entries)
@@ -401,10 +410,16 @@ class StoredLog:
         self, part: Extent, read_head: Callable[[int], Head | None] | None = None
     ) -> Iterator[tuple[Extent, Head | None]]:
         """Divides `part` into sealed ranges. The head of an unreadable one is None, and a listing says where
-        the next one begins."""
-        first = part.first
+        the next one begins.
+
+        A head has no checksum of its own, and a wrong end would hide the ranges after it. So the whole range
+        is read unless its end is the part's, or another range follows there."""
+        read_head, first, following = read_head or self.head, part.first, None
         while first <= part.last:
-            head = (read_head or self.head)(first)
+            head = following or read_head(first)
+            following = read_head(head.last + 1) if head and head.last < part.last else None
+            if head and head.last != part.last and not following and self.read(first) is None:
+                head = None
             last = min(part.last, self._next_first(first) - 1 if head is None else head.last)
             yield Extent(first, last), head
             first = last + 1

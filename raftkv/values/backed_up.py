@@ -9,6 +9,9 @@ but every snapshot has the table of its time:
           needs the objects in its table     needs those in the base's table, and all that were reserved later
 
 A mirror can become the cluster's store, so a store's pins may need forgotten objects too.
+
+A damaged snapshot may be repaired, so it keeps its objects until it is deleted. While its table is
+unreadable, any object may be one of them.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from dataclasses import dataclass, replace
 
 from raftkv.backup.catalogue import Catalogue, Upload
 from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.errors import SnapshotDamaged
+from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.values.objects import Inventory
 
 
@@ -34,41 +37,38 @@ class BackedUp:
 
     def __init__(self, snapshots: PublishedSnapshots) -> None:
         self._snapshots = snapshots
-        self._tables: dict[str, _Table | None] = {}  # by the name of the upload; None if it is damaged
+        self._tables: dict[str, _Table | None] = {}  # by the name of the upload; None if it is unreadable
 
     def unneeded(self, numbers: Collection[int], catalogue: Catalogue) -> list[int]:
         """Returns those of the forgotten objects that no restorable state refers to."""
         if not numbers:
             return []
-        tables = self._read(each for each in catalogue.intact if each.index <= catalogue.values_floor)
-        if not tables:  # Every moment since the cluster began is kept.
+        tables = self._read(each for each in catalogue.snapshots if each.index <= catalogue.values_floor)
+        if not tables or (base := tables[-1]) is None:  # Without any, every moment since the start is kept.
             return []
-        return _unused((number for number in numbers if number < tables[-1].next_number), tables)
+        return _unused((number for number in numbers if number < base.next_number), tables)
 
     def unpinned(self, numbers: Collection[int], catalogue: Catalogue) -> list[int]:
         """Returns those of the forgotten objects that no pinned snapshot refers to."""
-        return _unused(numbers, self._read(each for each in catalogue.intact if each.pinned))
+        return _unused(numbers, self._read(each for each in catalogue.snapshots if each.pinned))
 
     def with_pinned(self, inventory: Inventory, catalogue: Catalogue) -> Inventory:
         """Adds the objects of the pinned snapshots, which a copy of this store needs too."""
         sizes: dict[int, int] = {}
         if inventory.next_number > 1:
-            for table in self._read(each for each in catalogue.intact if each.pinned):
+            for table in filter(None, self._read(each for each in catalogue.snapshots if each.pinned)):
                 sizes |= table.live_sizes
         return replace(inventory, sizes=inventory.sizes | sizes)
 
-    def _read(self, uploads: Iterable[Upload]) -> list[_Table]:
-        known = self._tables
-        self._tables = {
-            each.name: known[each.name] if each.name in known else self._table(each) for each in uploads
-        }
-        return [table for table in self._tables.values() if table is not None]
+    def _read(self, uploads: Iterable[Upload]) -> list[_Table | None]:
+        self._tables = {each.name: self._tables.get(each.name) or self._table(each) for each in uploads}
+        return list(self._tables.values())
 
     def _table(self, upload: Upload) -> _Table | None:
         try:
             objects = self._snapshots.object_table(upload.snapshot)
-        except SnapshotDamaged:
-            if not self._snapshots.verify(upload.snapshot):
+        except (SnapshotDamaged, StoreUnavailable):
+            if not (upload.damage or self._snapshots.verify(upload.snapshot)):
                 raise
             return None
         in_use = frozenset(each.number for each in objects.scan() if each.state in ("reserved", "live"))
@@ -76,5 +76,5 @@ class BackedUp:
         return _Table(in_use, live_sizes, objects.next_number)
 
 
-def _unused(numbers: Iterable[int], tables: list[_Table]) -> list[int]:
-    return [number for number in numbers if not any(number in table.in_use for table in tables)]
+def _unused(numbers: Iterable[int], tables: list[_Table | None]) -> list[int]:
+    return [number for number in numbers if all(table and number not in table.in_use for table in tables)]

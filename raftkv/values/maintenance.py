@@ -141,7 +141,12 @@ class Maintenance:
         assert membership.store is not None
         cluster, store = membership.cluster, values.stores.of(membership.store)
         objects, mirror = Objects(store.bucket, cluster), values.stores.mirror_of(membership.store)
-        scrub = Scrub(objects, None if mirror is None else Objects(mirror.bucket, cluster), job.step)
+        scrub = Scrub(
+            objects,
+            None if mirror is None else Objects(mirror.bucket, cluster),
+            job.step,
+            repairs_mirror=self._is_mirrored(membership.store),
+        )
         listed_for, self._listed_for = self._listed_for, None  # After an error, the store may be another.
         await job.call(partial(store.check, cluster, membership.store))
         values.check_history()
@@ -161,9 +166,12 @@ class Maintenance:
         self._listed_for = circumstances
         return is_behind
 
+    def _is_mirrored(self, primary: StoreIdentity) -> bool:
+        return self._mirror is not None and bool(self._mirror.copies_of(primary))
+
     async def _heal(self, primary: Replica, identity: StoreIdentity) -> bool:
         values, mirror = self._values, self._settings.mirror
-        sources = [mirror] if mirror and self._mirror and self._mirror.copies_of(identity) else []
+        sources = [mirror] if mirror and self._is_mirrored(identity) else []
         healed = await self._scrubbing.call(
             partial(primary.heal, sources, self._settings.scrub_interval_s, values.level)
         )

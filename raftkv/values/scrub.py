@@ -74,13 +74,22 @@ class _Copy:
 
 class Scrub:
     """Its methods block, and raise StoreUnavailable if the store fails. A failing mirror only prevents
-    repairs. `step` is called before each transfer, and aborts the round by raising."""
+    repairs. `step` is called before each transfer, and aborts the round by raising.
+
+    Without `repairs_mirror`, the mirror is only read. It may then hold another history of the cluster, whose
+    objects have the same numbers and would look damaged."""
 
     def __init__(
-        self, store: Objects, mirror: Objects | None, step: Callable[[], None] = lambda: None
+        self,
+        store: Objects,
+        mirror: Objects | None,
+        step: Callable[[], None] = lambda: None,
+        *,
+        repairs_mirror: bool = True,
     ) -> None:
         self._store = store
         self._mirror = mirror
+        self._repairs_mirror = repairs_mirror
         self._step = step
         self._register = f"{store.cluster}.scrub"
 
@@ -125,15 +134,17 @@ class Scrub:
         stored, mirrored = _Copy(self._store, Digests(records)), None
         try:
             if self._mirror is not None:
-                mirrored = self._supply(_Copy(self._mirror, Digests(records)), [self._store], number, size)
+                sources = [self._store] if self._repairs_mirror else []
+                mirrored = self._supply(_Copy(self._mirror, Digests(records)), sources, number, size)
         except StoreUnavailable:
             self._mirror = None  # Don't wait for it at every object. Mirroring raises the alarm.
         self._supply(stored, [mirrored.objects] if mirrored else [], number, size)
         if mirrored is not None:
             mirrored.defects.discard("missing")  # It may just not have been copied yet, which is no damage.
             self._settle(stored, mirrored, number, size)
-            with contextlib.suppress(StoreUnavailable):
-                self._settle(mirrored, stored, number, size)
+            if self._repairs_mirror:
+                with contextlib.suppress(StoreUnavailable):
+                    self._settle(mirrored, stored, number, size)
         done.bytes += stored.bytes
         if stored.problem or not stored.digests.match:
             done.lost[number] = stored.problem or str(self._store.mismatch(number))

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from raftkv.backup import stored_log
 from raftkv.backup.catalogue import DEFAULT_RETENTION, Catalogue, Extent, Newest, Window, longest, with_lost
 from raftkv.backup.moments import NotRestorable
+from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target
 from raftkv.backup.repair import Repair
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -23,6 +24,7 @@ from raftkv.values import retention
 from raftkv.values.retention import AgreedRetention
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, same_state
 from tests.unit.leader import KEEP, MIRROR, OLD, Leader
+from tests.unit.test_value_copies import BadSectors
 
 
 @pytest.fixture(autouse=True)
@@ -171,6 +173,79 @@ def test_a_lost_range_hinders_neither_later_restores_nor_pruning(
 
     assert sum(int(name.split(".")[1]) <= 26 for name in names if name in source.memory.objects) == 1
     assert (source.snapshots.catalogue().lost, offered(source.store)) == ((), set(range(25, 32)))
+
+
+@pytest.mark.parametrize("last", [b"11", b"92"])
+def test_a_head_with_a_wrong_end_hides_no_later_range(tmp_path: Path, last: bytes) -> None:
+    source, name = Source(tmp_path), object_name(CLUSTER, 10)
+    source.archive(9, 16, 23, 30, 31)
+    source.publish(23)
+    source.memory.objects[name] = source.memory.objects[name].replace(b'"last":16', b'"last":' + last)
+    assert source.archived.read(10) is None
+
+    assert same_state(source.recover().machine, source.machine(31))
+    source.snapshots.prune(Newest(1))
+    assert [name for name in source.memory.objects if name.endswith(".range")] == [object_name(CLUSTER, 24)]
+
+
+@pytest.mark.parametrize(("mirrored", "lost"), [(12, (Extent(10, 16),)), (16, ())])
+def test_a_range_that_is_only_inaccessible_is_not_replaced_by_less(tmp_path: Path, mirrored, lost) -> None:
+    bucket = BadSectors("refused")
+    source, mirror = Source(tmp_path / "store", bucket=bucket), Source(tmp_path / "mirror")
+    source.archive(9, 16, 31)
+    mirror.archive(9, mirrored)
+    bucket.unreadable.add(object_name(CLUSTER, 10))
+    repair = Repair(source.store, CLUSTER)
+    repair.verify_state(31)
+
+    repair.restore_log([mirror.store])
+
+    bucket.unreadable.clear()
+    assert same_state(source.recover().machine, source.machine(31))
+    assert source.snapshots.catalogue().lost == lost
+
+
+async def test_a_pinned_snapshot_keeps_its_values_while_it_is_unreadable(tmp_path: Path) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR)
+    number, pinned = leader.upload(b"film"), leader.take_snapshot()
+    await leader.run("mirror")
+    snapshots = PublishedSnapshots(leader.store(MIRROR), CLUSTER)
+    snapshots.pin(pinned, "audit")
+    leader.delete(b"film", forget=True)
+
+    async def pass_a_window() -> None:
+        leader.apply(Put(b"other", b""))
+        leader.take_snapshot()
+        leader.now_s += 2 * KEEP.seconds
+        leader.restart(OLD, MIRROR)
+        await leader.run("mirror")
+
+    await pass_a_window()
+    leader.buckets[MIRROR].lost.add(snapshots.catalogue().snapshot(pinned).manifest_object)
+    await pass_a_window()
+    assert (snapshots.catalogue().losses, leader.numbers_in(MIRROR)) == (
+        (f"pinned snapshot {pinned}",),
+        [number],
+    )
+
+    snapshots.pin(pinned, "")
+    await pass_a_window()
+    assert leader.numbers_in(MIRROR) == []
+
+
+async def test_the_scrub_writes_nothing_to_a_mirror_with_another_history(tmp_path: Path) -> None:
+    newer, older = Leader(tmp_path / "newer", mirror=MIRROR), Leader(tmp_path / "older")
+    newer.upload(b"film", b"newer")
+    await write_history(newer)
+    older.upload(b"film", b"older")
+    older.buckets[MIRROR] = mirror = newer.buckets[MIRROR]
+    before = dict(mirror.intact.objects)
+
+    older.restart(OLD, MIRROR)
+    await run_jobs(older)
+
+    assert "another history" in older.maintenance.mirror_status().error
+    assert mirror.intact.objects == before
 
 
 @pytest.mark.parametrize("base", range(8, 28, 3))
