@@ -58,7 +58,8 @@ log = logging.getLogger("raftkv.client")
 
 LISTED_JOBS: Final = 32  # a worker that finds all of these claimed by others lists the queue again
 TRIED_JOBS_MAX: Final = 8  # in one transaction, which a node lets nest this deep
-CLAIM_S: Final = 2 * ANSWER_SECONDS  # for the requests of a `take` whose timeout has passed
+CLAIM_S: Final = 2 * ANSWER_SECONDS  # the silence that ends a `take` whose timeout has passed
+PROBES_PER_CLAIM: Final = 4  # Reads check for that silence this many times per CLAIM_S.
 ATTEMPTS_MAX: Final = 10
 BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
@@ -203,7 +204,8 @@ class Queue:
         """Waits for a job and gives it to the block. The job is done if the block ends normally.
 
         With `timeout_s`, raises QueueEmpty if no job is ready within that time; 0 does not wait. If no node
-        responds, it raises Unavailable at most two seconds later.
+        responds, it raises Unavailable at most two seconds later. A cluster that is merely slow gets the
+        client's timeout on top of that.
 
         An exception propagates, after the job has been delayed or moved to the dead letters. If the block is
         cancelled or interrupted, the attempt counts, but another worker may take the job at once. Raises
@@ -271,7 +273,30 @@ class Queue:
 
     @asynccontextmanager
     async def _in_time(self, until: float) -> AsyncIterator[None]:
-        timeout = asyncio.timeout_at(None if until == math.inf else until + CLAIM_S)
+        """Raises Unavailable if the cluster is silent for CLAIM_S after `until`.
+
+        One write can take longer than that on slow disks. Reads wait for no disk, so they tell a slow cluster
+        from a dead one.
+        """
+        if until == math.inf:
+            yield
+            return
+        clock = asyncio.get_running_loop().time
+
+        def deadline() -> float:
+            return min(max(until, clock()), until + self._client._requests.timeout_s) + CLAIM_S
+
+        async def extend_while_reads_succeed() -> None:
+            while True:
+                await asyncio.sleep(max(0.0, until - clock()) + CLAIM_S / PROBES_PER_CLAIM)
+                with suppress(ClientError):
+                    async for _ in self._list("taken", keys_only=True, limit=1):
+                        pass
+                    if not timeout.expired():
+                        timeout.reschedule(deadline())
+
+        timeout = asyncio.timeout_at(deadline())
+        probe_task = asyncio.create_task(extend_while_reads_succeed())
         try:
             async with timeout:
                 yield
@@ -279,6 +304,8 @@ class Queue:
             if timeout.expired():
                 raise Unavailable(transient("deadline", "no response before the deadline")) from None
             raise
+        finally:
+            probe_task.cancel()
 
     async def _claim(self, lease: str, until: float) -> tuple[Job, _JobKeys]:
         clock, revision = asyncio.get_running_loop().time, None
