@@ -31,6 +31,7 @@ from raftkv.client.responses import (
     Unavailable,
     integer_of,
     key_of,
+    transient,
 )
 from raftkv.system.clock import now_s
 
@@ -142,6 +143,9 @@ class Coordination:
         Unavailable if no node responds within the client's timeout. If this process dies, the next client
         gets the lock after `ttl_s` seconds. `lock_holder` reports `value`.
 
+        A lock can't be held while a write takes longer than `ttl_s`. That is logged, and raises Unavailable
+        once `wait_s` has passed and it has lasted for the client's timeout.
+
         If the lock is lost during the block, `Client` cancels the block and raises LockLost. `SyncClient`
         can't cancel a block: check `lock.held`. It raises LockLost at the end of the block.
         """
@@ -246,6 +250,7 @@ class Lock:
         deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
         # The lease's TTL counts from the request, so a late response leaves less of it.
         attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
+        late_since = math.inf  # when a grant first arrived after its TTL
         try:
             while not self.held:
                 sent_at = now_s()
@@ -257,6 +262,10 @@ class Lock:
                     continue
                 self.token = int(response["token"])
                 self._held_until = sent_at + self._ttl_s
+                if not self.held:
+                    late_since = min(late_since, now_s())
+                    give_up_at = max(deadline, late_since + self._client._requests.timeout_s)
+                    self._report_late_grant(now_s() - sent_at, give_up_at)
         except BaseException as error:
             await self._release(is_late=isinstance(error, Unavailable))
             raise
@@ -265,6 +274,16 @@ class Lock:
         self._cancelled = self._holder.cancelling()
         self._keepalive_task = asyncio.create_task(self._keep_alive())
         return self
+
+    def _report_late_grant(self, took_s: float, give_up_at: float) -> None:
+        """One late grant may be due to a pause or an election. On a slow cluster, every one is late."""
+        detail = (
+            f"acquiring the lock takes {took_s:.1f} s, by when its TTL of {self._ttl_s:g} s has passed: "
+            f"choose a TTL of at least {KEEPALIVES_PER_TTL} times what a write takes"
+        )
+        if now_s() >= give_up_at:
+            raise Unavailable(transient("deadline", detail))
+        log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
     async def _try_acquire(self, wait_s: float) -> Json:
         body = {
