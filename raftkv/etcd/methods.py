@@ -33,7 +33,7 @@ RANGE: Final = f"/{KV}/Range"
 # These two stream their responses: see `watching.py` and `locks.observe`.
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
-BLOCKING: Final = frozenset({f"/{LOCK}/Lock", f"/{ELECTION}/Campaign"})
+BLOCKING: Final = frozenset({WATCH, OBSERVE, f"/{LOCK}/Lock", f"/{ELECTION}/Campaign"})
 
 UnaryHandler = Callable[[Request, Any], Awaitable[Message | bytes | LargeMessage]]
 Planner = Callable[[Request, Any], Plan | None]

@@ -304,9 +304,12 @@ class Http2Connection(Link):
 
     def _lasts(self, stream: Stream, now: float) -> bool:
         """Whether the stream may stay open however fast the node is."""
-        if isinstance(stream, UnaryStream):
-            return stream.path in self.server.grpc.blocking
-        return stream.received.grpc or now - stream.began >= LASTING_S
+        if not stream.received.grpc:
+            return now - stream.began >= LASTING_S
+        if stream.path in self.server.grpc.blocking:
+            return True
+        # Many clients open a stream for each keepalive. Until its response, that is a call like any other.
+        return not isinstance(stream, UnaryStream) and not stream.awaits_first_response
 
     def _set_lasting(self, count: int) -> None:
         self._lasting = count
@@ -641,7 +644,7 @@ class Http2Connection(Link):
             stream.client_ended = ends
             has_started = self._start(stream, self._serve(stream))
             stream.on_lost = stream.task.cancel if stream.task is not None else None
-            if has_started:
+            if has_started and stream.path in server.grpc.blocking:
                 self._set_lasting(self._lasting + 1)
             return has_started
         stream = RequestStream(self, number, request, server)

@@ -468,13 +468,25 @@ async def test_a_large_value_is_freed_with_its_stream(node: Node, http: Http2) -
 
 
 @pytest.mark.usefixtures("no_refill")
-@pytest.mark.parametrize(("kind", "lasting"), [("call", 0), ("lock", 200), ("stream", 200), ("watch", 200)])
+@pytest.mark.parametrize(
+    ("kind", "lasting"),
+    [
+        ("call", 0),
+        ("unanswered", 0),
+        *((kind, 200) for kind in ("lock", "stream", "answered", "silent", "watch")),
+    ],
+)
 async def test_clients_queue_behind_slow_calls_but_not_behind_lasting_streams(
     node: Node, client: Client, kind: str, lasting: int
 ) -> None:
-    unary = {} if kind == "stream" else {"/t/Never": lambda stream, body: None}
-    blocking = frozenset(unary if kind == "lock" else ())
-    node.api.grpc = Grpc(unary, lambda stream: asyncio.Event().wait(), blocking)
+    async def serve(stream: Stream) -> None:
+        await stream.read()
+        if kind == "answered":
+            stream.begin(200, ())
+        await asyncio.Event().wait()
+
+    unary = {"/t/Never": lambda stream, body: None} if kind in ("call", "lock") else {}
+    node.api.grpc = Grpc(unary, serve, frozenset(["/t/Never"] if kind in ("lock", "stream") else ()))
     block = Encoder().encode(request_headers("GET", "/v1/watch?prefix=a")) if kind == "watch" else BLOCK
     server_side, numbers, announced = await server_connection(node), range(1, 400, 2), []
 
@@ -488,7 +500,9 @@ async def test_clients_queue_behind_slow_calls_but_not_behind_lasting_streams(
             if head[3] == frames.SETTINGS and payload:
                 announced.append(dict(struct.iter_unpack(">HI", payload))[frames.STREAMS_MAX])
 
-    opened = await streams_max_after(b"".join(frames.header_frames(n, block, ends=True) for n in numbers))
+    opened = await streams_max_after(
+        b"".join(frames.header_frames(n, block, ends=kind != "silent") for n in numbers)
+    )
     assert opened == 1000 + (lasting if kind == "stream" else 0)
     server_side.check_timeouts(server_side.active_at + 3)
     assert await streams_max_after(b"") == 1000 + lasting

@@ -69,7 +69,7 @@ class Grpc:
 
     unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
     serve: Callable[[Stream], Awaitable[None]] | None = None
-    blocking: frozenset[str] = frozenset()  # the unary paths that wait for another client, as a lock does
+    blocking: frozenset[str] = frozenset()  # the paths that wait for another client, as locks and watches do
 
 
 class Link(Protocol):
@@ -319,6 +319,11 @@ class Stream:
     def waits(self) -> bool:
         """Whether some of the response waits for the client."""
         return bool(self._unsent)
+
+    @property
+    def awaits_first_response(self) -> bool:
+        """Whether the handler has neither begun to respond nor is waiting for the client."""
+        return not self._headers_sent and (self._reader is None or self._reader.done())
 
     def _finish(self) -> None:
         if self.ended:
