@@ -147,6 +147,7 @@ def _bytes(value: Any) -> bytes:
 def _base64(value: Any) -> bytes:
     """Takes either alphabet, with any padding. The error doesn't quote the value, which may be a secret."""
     text = _string(value).replace("\r", "").replace("\n", "")
+    text = text.rstrip("\0") or text  # C programs may send a string's terminator.
     # A shell turns the line breaks of `base64` into spaces. Between shorter words, spaces mean plain text.
     lines = text.split()
     digits = "".join(lines).rstrip("=")
@@ -155,6 +156,12 @@ def _base64(value: Any) -> bytes:
     if (digits or not text) and all(len(line) >= WRAPPED_LINE_MIN for line in lines[:-1]):
         with suppress(ValueError):
             return binascii.a2b_base64(digits + "=" * (-len(digits) % 4), strict_mode=True)
+    # Quotes, short groups and mixed alphabets suggest plain text, unless the padding is exactly an encoder's.
+    padded = "".join(lines).strip("\"'").replace("-", "+").replace("_", "/")
+    with suppress(ValueError):
+        decoded = binascii.a2b_base64(padded, strict_mode=True)
+        if padded.endswith("=") and binascii.b2a_base64(decoded, newline=False).decode() == padded:
+            return decoded
     raise ValueError("must be encoded in base64")
 
 

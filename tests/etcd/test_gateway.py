@@ -55,7 +55,10 @@ def test_every_encoders_base64_is_decoded(part: bytes, repeats: int) -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        *(json.dumps({"success": [{"request_put": {"value": text}}]}) for text in (*NOT_BASE64, " ")),
+        *(
+            json.dumps({"success": [{"request_put": {"value": text}}]})
+            for text in (*NOT_BASE64, " ", "\0", '"text"', "let x =", "a + b =")
+        ),
         '{"success": [{"request_delete_range": {"range_end": "{}"}}]}',
         '{"success": [{"request_put": {}, "request_delete_range": {}}]}',
         '{"success": [null]}',
@@ -75,6 +78,10 @@ def test_a_request_whose_meaning_is_uncertain_is_rejected(body: str) -> None:
         (b" \n", {}),
         (b"[]", {}),
         (b"null", {}),
+        (b'{"key": "YWJj\\u0000"}', {"key": b"abc"}),
+        (b'{"key": "\\"YQ==\\""}', {"key": b"a"}),
+        (b'{"key": "YWJj ZA=="}', {"key": b"abcd"}),
+        (b'{"key": "-/8="}', {"key": b"\xfb\xff"}),
         (b'{"key": [97, 255]}', {"key": b"a\xff"}),
         (b'{"limit": "+07", "sort_order": "2"}', {"limit": 7, "sort_order": 2}),
         (b'{"keys_only": true, "keysOnly": true}', {"keys_only": True}),
