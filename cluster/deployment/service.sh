@@ -36,10 +36,13 @@ writable_directories() {
 # A cluster writes to its former store until a move has finished. So the drop-in remembers each store for as
 # long as its directory exists. The timeout is for a file server that is gone.
 remembered_stores() {
-    sed -n 's/^# A store: //p' $drop_in 2>/dev/null | while IFS= read -r path; do
+    { sed -n 's/^# A store: //p' $drop_in || released_stores; } 2>/dev/null | while IFS= read -r path; do
         ! timeout 5 test -d "$path" || printf '%s\n' "$path"
     done
 }
+
+# Releases 0.2.0 and 0.3.0 had no drop-in, and named the store in the unit.
+released_stores() { sed -nE 's/%%/%/g; s/\\(.)/\1/g; s/^ReadWritePaths="-(.*)"$/\1/p' $unit; }
 
 with_remembered() { printf '%s\n' "$(cat)" "$remembered" | sed '/^$/d' | LC_ALL=C sort -u; }
 

@@ -506,3 +506,23 @@ def test_a_former_store_is_writable_until_it_is_deleted(tmp_path: Path) -> None:
         admin.on("kv1", "rm -r /srv/old")
         admin.install(["kv1"])
         assert "/srv" not in admin.show("kv1", "ReadWritePaths")
+
+
+@pytest.mark.soak
+@pytest.mark.needs("git history")
+def test_an_upgrade_keeps_writable_what_the_former_unit_opened(tmp_path: Path) -> None:
+    """That is a store which the cluster is leaving, and a directory for which its line was copied."""
+    old = checkout(next(release for release in RELEASES if release.version == "0.3.0"))
+    with workstation(tmp_path, ["kv1"], old) as admin:
+        init = shlex.join(old.python("-m", "raftkv", "init"))
+        admin.run(f"{init} --dir prod --snapshots file:///srv/old kv1.example.com")
+        admin.on("kv1", "install -d -o 840 /srv/old /srv/50%")
+        admin.install(["kv1"])
+        admin.on("kv1", f"sed -i '/^ReadWritePaths=/ {{ p; s/old/50%%/; }}' {UNIT}")
+        admin.run("sed -i s,/srv/old,/mnt/backup, prod/kv1/raftkv.toml")
+        admin.run("raftkv init --dir prod --renew")
+        for _ in range(2):
+            admin.install(["kv1"])
+            assert admin.show("kv1", "RuntimeDirectory") == "raftkv-start"
+            node = admin.show("kv1", "MainPID")
+            admin.on("kv1", f"nsenter --mount --target {node} touch /srv/old/probe /srv/50%/probe")
