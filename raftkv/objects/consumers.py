@@ -315,7 +315,8 @@ class Consumers:
             origins = None
             if self._is_applying():
                 origins = None if is_local else self._origins
-                if origins is None or not (is_hook or self._hooks.is_in_hook(Consumers.apply.__code__)):
+                hook = [] if origins is None else self._hooks.running_hook(Consumers.apply.__code__)
+                if origins is None or not (is_hook or hook):
                     return _body_of(self._nested(name, versions))(consumer, *args, **kwargs)
                 sync = False  # a hook can't wait, and an error would cut the method short here only
             elif is_local:
@@ -332,7 +333,8 @@ class Consumers:
                 call.fail(CallFailed(DISCARDED, "a hook made this call for a change from before the start"))
                 call.exception()
             else:
-                origin = origins.next_for(sys._getframe(1).f_code, (name, method.origName, args, kwargs))
+                callers = hook or [sys._getframe(1).f_code]
+                origin = origins.next_for(callers, (name, method.origName, args, kwargs))
                 self._sender.submit(encoded, call, origin)
             return call.result() if sync else call
 

@@ -84,15 +84,15 @@ class Origins:
         self._cause = entry_id, number
         self._counts: dict[str, int] = {}
 
-    def next_for(self, caller: CodeType, call: object) -> str:
-        """Equal calls of one function are numbered, because a process that makes two of them means both.
+    def next_for(self, callers: Iterable[CodeType], call: object) -> str:
+        """Equal calls of one hook are numbered, because a process that makes two of them means both.
         Other calls don't count, because they may come from hooks that only some processes have.
 
-        The function's module is left out, since it differs between a program that is run and one that is
-        imported.
+        All `callers` are named, because different hooks may share a helper or a decorator. Their modules are
+        left out, since those differ between a program that is run and one that is imported.
         """
-        function = [scope for scope in caller.co_qualname.split(".") if scope not in _UNNAMED_SCOPES]
-        digest = fingerprint((*self._cause, function, call)).removeprefix("#")
+        functions = list(dict.fromkeys(map(_function_of, callers)))
+        digest = fingerprint((*self._cause, functions, call)).removeprefix("#")
         self._counts[digest] = self._counts.get(digest, 0) + 1
         self.given.append(f"{digest}-{self._counts[digest]}")
         return self.given[-1]
@@ -128,24 +128,29 @@ class Hooks:
         """Returns whether the frame runs code of a replicated or registered class."""
         return frame.f_code in self._wrappers or not self._classes.isdisjoint(_scopes_of(frame))
 
-    def is_in_hook(self, outermost: CodeType) -> bool:
-        """Returns whether there is a hook between the current frame and the frame that runs `outermost`."""
+    def running_hook(self, outermost: CodeType) -> list[CodeType]:
+        """Looks for a hook between the frame that runs `outermost` and the current one. Returns the code of
+        the stack from that hook on, or an empty list."""
         frames = []
         frame: FrameType | None = sys._getframe(1)
         while frame is not None and frame.f_code is not outermost:
             if _module_of(frame).partition(".")[0] not in _TRANSPARENT:
                 frames.append(frame)
             frame = frame.f_back
-        callers: list[FrameType] = []
-        for frame in reversed(frames):
+        frames.reverse()
+        for depth, frame in enumerate(frames):
+            callers = frames[:depth]
             if (
                 callers
                 and not self.is_in_class(frame)
                 and not any(_names(caller, frame) for caller in callers)
             ):
-                return True
-            callers.append(frame)
-        return False
+                return [each.f_code for each in frames[depth:]]
+        return []
+
+
+def _function_of(code: CodeType) -> str:
+    return ".".join(scope for scope in code.co_qualname.split(".") if scope not in _UNNAMED_SCOPES)
 
 
 def _names(caller: FrameType, callee: FrameType) -> bool:

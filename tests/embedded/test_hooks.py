@@ -136,6 +136,28 @@ async def test_a_log_keeps_its_rule_for_hooks_until_a_writer_chooses_another(sto
             assert await board.announce("news") == results
 
 
+@pytest.mark.parametrize(("other", "count"), [("mail", 1), ("text", 2)])
+async def test_hooks_that_share_a_helper_and_a_decorator_are_told_apart(store, other, count) -> None:
+    def decorated(hook, board):
+        return lambda news: hook(board)
+
+    def note_sent(board) -> None:
+        board.note("sent")
+
+    def mail(board) -> None:
+        note_sent(board)
+
+    def text(board) -> None:
+        note_sent(board)
+
+    one, two = Board(), Board()
+    one.hooks, two.hooks = [decorated(mail, one)], [decorated({"mail": mail, "text": text}[other], two)]
+    async with Replica(store, "app", {"it": one}), Replica(store, "app", {"it": two}) as second:
+        await one.announce(1)
+        await second.refresh()
+    assert two.notes == [("sent",)] * count
+
+
 async def test_equal_calls_of_different_hooks_both_take_effect(store) -> None:
     def send_mail(news: object) -> None:
         one.note("sent")
