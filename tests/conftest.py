@@ -61,6 +61,9 @@ settings.load_profile("default")
 
 # These files take a minute or more. They run first, so that none of them is left running alone at the end.
 LONG_FILES = [
+    "releases/test_own_tests.py",
+    "cluster/test_init_hosts.py",
+    "campaigns/test_soak.py",
     "releases/test_mixed_cluster.py",
     "chart/test_pods.py",
     "cluster/test_restore.py",

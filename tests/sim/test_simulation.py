@@ -92,6 +92,7 @@ def mutant_outcomes() -> dict[str, str]:
     return {line.split()[0]: line for line in lines}
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("mutant", [mutant.name for mutant in MUTANTS])
 def test_a_planted_bug_is_found(mutant: str, mutant_outcomes: dict[str, str]) -> None:
     """The search starts at a seed that once detected the mutant, and tries up to 1,000 seeds."""

@@ -17,9 +17,10 @@ SEEDS = {
     "--program": 3,
     "--program --stores": 1,
 }
+MARKS = {"--large-state": pytest.mark.interpreted}  # It patches the engine.
 
 
-@pytest.mark.parametrize("mode", SEEDS)
+@pytest.mark.parametrize("mode", [pytest.param(mode, marks=MARKS.get(mode, ())) for mode in SEEDS])
 def test_no_seed_breaks_a_guarantee(mode: str) -> None:
     result = simulate(*mode.split(), "--start", "1000", "--seeds", str(SEEDS[mode]))
 
