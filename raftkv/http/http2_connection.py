@@ -103,6 +103,7 @@ class _UnfinishedBlock(NamedTuple):
 class Http2Connection(Link):
     __slots__ = (  # see docs/profile.md
         "_announced",
+        "_announced_max",
         "_block",
         "_block_bytes_max",
         "_blocks",
@@ -161,6 +162,7 @@ class Http2Connection(Link):
         self._tasks = 0  # A task may outlive its stream, so these are not all in `_streams`.
         self._lasting = 0  # lasting streams, including those that ended since `check_timeouts` counted
         self._announced = FREE_CALLS_MAX  # the limit on streams that the client was last told
+        self._announced_max = FREE_CALLS_MAX  # It may not have seen a lower one yet, so this one is enforced.
         self._waiting: dict[Stream, None] = {}  # streams that are blocked on the connection
         self._block_bytes_max = limits.request_line_bytes_max + limits.header_bytes_max
         self._blocks = HeaderBlocks(2 * self._block_bytes_max)
@@ -316,6 +318,7 @@ class Http2Connection(Link):
         streams_max = FREE_CALLS_MAX + count - count % LASTING_STEP
         if streams_max != self._announced and not self._goaway_sent:
             self._announced = streams_max
+            self._announced_max = max(self._announced_max, streams_max)
             self.control_credit += 1  # for the acknowledgement
             self.send(frames.settings({frames.STREAMS_MAX: streams_max}))
 
@@ -647,6 +650,8 @@ class Http2Connection(Link):
             if has_started and stream.path in server.grpc.blocking:
                 self._set_lasting(self._lasting + 1)
             return has_started
+        if len(self._streams) >= self._announced_max:  # RFC 9113 §5.1.2
+            raise Broken(REFUSED_STREAM, f"{len(self._streams)} streams are open already", number)
         stream = RequestStream(self, number, request, server)
         self._streams[number] = stream
         stream.client_ended = ends
