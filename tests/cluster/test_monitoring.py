@@ -22,6 +22,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from scripts.reference_docs.metrics import PROCESS_METRICS, metrics
 from tests.unit.test_alerts import MONITORING, RULES
+from tests.waiting import wait_until
 
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
@@ -132,6 +133,12 @@ def test_restart_does_not_count_replayed_commands(nodes: LocalCluster) -> None:
 
 
 def test_metrics_agree_with_the_status(nodes: LocalCluster) -> None:
+    def has_reached_its_peers(name: str) -> bool:
+        peers = [peer for peer in nodes.status(name)["peers"] if peer["name"] != name]
+        return all(peer["reachable"] and peer["round_trip_ms"] is not None for peer in peers)
+
+    # A restarted node is ready once it has the leader. The other follower may connect later.
+    wait_until(lambda: all(map(has_reached_its_peers, nodes.names)))
     for name in nodes.names:
         status = nodes.status(name)
         assert status is not None
