@@ -287,7 +287,7 @@ async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch
         (
             "POST",
             write,
-            {"compare": [{"prefix": "b", "target": "exists", "value": True}], "success": [put]},
+            {"compare": [{"prefix": "b", "target": "value", "value": ""}], "success": [put]},
             [3],
         ),
         ("POST", "/v1/locks/b", {}, [3]),
