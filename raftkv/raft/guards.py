@@ -2,8 +2,8 @@
 
 Most of PySyncObj's rules are right, and those that are not go wrong only on certain inputs. A guard shapes
 what PySyncObj sees or sends, so that such an input never reaches it. The numbers are the rows of
-`docs/pysyncobj.md`, which also lists the parts that are replaced instead. `tests/unit/test_guards.py` removes
-each guard in turn and requires a test to fail.
+`docs/pysyncobj.md`, which also lists the parts that are replaced instead. `tests/unit/raft/test_guards.py`
+removes each guard in turn and requires a test to fail.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Records the metrics of real nodes during various incidents, for tests/unit/test_alerts.py.
+"""Records the metrics of real nodes during various incidents, for tests/unit/cluster/test_alerts.py.
 
     python -m tests.campaigns.record_metrics              every situation below; needs root and gcc
     python -m tests.campaigns.record_metrics outage …     only these

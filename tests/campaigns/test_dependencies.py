@@ -28,12 +28,12 @@ TESTS = (
     "embedded/test_objects.py",  # pysyncobj
     "etcd/test_calls.py",  # protobuf
     "etcd/test_stored_auth.py",  # bcrypt
-    "unit/test_client.py",  # aiohttp
-    "unit/test_encrypted.py",  # cryptography
-    "unit/test_header_blocks.py",  # hpack
-    "unit/test_import_formats.py",  # pyyaml, python-dotenv, javaproperties, tomlkit
+    "unit/client/test_client.py",  # aiohttp
+    "unit/backup/test_encrypted.py",  # cryptography
+    "unit/wire/test_header_blocks.py",  # hpack
+    "unit/cluster/test_import_formats.py",  # pyyaml, python-dotenv, javaproperties, tomlkit
     "unit/test_metrics.py",  # prometheus-client
-    "unit/test_s3_settings.py",  # boto3
+    "unit/backup/test_s3_settings.py",  # boto3
 )
 
 

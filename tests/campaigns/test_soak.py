@@ -37,7 +37,9 @@ MOMENTS = [
     moment("fuzz", "--inputs 100 --target handshake_acceptor"),
     moment("crashes", "-k test_kill_at_every_operation"),
     moment("examples", "-k test_a_damaged_file_is_ignored"),
-    moment("mutation", "--mutants 2 --score 0 --only raftkv/peers/identity.py tests/unit/test_identity.py"),
+    moment(
+        "mutation", "--mutants 2 --score 0 --only raftkv/peers/identity.py tests/unit/peers/test_identity.py"
+    ),
 ]
 
 

@@ -22,7 +22,7 @@ from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.errors import JournalFailed
 from raftkv.node.data_directory import DataDirectory
 from raftkv.snapshot.directory import DirectoryStore
-from tests.unit.test_log_writer import fill
+from tests.unit.server.test_log_writer import fill
 from tests.waiting import HANG_S, wait_until
 
 # A stand-in for `date --set`, which a test must not run: time.time() is off by the number in a file.

@@ -7,7 +7,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, SyncClient
 from tests.contract.large_values import THREE_PARTS
-from tests.unit.test_cli import run
+from tests.unit.cluster.test_cli import run
 
 
 def test_follower_accepts_a_large_value_and_another_node_resumes_its_download(tmp_path):

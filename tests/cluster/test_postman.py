@@ -20,7 +20,7 @@ from jsonschema import Draft202012Validator
 from cluster.local import LocalCluster, find_base_port
 from raftkv.api.router import match
 from raftkv.rest.openapi import document
-from tests.unit.test_postman import ALL
+from tests.unit.loadtest.test_postman import ALL
 
 ROOT = Path(__file__).parents[2]
 

@@ -164,7 +164,7 @@ class LocalConsensus:
     def on_applied(self, callback: Callable[[], None]) -> None:
         self._apply_callbacks.append(callback)
 
-    forwards_writes = False  # as below level 5; `tests/unit/test_forwarding.py` has real members
+    forwards_writes = False  # as below level 5; `tests/unit/raft/test_forwarding.py` has real members
 
     def forward_soon(self, command: Command, done: Done, *, deadline: Deadline, owner: str) -> None:
         raise NotImplementedError

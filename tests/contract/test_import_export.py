@@ -12,8 +12,8 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 
 from cluster.formats import EXPORT_FORMATS
-from tests.unit.test_cli import run
-from tests.unit.test_import_formats import DATA
+from tests.unit.cluster.test_cli import run
+from tests.unit.cluster.test_import_formats import DATA
 
 RELEASED_EXPORTS = sorted((Path(__file__).parents[1] / "golden/exports").iterdir())
 

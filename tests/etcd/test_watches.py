@@ -24,7 +24,7 @@ from raftkv.kv.operations import Adopt, Compact, DeletePrefix, Put, Transaction
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
-from tests.unit.test_watches import Loop, Reader, prefix, start_watches
+from tests.unit.service.test_watches import Loop, Reader, prefix, start_watches
 from tests.waiting import until
 
 PROGRESS = etcd.WatchRequest(progress_request={})

@@ -45,8 +45,8 @@ from tests.golden.test_state_formats import (
     machine_with_tokens,
     sample_machine,
 )
+from tests.unit.peers.test_handshake import acceptor, admission_state, dialer
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, dump, pages_of
-from tests.unit.test_handshake import acceptor, admission_state, dialer
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 FRAME_BYTES_MAX = 1 << 20

@@ -32,8 +32,8 @@ from raftkv.snapshot.codec import decode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import MemoryDisk
-from tests.unit.test_handshake import MEMBERSHIP, acceptor, admission_state
-from tests.unit.test_journal_golden import GOLDEN as JOURNAL
+from tests.unit.journal.test_journal_golden import GOLDEN as JOURNAL
+from tests.unit.peers.test_handshake import MEMBERSHIP, acceptor, admission_state
 
 HERE = Path(__file__).parent
 REMEDY = "start the release that wrote it, or a newer one"

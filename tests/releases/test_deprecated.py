@@ -23,7 +23,7 @@ from raftkv.snapshot.codec import snapshot_id
 from tests.contract.conftest import start_node
 from tests.releases.history import RELEASES
 from tests.releases.test_surface import recorded_surface
-from tests.unit.test_config import FLAGS, MEMBERS, SECRET, configured
+from tests.unit.config.test_config import FLAGS, MEMBERS, SECRET, configured
 
 # --- settings --------------------------------------------------------------------------------------------
 

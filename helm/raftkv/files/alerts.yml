@@ -1,5 +1,5 @@
 # Prometheus alert rules for raftkv. `runbook` points to each alert's section in docs/operations.md.
-# tests/unit/test_alerts.py checks when each one fires, also against recordings of real nodes.
+# tests/unit/cluster/test_alerts.py checks when each one fires, also against recordings of real nodes.
 #
 # A cluster is one scrape job. The first rule detects missing nodes, so it needs the job's name: change
 # job=~".*raftkv.*" if yours does not contain raftkv. The chart restricts all rules to its own release.

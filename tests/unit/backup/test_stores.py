@@ -1,0 +1,94 @@
+"""How a node reaches a store that its flags do not name, and stores that fail in part."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.backup import EVERYTHING, Backup
+from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
+from raftkv.backup.log_shipper import Position
+from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.store import BackupStore
+from raftkv.backup.stores import Stores
+from raftkv.errors import StoreUnavailable
+from raftkv.model import StoreIdentity
+from raftkv.values.scrub import Scrub
+from tests.sim.bucket import MemoryBucket
+from tests.unit.backup_samples import TERM, Source
+from tests.unit.leader import run_now
+from tests.unit.snapshot_samples import CLUSTER
+from tests.unit.values.test_value_copies import NOW_MS, WEEK_MS, objects_with
+
+
+def test_a_node_with_keys_opens_the_unencrypted_store_that_it_leaves_once_and_closes_it() -> None:
+    old, own, events = MemoryBucket("file:///old"), MemoryBucket("file:///own"), []
+    identity = BackupStore(old).identify(CLUSTER, None)
+    old.close, own.close = lambda: events.append("close old"), lambda: events.append("close own")
+
+    def open_bucket(url: str, *, encrypted: bool):
+        events.append((url, encrypted))
+        return EncryptedBucket(old, [bytes(32)]) if encrypted else UnencryptedBucket(old)
+
+    stores = Stores(BackupStore(own), None, open_bucket)
+    assert (stores.of(StoreIdentity("file:///unused", "")).url, events) == ("file:///unused", [])
+    assert [stores.source(CLUSTER, identity).id() for _ in range(2)] == [identity.id] * 2
+    with pytest.raises(StoreUnavailable):
+        stores.source(CLUSTER, StoreIdentity(old.url, "0" * 32))
+    stores.close()
+
+    assert events == [(old.url, True), (old.url, False), "close own", "close old", "close old"]
+
+
+def test_a_store_that_a_node_cannot_open_is_unavailable() -> None:
+    with pytest.raises(StoreUnavailable, match="file:///old is neither this node's") as raised:
+        Stores(BackupStore(MemoryBucket())).source(CLUSTER, StoreIdentity("file:///old", ""))
+
+    assert raised.value.reason == "no_store"
+
+
+@pytest.mark.parametrize("applied", [7, 8])
+def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
+    tmp_path: Path, applied: int
+) -> None:
+    source = Source(tmp_path)
+    source.publish(8)
+    backup = Backup(
+        source.store,
+        CLUSTER,
+        source.local,
+        node="n1",
+        policy=ArchivePolicy(),
+        interval_s=0,
+        lease_s=1,
+        run=run_now,
+    )
+    recorded = source.store.identify(CLUSTER, None)
+    assert (backup.is_confirmed, backup.archived(), backup.log_status()) == (False, EVERYTHING, None)
+
+    for _ in range(2):
+        backup.advance(Position(TERM, [], applied, 0), None, recorded)
+
+    has_diverged = applied < 8
+    assert (backup.is_confirmed, backup.status().state == "failing") == (not has_diverged, has_diverged)
+    assert ("has entries up to 8, and this cluster's log ends at 7" in str(backup.divergence)) == has_diverged
+    backup.advance(Position(None, [], applied, 0), None, recorded)
+    assert backup.divergence is None
+
+
+@pytest.mark.parametrize("reason", ["io", "refused", "full", "timed_out"])
+def test_a_part_that_cannot_be_written_back_stays_damaged(monkeypatch, reason: str) -> None:
+    def fail(_: object) -> None:
+        raise StoreUnavailable("no write", reason=reason)
+
+    store, mirror = objects_with({2: 10}), objects_with({1: 10, 2: 10})
+    monkeypatch.setattr(store.bucket, "write", fail)
+
+    if reason == "timed_out":
+        with pytest.raises(StoreUnavailable, match="no write"):
+            Scrub(store, mirror).run({1: 10, 2: 10}, NOW_MS, WEEK_MS)
+    else:
+        done = Scrub(store, mirror).run({1: 10, 2: 10}, NOW_MS, WEEK_MS)
+        assert (done.repaired, done.damaged) == ([], (1,))
+        assert done.lost[1] == f"{store.part_name(1, 0)} can't be repaired: no write"

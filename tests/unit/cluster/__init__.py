@@ -1,0 +1,1 @@
+"""Unit tests of `cluster/`: the command line and the monitoring rules."""

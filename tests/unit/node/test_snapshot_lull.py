@@ -1,0 +1,43 @@
+"""A node takes an early snapshot after many small writes, but not while they go on."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.raft.compaction import CompactionLimits
+from raftkv.snapshot import lull
+from tests.unit.raft.test_engine_level_5 import cluster
+
+
+@pytest.mark.parametrize(
+    ("writes", "records", "state_bytes", "expected"),
+    [
+        pytest.param(500_000, 1_000_000, 300 << 20, True, id="an import of small keys"),
+        pytest.param(50_000, 100_000, 30 << 20, False, id="a short import"),
+        pytest.param(200_000, 5_000_000, 1 << 30, False, id="a few of many keys"),
+        pytest.param(200_000, 200_000, 4 << 30, False, id="large values"),
+    ],
+)
+def test_a_snapshot_is_worth_it_if_replay_takes_longer(writes, records, state_bytes, expected) -> None:
+    assert lull.replay_outlasts_load(writes, records, state_bytes) == expected
+
+
+def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"WRITES_MIN": 50, "LULL_S": 0.5, "LULL_WRITES_PER_S": 10}.items():
+        monkeypatch.setattr(lull, name, value)
+    trio = cluster(monkeypatch)
+    leader = trio.elect()
+    compaction = leader.engine.compaction
+    compaction._limits = CompactionLimits(log_bytes_max=1_000)
+    monkeypatch.setattr(type(compaction), "_scale", 1_000)  # as with a large state
+    for number in range(100):
+        leader.put(b"%d" % number)
+        trio.wait(0.02)
+    assert compaction.snapshots_taken == 0
+    trio.wait(1.5)
+    assert compaction.snapshots_taken == 1
+
+    for _ in range(10):
+        leader.put(bytes(200))
+    trio.wait(1.5)
+    assert compaction.snapshots_taken == 1

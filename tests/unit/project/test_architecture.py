@@ -1,0 +1,322 @@
+"""Imports point one way, and each heavy library lives in one place. The source is parsed, never imported.
+
+`http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv`, and `node -> peers -> raft`.
+`server` may import everything. `cluster` starts processes and may import `raftkv`, never the other way. No
+two modules of `raftkv` import each other, not even for their types.
+"""
+
+from __future__ import annotations
+
+import ast
+import graphlib
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+
+# The imports allowed to each part. A part is a folder or file of raftkv/.
+FOUNDATION = {"errors", "levels", "model", "system"}
+SERVING = FOUNDATION | {
+    "access",
+    "budget",
+    "config.limits",
+    "kv",
+    "metrics",
+    "net",
+    "raft",
+    "service",
+    "values",
+    "wire",
+}
+PARTS = {
+    "errors": set[str](),
+    "levels": set[str](),
+    "model": {"errors"},
+    "system": {"errors"},
+    "budget": set[str](),
+    "config": FOUNDATION | {"access.secret", "net.addresses"},
+    "metrics": FOUNDATION,
+    "encryption": {"errors"},
+    "net": FOUNDATION,
+    "kv": FOUNDATION,
+    "journal": FOUNDATION | {"encryption", "kv"},
+    "snapshot": FOUNDATION | {"encryption", "kv", "journal.disk", "journal.reserve"},
+    "backup": FOUNDATION | {"encryption", "kv", "snapshot"},
+    "values": FOUNDATION | {"backup", "kv", "metrics"},
+    "raft": FOUNDATION | {"kv", "journal", "snapshot", "metrics", "backup.status"},
+    "peers": FOUNDATION | {"net", "raft"},
+    "node": FOUNDATION
+    | {
+        "backup",
+        "encryption",
+        "journal",
+        "kv",
+        "metrics",
+        "net",
+        "peers",
+        "raft",
+        "snapshot",
+        "values",
+    },
+    "service": FOUNDATION | {"budget", "backup", "kv", "metrics", "raft", "snapshot", "values"},
+    "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
+    "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
+    # A node that forwards a write is a client of the leader.
+    "api": SERVING | {"backup", "client.connections", "client.responses", "client.retry"},
+    "rest": SERVING | {"api", "backup", "snapshot"},
+    "etcd": SERVING | {"api"},
+    "http": SERVING | {"api", "rest"},
+    "client": FOUNDATION | {"net.resolver", "net.tls"},
+    "embedded": {
+        "client",
+        "config",
+        "errors",
+        "peers.identity",
+        "server.node",
+        "server.replace_lost",
+        "system",
+    },
+    "objects": {"client", "errors", "system"},
+    "testing": {"client", "embedded"},
+    "__main__": set(),
+}
+COMPOSITION_ROOTS = {"server"}
+
+# The module prefixes in which each library may be imported.
+LIBRARIES = {
+    "pysyncobj": ("raftkv.raft.pysyncobj_adapter", "raftkv.objects.consumers"),
+    "aiohttp": ("raftkv.client", "raftkv.api.relay.session", "cluster"),
+    "rados": ("raftkv.backup.rados",),
+    "boto3": ("raftkv.backup.s3",),
+    "botocore": ("raftkv.backup.s3",),
+    "hpack": ("raftkv.wire.http2.header_blocks", "raftkv.wire.http2.huffman"),
+    "opentelemetry": ("raftkv.api.telemetry.spans",),
+    "requests": ("raftkv.api.telemetry.spans",),
+    "google": ("raftkv.etcd",),  # protobuf
+    "cryptography": (
+        "raftkv.net.tls",
+        "raftkv.encryption",
+        "raftkv.peers.frames",
+        "cluster.certificate_authority",
+    ),
+    "jwt": ("raftkv.access.issuers",),
+    "yaml": ("cluster.formats.yaml_file", "cluster.migration.etcd_settings"),
+    "tomlkit": ("cluster.formats.toml_file", "cluster.deployment.settings"),
+    "javaproperties": ("cluster.formats.properties_file",),
+    "dotenv": ("cluster.formats.env_file", "cluster.migration.etcd_settings"),
+    "click": ("cluster",),
+    "rich": ("cluster",),
+    "pickle": (),
+    "cPickle": (),
+    "marshal": (),
+    "shelve": (),
+    "dill": (),
+}
+VAGUE_MODULE_NAMES = {"util", "utils", "helper", "helpers", "common", "misc"}
+
+
+def imports(module: str, tree: ast.AST, *, package: bool = False) -> Iterator[tuple[int, str]]:
+    """Finds (line, absolute dotted name) of every import, including local and literal dynamic ones.
+
+    `from raftkv import kv` gives `raftkv.kv`: each imported name could be a module.
+    """
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import(names=names):
+                for alias in names:
+                    yield node.lineno, alias.name
+            case ast.ImportFrom(module=source, names=names, level=level):
+                parents = module.split(".")[: -(level - 1 if package else level) or None] if level else []
+                base = ".".join([*parents, *([source] if source else [])])
+                for alias in names:
+                    yield node.lineno, f"{base}.{alias.name}"
+            case ast.Call(
+                func=ast.Name(id="__import__" | "import_module")
+                | ast.Attribute(attr="__import__" | "import_module"),
+                args=[ast.Constant(value=str(name)), *_],
+            ):
+                yield node.lineno, name
+
+
+def is_within(name: str, prefix: str) -> bool:
+    return name == prefix or name.startswith(prefix + ".")
+
+
+def violations(module: str, source: str, *, package: bool = False) -> list[str]:
+    """Describes each forbidden import of a module such as `raftkv.kv.machine`."""
+    problems = []
+    if not VAGUE_MODULE_NAMES.isdisjoint(module.split(".")):
+        problems.append(f"{module}: a thing lives where it belongs, not in a module of this name")
+    part = module.split(".")[1] if "." in module else ""
+    for line, name in imports(module, ast.parse(source), package=package):
+        location = f"{module}:{line} imports {name}"
+        library = name.split(".")[0]
+        if library in LIBRARIES and not any(is_within(module, prefix) for prefix in LIBRARIES[library]):
+            problems.append(f"{location}: allowed only in {LIBRARIES[library] or 'no module'}")
+        if not is_within(module, "raftkv"):
+            continue
+        if library == "cluster":
+            problems.append(f"{location}: raftkv never imports cluster")
+        if library == "raftkv" and part not in COMPOSITION_ROOTS:
+            target = name.split(".")[1] if "." in name else ""
+            allowed = PARTS.get(part, set()) | {part}
+            if is_part(target) and not any(is_within(name, f"raftkv.{prefix}") for prefix in allowed):
+                problems.append(f"{location}: {part or 'raftkv'} may import only {sorted(allowed)}")
+    return problems
+
+
+def is_part(name: str) -> bool:
+    """Whether `raftkv.<name>` is a module, rather than a name that raftkv/__init__.py defines."""
+    return name in PARTS or name in COMPOSITION_ROOTS
+
+
+def modules() -> Iterator[tuple[str, Path]]:
+    for top in ("raftkv", "cluster"):
+        for path in sorted((ROOT / top).rglob("*.py")):
+            parts = path.relative_to(ROOT).with_suffix("").parts
+            yield ".".join(part for part in parts if part != "__init__"), path
+
+
+def test_imports_point_one_way() -> None:
+    problems = [
+        violation
+        for name, path in modules()
+        for violation in violations(name, path.read_text(), package=path.name == "__init__.py")
+    ]
+    assert not problems, "\n".join(problems)
+
+
+def cycles(sources: Mapping[str, str]) -> set[str]:
+    """Returns the modules that are on an import cycle or between two cycles."""
+    dependencies: dict[str, set[str]] = {}
+    for module, source in sources.items():
+        names = {name for _, name in imports(module, ast.parse(source))}
+        defining_modules = {
+            name.rpartition(".")[0] for name in names
+        }  # the modules that define imported names
+        dependencies[module] = sources.keys() & (names | defining_modules) - {module}
+    while True:
+        wanted = set().union(*dependencies.values())
+        inner = {
+            module: dependencies[module] & dependencies.keys()
+            for module in wanted & dependencies.keys()
+            if dependencies[module]
+        }
+        if inner == dependencies:
+            return set(inner)
+        dependencies = inner
+
+
+def test_no_import_cycles() -> None:
+    """A package's `__init__` does not count: it is imported with any of its modules."""
+    sources = {name: path.read_text() for name, path in modules() if path.name != "__init__.py"}
+    cyclic = cycles(sources)
+    assert not cyclic, f"import cycle: {sorted(cyclic)}"
+
+
+def test_type_only_import_cycle_is_detected() -> None:
+    types = "if TYPE_CHECKING:\n    from raftkv.raft.engine import Engine"
+    sources = {
+        "raftkv.raft.engine": "from raftkv.raft import agreement",
+        "raftkv.raft.agreement": types,
+        "raftkv.raft.quorum": "import math",
+        "raftkv.node.raft_node": types,
+    }
+    assert cycles(sources) == {"raftkv.raft.engine", "raftkv.raft.agreement"}
+
+
+def test_every_part_has_an_import_rule() -> None:
+    """A new folder or file of raftkv/ needs a row above, or the import test can't see it."""
+    parts = {name.split(".")[1] for name, _ in modules() if name.startswith("raftkv.")}
+    assert parts <= PARTS.keys() | COMPOSITION_ROOTS
+
+
+def test_no_import_is_allowed_to_run_upward() -> None:
+    """The table must have no cycle, or "one way" would mean nothing."""
+    graph = {part: {prefix.split(".")[0] for prefix in prefixes} for part, prefixes in PARTS.items()}
+    graphlib.TopologicalSorter(graph).prepare()
+
+
+def test_few_top_level_modules() -> None:
+    assert len(list(ROOT.glob("raftkv/*.py"))) <= 9
+
+
+def test_no_folder_dominates_the_package() -> None:
+    lines = Counter[str]()
+    for path in ROOT.glob("raftkv/**/*.py"):
+        lines[path.relative_to(ROOT).parts[1]] += len(path.read_text().splitlines())
+    [(folder, largest)] = lines.most_common(1)
+    assert largest <= 0.12 * lines.total(), f"raftkv/{folder} has too many jobs: split it"
+
+
+@pytest.mark.parametrize(
+    ("module", "source"),
+    [
+        ("raftkv.kv.machine", "import raftkv.raft.core"),
+        ("raftkv.kv.machine", "from raftkv import raft"),
+        ("raftkv.kv.machine", "from ..raft import core"),
+        ("raftkv.kv.machine", "from .. import service"),
+        ("raftkv.kv.machine", "def late():\n    from raftkv.journal.wal import Wal"),
+        ("raftkv.journal.wal", "from raftkv.snapshot.store import Store"),
+        ("raftkv.node.raft_node", "from raftkv.service.kv_service import KVService"),
+        ("raftkv.service.writes", "from raftkv.wire.parsing import Parser"),
+        ("raftkv.http.app", "from raftkv.server import run"),
+        ("raftkv.node.raft_node", "from raftkv.config import Config"),
+        ("raftkv.config", "from raftkv.http import app"),
+        ("raftkv.__main__", "from cluster.cli import main"),
+        ("raftkv", "from raftkv.kv.machine import Machine"),
+        ("raftkv.server", "import cluster.local"),
+        ("raftkv.journal.wal", "import pysyncobj"),
+        ("raftkv.raft.core", "import pysyncobj"),
+        ("raftkv.http.app", "from pysyncobj import SyncObj"),
+        ("raftkv.http.app", "from aiohttp import web"),
+        ("cluster.local", "import pysyncobj.syncobj"),
+        ("raftkv.peers.transport", "import aiohttp"),
+        ("raftkv.service.writes", "from aiohttp import web"),
+        ("raftkv.snapshot.store", "import rados"),
+        ("raftkv.raft.messages", "import pickle"),
+        ("raftkv.raft.messages", "from pickle import loads"),
+        ("raftkv.raft.messages", "import importlib\nimportlib.import_module('pickle')"),
+        ("raftkv.raft.messages", "__import__('pickle')"),
+        ("raftkv.http.utils", ""),
+        ("raftkv.common.text", ""),
+    ],
+)
+def test_a_planted_violation_is_found(module: str, source: str) -> None:
+    assert violations(module, source)
+
+
+@pytest.mark.parametrize(
+    ("module", "source"),
+    [
+        ("raftkv.kv.machine", "from raftkv.model import Item\nfrom . import command\nimport struct"),
+        ("raftkv.raft.pysyncobj_adapter", "import pysyncobj\nfrom ..journal.wal import Wal"),
+        (
+            "raftkv.http.app",
+            "import msgspec\nfrom raftkv.service.kv_service import KVService",
+        ),
+        ("raftkv.server", "from raftkv.config import Config\nfrom raftkv.http import app"),
+        ("raftkv.backup.rados", "import rados"),
+        ("cluster.cli", "from raftkv.client import Client\nimport click"),
+        ("raftkv.client", "import aiohttp\nimport raftkv"),
+        ("raftkv.config", "from raftkv.config import limits\nfrom raftkv.config.limits import Limits"),
+    ],
+)
+def test_allowed_imports_pass(module: str, source: str) -> None:
+    assert violations(module, source) == []
+
+
+def test_relative_imports_of_a_package_start_at_the_package() -> None:
+    assert violations("raftkv.kv", "from ..raft import core", package=True)
+    assert violations("raftkv.kv", "from . import command", package=True) == []
+
+
+def test_a_node_starts_without_its_client() -> None:
+    """Importing aiohttp took a quarter of the startup time."""
+    code = "import sys, raftkv.server.main; print('aiohttp' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"False\n"
