@@ -24,7 +24,7 @@ theme:
       primary: teal
       toggle: {icon: material/brightness-4, name: Light}
 
-hooks: [scripts/first_page.py]
+hooks: [scripts/generate/reference_docs/first_page.py]
 extra_css: [site.css]
 
 plugins:

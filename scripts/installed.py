@@ -1,6 +1,7 @@
 """Scripts that need the project's packages import this module first.
 
 If the running Python lacks them, the script is re-executed with the one in .venv, which is created if needed.
+The subfolders have a link to this file, because Python looks for modules beside the script.
 """
 
 import importlib.util

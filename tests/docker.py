@@ -2,8 +2,8 @@
 
 The private daemon keeps its state in one directory, which is deleted at the end. It leaves the machine's
 firewall alone (`--iptables=false`), because Docker's rules would drop what other tests forward; so builds use
-the host's network, and published ports go through Docker's proxy. No image is pulled: scripts/base-image
-makes the one that Dockerfiles begin with.
+the host's network, and published ports go through Docker's proxy. No image is pulled:
+scripts/image_build/base-image makes the one that Dockerfiles begin with.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Values of the raftkv chart. values.schema.json rejects any value that is not listed here. scripts/chart.py
+# Values of the raftkv chart. values.schema.json rejects any value that is not listed here. scripts/generate/chart.py
 # generates the table in README.md from this file.
 
 # Number of members. Three survive the loss of one, five the loss of two; an even number adds no safety. Change it

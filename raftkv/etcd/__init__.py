@@ -25,7 +25,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     errors.py        maps raftkv's errors to etcd's codes and strings
     gateway.py       the JSON gateway, with `json_requests.py`
     grpc.py          the gRPC transport, with `grpc_streams.py`
-    messages.proto   the messages, from which `scripts/messages` generates `messages_pb2.py`
+    messages.proto   the messages, from which `scripts/generate/messages` generates `messages_pb2.py`
 
 **Concepts.**
 

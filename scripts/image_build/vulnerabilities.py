@@ -94,7 +94,7 @@ def describe_advisories(name: str, version: str, response: Mapping[str, Any]) ->
     return [
         f"{name} {version} has {' '.join([each['id'], *each['aliases']])}. "
         f"Fixed in: {', '.join(each['fixed_in']) or 'no version yet'}. "
-        f"Run scripts/lock --upgrade-package {name}"
+        f"Run scripts/generate/lock --upgrade-package {name}"
         for each in response.get("vulnerabilities", ())
         if not each.get("withdrawn")
     ]

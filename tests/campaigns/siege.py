@@ -1,8 +1,8 @@
 """Runs abusive low-privilege clients against three real nodes, alongside well-behaved clients.
 
-    scripts/siege.py                          10 minutes
-    scripts/siege.py --minutes 1 --only large_transactions wrong_secrets
-    scripts/siege.py --each                   what each attack costs the nodes
+    scripts/campaigns/siege.py                          10 minutes
+    scripts/campaigns/siege.py --minutes 1 --only large_transactions wrong_secrets
+    scripts/campaigns/siege.py --each                   what each attack costs the nodes
 
 `attacks.py` defines the attacks. The good clients send one request after another, with a short pause. Each
 round measures them with and without the attackers, and the means over all rounds are compared.

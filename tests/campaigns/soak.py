@@ -1,12 +1,12 @@
 """Long-running campaigns that find what a single test run does not.
 
-    simulation   scripts/simulate.py with 3 and 5 nodes: membership changes, the whole program, and
+    simulation   scripts/campaigns/simulate.py with 3 and 5 nodes: membership changes, the whole program, and
                  watches and leases in turn
     planted-bugs tests/sim: the simulations must find each bug that is planted for them
-    backups      scripts/simulate.py --backups: restores from a faulty store after all disks are lost
+    backups      scripts/campaigns/simulate.py --backups: restores from a faulty store, without any disk
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
-    nemesis      scripts/nemesis.py: real processes under load are killed, paused, partitioned, added,
-                 removed and replaced
+    nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
+                 added, removed and replaced
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
                  those of two etcd clients
@@ -14,9 +14,9 @@
     etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
     cluster      the other tests that are marked `soak`: real nodes under more kinds of faults
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
-    siege        scripts/siege.py: abusive low-privilege clients alongside well-behaved ones
+    siege        scripts/campaigns/siege.py: abusive low-privilege clients alongside well-behaved ones
     failover     tests/campaigns/failover.py: PostgreSQL failover with Patroni on raftkv
-    fuzz         scripts/fuzz.py: coverage-guided fuzzing of every parser of untrusted input
+    fuzz         scripts/campaigns/fuzz.py: coverage-guided fuzzing of every parser of untrusted input
     crashes      tests/fault: a crash at every operation of the journal, with new workloads
     examples     tests/unit: every Hypothesis test with new examples
     mutation     tests/campaigns/mutation: plants small bugs, and reports those that no test notices
@@ -90,12 +90,12 @@ def simulation(rng: random.Random, number: int, _minutes_left: float) -> list[st
     if kind == len(SIMULATIONS):
         return ["env", "PYTHONHASHSEED=0", sys.executable, "-m", "tests.sim.coordination", *seeds]
     jobs = ["--jobs", str(os.cpu_count() or 1)]
-    return [sys.executable, "scripts/simulate.py", *SIMULATIONS[kind], *seeds, *jobs]
+    return [sys.executable, "scripts/campaigns/simulate.py", *SIMULATIONS[kind], *seeds, *jobs]
 
 
 def backups(rng: random.Random, _number: int, _minutes_left: float) -> list[str]:
     return [
-        *(sys.executable, "scripts/simulate.py", "--backups"),
+        *(sys.executable, "scripts/campaigns/simulate.py", "--backups"),
         *("--seeds", str(SIMULATION_SEEDS)),
         *("--start", str(rng.randrange(1 << 31))),
         *("--jobs", str(os.cpu_count() or 1)),
@@ -115,7 +115,7 @@ def nemesis(rng: random.Random, number: int, minutes_left: float) -> list[str]:
     """Cycles through three nodes with TLS and tokens; three that turn on TLS; membership changes; five."""
     kind = (["--secure"], ["--turn-on-tls"], ["--membership"], ["--nodes", "5"])[number % 4]
     return [
-        *(sys.executable, "scripts/nemesis.py"),
+        *(sys.executable, "scripts/campaigns/nemesis.py"),
         *("--minutes", f"{max(0.5, min(NEMESIS_MINUTES_MAX, minutes_left)):.1f}"),
         *("--seed", str(rng.randrange(1 << 31))),
         *kind,
@@ -133,7 +133,7 @@ def suite(name: str) -> Callable[[random.Random, int, float], list[str]]:
 
 
 def siege(_rng: random.Random, _number: int, minutes_left: float) -> list[str]:
-    return [sys.executable, "scripts/siege.py", "--minutes", f"{max(1.0, minutes_left):.1f}"]
+    return [sys.executable, "scripts/campaigns/siege.py", "--minutes", f"{max(1.0, minutes_left):.1f}"]
 
 
 def failover(rng: random.Random, _number: int, _minutes_left: float) -> list[str]:
@@ -149,7 +149,7 @@ def fuzz(rng: random.Random, number: int, minutes_left: float) -> list[str]:
     inputs = max(10_000, min(FUZZ_INPUTS_MAX, int(minutes_left * FUZZ_INPUTS_PER_MINUTE)))
     engine = [] if number % 2 == 0 else ["--engine", "mutation"]
     seed = str(rng.randrange(1 << 31))
-    return [sys.executable, "scripts/fuzz.py", "--inputs", str(inputs), "--seed", seed, *engine]
+    return [sys.executable, "scripts/campaigns/fuzz.py", "--inputs", str(inputs), "--seed", seed, *engine]
 
 
 def mutation(rng: random.Random, _number: int, minutes_left: float) -> list[str]:

@@ -17,7 +17,7 @@ from tests.authorities import download_environment
 pytestmark = pytest.mark.soak
 
 ROOT = Path(__file__).parents[2]
-WHEELS_ONLY = ("--only-binary=:all:", "--no-binary=pysyncobj")  # as in scripts/lock
+WHEELS_ONLY = ("--only-binary=:all:", "--no-binary=pysyncobj")  # as in scripts/generate/lock
 
 # Together, these use every dependency. Commands run as processes, because click's test runner changed in 8.2.
 TESTS = (

@@ -599,7 +599,13 @@ def test_the_chart_looks_up_only_what_the_administrator_of_a_namespace_may_read(
 
 
 def test_a_released_chart_names_the_published_image(tmp_path: Path) -> None:
-    command = [sys.executable, ROOT / "scripts/chart.py", "--package", tmp_path, "registry.example/a/raftkv"]
+    command = [
+        sys.executable,
+        ROOT / "scripts/generate/chart.py",
+        "--package",
+        tmp_path,
+        "registry.example/a/raftkv",
+    ]
     subprocess.run(command, check=True)
     (archive,) = tmp_path.glob("raftkv-*.tgz")
     with helm_python.Chart.load(archive) as chart:
@@ -917,7 +923,7 @@ def test_a_restore_with_a_generated_token_warns_that_it_needs_the_old_one() -> N
 
 def test_generated_files_are_up_to_date() -> None:
     result = subprocess.run(
-        [sys.executable, ROOT / "scripts" / "chart.py", "--check"], capture_output=True, text=True
+        [sys.executable, ROOT / "scripts/generate/chart.py", "--check"], capture_output=True, text=True
     )
     assert result.returncode == 0, result.stderr
 

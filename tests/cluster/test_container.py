@@ -315,7 +315,7 @@ class Compose:
 
     def build(self, image: str, *args: str) -> None:
         if not self.docker.has_image("debian:bookworm-slim"):
-            self.docker.shell("scripts/base-image")
+            self.docker.shell("scripts/image_build/base-image")
         self.docker.run("build", "--network=host", "--tag", image, *args)
 
     def raftkv(self, *args: str) -> str:

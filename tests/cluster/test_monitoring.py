@@ -20,7 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
-from scripts.reference_docs.metrics import PROCESS_METRICS, metrics
+from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from tests.unit.cluster.test_alerts import MONITORING, RULES
 from tests.waiting import wait_until
 

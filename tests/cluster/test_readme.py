@@ -92,7 +92,7 @@ def test_k6_loads_a_cluster_of_ones_own_with_tls_and_a_token(tmp_path: Path) -> 
 
 
 def test_quick_start_has_at_most_eight_steps() -> None:
-    """The count includes `git clone` and the console. `scripts/walk` measures how long the steps take."""
+    """The count includes `git clone` and the console. `scripts/campaigns/walk` times the steps."""
     assert len([*examples(README["Start"])]) + 2 <= 8
 
 

@@ -1,4 +1,4 @@
-"""A short run of `scripts/siege.py`, with only the checks that hold on a busy machine."""
+"""A short run of `scripts/campaigns/siege.py`, with only the checks that hold on a busy machine."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ substituted in both commands and expected output. A command that cannot run here
 reported. After a command kills a node, the walk continues once `up` has restarted it. Before a command
 deletes the nodes' data, the walk stops `up`, as the reader is told to.
 
-`python -m tests.documentation.walk` runs README in a fresh clone, except for Docker and Helm. `scripts/walk`
-runs only README's first steps.
+`python -m tests.documentation.walk` runs README in a fresh clone, except for Docker and Helm.
+`scripts/campaigns/walk` runs only README's first steps.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ PLAIN = ("Start", "Use it", "Administer it")
 WITH_K6 = "Load test with k6"
 WITH_CEPH = "Restore from Ceph"
 WITH_COMPOSE = "Run with Docker Compose"  # tests/cluster/test_container.py
-WITH_HELM = "Install with Helm"  # scripts/kubernetes.py
+WITH_HELM = "Install with Helm"  # scripts/campaigns/kubernetes.py
 
 
 class Walk:

@@ -1,6 +1,6 @@
 """A portable, seeded fuzzer that mutates valid samples at random.
 
-`scripts/fuzz.py` prefers atheris, which is guided by coverage; this
+`scripts/campaigns/fuzz.py` prefers atheris, which is guided by coverage; this
 one is for `scripts/test`, which must try the same inputs every time, and for machines without atheris.
 """
 

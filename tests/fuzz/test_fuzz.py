@@ -1,4 +1,4 @@
-"""A short fuzzing run with fixed inputs. `scripts/fuzz.py` searches for new ones."""
+"""A short fuzzing run with fixed inputs. `scripts/campaigns/fuzz.py` searches for new ones."""
 
 from __future__ import annotations
 

@@ -17,6 +17,6 @@
 one feature each.
 
 All randomness comes from `random.Random` streams derived from the seed, and PYTHONHASHSEED fixes the
-iteration order of sets. A seed therefore always gives the same run, and `scripts/simulate.py --seed S
---trace` replays it.
+iteration order of sets. A seed therefore always gives the same run, and
+`scripts/campaigns/simulate.py --seed S --trace` replays it.
 """

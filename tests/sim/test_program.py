@@ -1,6 +1,6 @@
 """The whole-program simulation finds no violation in raftkv, and detects its mutants.
 
-See `tests/sim/program`. `scripts/soak` runs more seeds, and `scripts/simulate.py --program --mutant all`
+See `tests/sim/program`. `scripts/soak` runs more seeds, and `simulate.py --program --mutant all`
 includes the mutants that take longer to detect.
 """
 

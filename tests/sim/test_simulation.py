@@ -1,6 +1,6 @@
 """The simulation finds no violation in raftkv, finds some in unmodified PySyncObj, and detects every mutant.
 
-Each test runs `scripts/simulate.py` in a subprocess, because replaying a seed requires PYTHONHASHSEED to be
+Each test runs `simulate.py` in a subprocess, because replaying a seed requires PYTHONHASHSEED to be
 set before Python starts. `scripts/soak` runs more seeds.
 """
 
@@ -15,7 +15,7 @@ import pytest
 
 from tests.sim.mutants import MUTANTS
 
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "simulate.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "scripts/campaigns/simulate.py"
 
 
 def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:

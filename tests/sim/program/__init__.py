@@ -2,10 +2,10 @@
 
 One process simulates all hosts and clients. The seed determines the entire run, so every failure reproduces.
 
-    scripts/simulate.py --program --seeds 100             three nodes; --nodes 5 for five
-    scripts/simulate.py --program --seed 20 --trace       one seed, with every event and the nodes' logs
-    scripts/simulate.py --program --values --seeds 100    only seeds that keep values in the store
-    scripts/simulate.py --program --mutant all            every mutant of `mutants.py`
+    scripts/campaigns/simulate.py --program --seeds 100             three nodes; --nodes 5 for five
+    scripts/campaigns/simulate.py --program --seed 20 --trace       one seed, with every event and log line
+    scripts/campaigns/simulate.py --program --values --seeds 100    only seeds that keep values in the store
+    scripts/campaigns/simulate.py --program --mutant all            every mutant of `mutants.py`
 
 The modules:
 

@@ -1,4 +1,4 @@
-"""Runs in which slowness never heals: `scripts/simulate.py --program --slow`.
+"""Runs in which slowness never heals: `scripts/campaigns/simulate.py --program --slow`.
 
 A run whose faults heal can't find a livelock, because the healing ends it. Here each seed draws conditions
 from the range that `docs/slow-networks.md` promises, and keeps them to the end. The nodes have the default

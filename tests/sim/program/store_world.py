@@ -1,6 +1,6 @@
 """Runs in which an operator works on the store and the mirror, under writes and faults of the nodes.
 
-    scripts/simulate.py --program --stores --seeds 100
+    scripts/campaigns/simulate.py --program --stores --seeds 100
 
 These runs are long, because a move restarts every node, and backups have to expire. So they have the simple
 clients of `store_clients.py` instead of the model's, and `recoverability.py` judges the stores. The

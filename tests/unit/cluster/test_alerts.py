@@ -574,7 +574,7 @@ def test_every_runbook_belongs_to_an_alert() -> None:
 
 def test_dashboard_matches_its_generator() -> None:
     generated = subprocess.run(
-        [sys.executable, ROOT / "scripts" / "dashboard.py", "--check"], capture_output=True
+        [sys.executable, ROOT / "scripts/generate/dashboard.py", "--check"], capture_output=True
     )
     assert generated.returncode == 0, generated.stderr.decode()
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import errors
-from scripts.reference_docs.metrics import metrics
-from scripts.reference_docs.status import fields
+from scripts.generate.reference_docs.metrics import metrics
+from scripts.generate.reference_docs.status import fields
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]

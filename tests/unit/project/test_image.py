@@ -254,7 +254,7 @@ async def test_known_pypi_vulnerability_is_reported_with_advice() -> None:
         assert index.requests[0].target == "/pypi/aiohttp/3.9.1/json"
     assert line == (
         "aiohttp 3.9.1 has PYSEC-2024-24 CVE-2024-23334 GHSA-5h86-8mv2-jq9f. Fixed in: 3.9.2. "
-        "Run scripts/lock --upgrade-package aiohttp"
+        "Run scripts/generate/lock --upgrade-package aiohttp"
     )
 
 

@@ -1,4 +1,4 @@
-"""Checks the lock files that scripts/lock writes against their requirements, without a package index."""
+"""Checks the lock files against their requirements, without a package index."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_pyproject_allows_the_locked_versions(name: str, machine: dict[str, str]
         for requirement in applicable(REQUIREMENTS[name], machine)
         if requirement.name not in versions or not requirement.specifier.contains(versions[requirement.name])
     ]
-    assert mismatches == [], "run scripts/lock"
+    assert mismatches == [], "run scripts/generate/lock"
 
 
 @on_every_machine

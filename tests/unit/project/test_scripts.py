@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -12,12 +13,14 @@ SCRIPTS = Path(__file__).parents[3] / "scripts"
 
 def test_a_script_finds_its_packages_under_the_system_python() -> None:
     python = Path(sys.base_prefix) / "bin" / "python3"
-    result = subprocess.run([python, SCRIPTS / "nemesis.py", "--help"], capture_output=True, text=True)
+    result = subprocess.run(
+        [python, SCRIPTS / "campaigns/nemesis.py", "--help"], capture_output=True, text=True
+    )
     assert (result.returncode, "--minutes" in result.stdout) == (0, True), result.stderr
 
 
 def test_every_script_that_needs_packages_imports_installed() -> None:
-    texts = {path.name: path.read_text() for path in SCRIPTS.glob("*.py")}
+    texts = {path.name: path.read_text() for path in SCRIPTS.rglob("*.py") if os.access(path, os.X_OK)}
     need = {
         name
         for name, text in texts.items()

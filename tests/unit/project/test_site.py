@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.reference_docs import pages
+from scripts.generate.reference_docs import pages
 
 ROOT = Path(__file__).parents[3]
 MKDOCS = Path(sys.executable).parent / "mkdocs"

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Writes cluster/monitoring/dashboard.json, for Grafana 9 and newer. Change the dashboard here.
 
-scripts/dashboard.py            writes it
-scripts/dashboard.py --check    checks that it is up to date
+scripts/generate/dashboard.py            writes it
+scripts/generate/dashboard.py --check    checks that it is up to date
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-OUTPUT = Path(__file__).resolve().parents[1] / "cluster" / "monitoring" / "dashboard.json"
+OUTPUT = Path(__file__).resolve().parents[2] / "cluster" / "monitoring" / "dashboard.json"
 DATASOURCE = {"type": "prometheus", "uid": "${source}"}
 COLUMNS = 24
 
@@ -777,5 +777,9 @@ def text() -> str:
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["--check"]:
-        sys.exit(0 if OUTPUT.read_text() == text() else f"{OUTPUT} is out of date: run scripts/dashboard.py")
+        sys.exit(
+            0
+            if OUTPUT.read_text() == text()
+            else f"{OUTPUT} is out of date: run scripts/generate/dashboard.py"
+        )
     OUTPUT.write_text(text())

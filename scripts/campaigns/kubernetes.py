@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Tests the Helm chart on a real Kubernetes cluster that uses raftkv as its own store.
 
-    scripts/kubernetes.py walk               starts the cluster, runs every scenario, and stops it
-    scripts/kubernetes.py walk restored      the same, with only this scenario
-    scripts/kubernetes.py up                 runs the cluster until Ctrl-C, and prints the kubectl command
+    kubernetes.py walk               starts the cluster, runs every scenario, and stops it
+    kubernetes.py walk restored      the same, with only this scenario
+    kubernetes.py up                 runs the cluster until Ctrl-C, and prints the kubectl command
 
 Three raftkv nodes are the API server's only store, and `walk` kills their leader repeatedly. Three machines
 run the pods: see tests/kubernetes. Everything runs in a private network namespace and stops with the script.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures how long an import under a watched prefix blocks a node's event loop.
 
-    scripts/measure_watched_import.py [--keys 100000] [--watchers 20]
+    scripts/campaigns/measure_watched_import.py [--keys 100000] [--watchers 20]
 
 Three nodes time every step of their event loops (`loadtest/bench/timed.py`). Keys are written in batches
 while some watchers follow the prefix and others follow single keys. Then more watchers replay the history or

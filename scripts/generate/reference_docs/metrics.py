@@ -13,7 +13,7 @@ from pathlib import Path
 
 from raftkv.metrics import Metrics
 
-PACKAGE = Path(__file__).parents[2] / "raftkv"
+PACKAGE = Path(__file__).parents[3] / "raftkv"
 
 # prometheus_client provides these, on Linux only.
 PROCESS_METRICS = (

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Fuzzes every parser of external input: `scripts/fuzz.py --inputs 1000000`.
+"""Fuzzes every parser of external input: `scripts/campaigns/fuzz.py --inputs 1000000`.
 
 The targets are in `tests/fuzz/targets.py`: the Raft port's handshake, frames and messages, the journal,
 snapshots, the archived log, log entries, memberships, the identity file and HTTP. Each target runs in its own
@@ -100,7 +100,7 @@ def _run(name: str, inputs: int, options: argparse.Namespace) -> Outcome:
     finding = ""
     if code != 0 or ran is None:
         reproduce = (
-            f"{sys.executable} scripts/fuzz.py --target {name} --input {saved[1].decode()}"
+            f"{sys.executable} scripts/campaigns/fuzz.py --target {name} --input {saved[1].decode()}"
             if saved
             else "see"
         )

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs abusive, unprivileged clients against a cluster: `scripts/siege.py --minutes 10` (see --help)."""
+"""Runs abusive, unprivileged clients against a cluster: `siege.py --minutes 10` (see --help)."""
 
 import installed  # noqa: F401  # switches to .venv if needed
 

@@ -4,17 +4,17 @@
 The real engine, journal, state machine and snapshots run on simulated time, networks and disks (tests/sim).
 With --program, all of `raftkv serve` and its clients do (tests/sim/program).
 
-    scripts/simulate.py --seeds 1000 --nodes 3    run seeds 0 to 999
-    scripts/simulate.py --seed 4711 --trace       run one seed, and print every event
-    scripts/simulate.py --members                 add and remove members, and wipe their disks
-    scripts/simulate.py --read-lease              use leader leases for reads, with accurate clocks
-    scripts/simulate.py --large-state             make the state far larger than the log in memory
-    scripts/simulate.py --program                 run the whole program, including HTTP and clients
-    scripts/simulate.py --program --stores        move, lose, fill and damage the store and its mirror
-    scripts/simulate.py --program --slow          keep links, disks and name lookups slow for the whole run
-    scripts/simulate.py --backups                 lose the disks, and restore from the store
-    scripts/simulate.py --stock                   run unmodified PySyncObj, which must show violations
-    scripts/simulate.py --mutant all              plant each known bug in turn, and expect a violation
+    simulate.py --seeds 1000 --nodes 3    run seeds 0 to 999
+    simulate.py --seed 4711 --trace       run one seed, and print every event
+    simulate.py --members                 add and remove members, and wipe their disks
+    simulate.py --read-lease              use leader leases for reads, with accurate clocks
+    simulate.py --large-state             make the state far larger than the log in memory
+    simulate.py --program                 run the whole program, including HTTP and clients
+    simulate.py --program --stores        move, lose, fill and damage the store and its mirror
+    simulate.py --program --slow          keep links, disks and name lookups slow for the whole run
+    simulate.py --backups                 lose the disks, and restore from the store
+    simulate.py --stock                   run unmodified PySyncObj, which must show violations
+    simulate.py --mutant all              plant each known bug in turn, and expect a violation
 
 The exit status is 0 if there was no violation or, with --stock or --mutant, if violations were found.
 """

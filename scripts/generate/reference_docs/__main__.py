@@ -1,0 +1,3 @@
+from scripts.generate.reference_docs import write
+
+write()

@@ -1,3 +1,0 @@
-from scripts.reference_docs import write
-
-write()
