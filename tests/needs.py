@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[1]
 
 CHECKS: dict[str, Callable[[], object]] = {
     "ceph": lambda: has("ceph-mon", "ceph-osd") and importlib.util.find_spec("rados"),
+    "chromium": lambda: find_program("chromium") and has("gcc"),  # see tests/console/browser.py
     "compose v2": (ROOT / ".cache/compose/bin/docker-compose").exists,
     "git history": lambda: _succeeds("git", "cat-file", "-e", "e1de67b"),  # the first release
     "glibc": lambda: platform.libc_ver()[0] == "glibc",

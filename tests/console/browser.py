@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -10,11 +13,33 @@ from playwright.sync_api import Browser, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
 
+# Whenever the machine gains or loses an address, as when a container starts, Chromium fails its pending
+# requests with ERR_NETWORK_CHANGED, even those to loopback. Without a routing socket it sees no such change.
+NO_ROUTING_SOCKET = """
+#include <errno.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <linux/netlink.h>
+#include <unistd.h>
+
+int socket(int domain, int type, int protocol) {
+    if (domain == AF_NETLINK && protocol == NETLINK_ROUTE) {
+        errno = EAFNOSUPPORT;
+        return -1;
+    }
+    return syscall(SYS_socket, domain, type, protocol);
+}
+"""
+
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
     """No other event loop can run in this thread while the browser is open."""
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM)
+    with tempfile.TemporaryDirectory() as directory, sync_playwright() as playwright:
+        library = f"{directory}/no_routing_socket.so"
+        compiler = ["gcc", "-shared", "-fPIC", "-x", "c", "-o", library, "-"]
+        subprocess.run(compiler, input=NO_ROUTING_SOCKET, text=True, check=True)
+        environment = {**os.environ, "LD_PRELOAD": library}
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, env=environment)
         yield browser
         browser.close()
