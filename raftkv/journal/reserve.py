@@ -35,7 +35,7 @@ def files_for(size_bytes: int) -> int:
 
 
 def rescue_bytes() -> int:
-    """The space that the journal never takes. A follower whose journal has filled the disk can only get out
+    """The space that log entries never take. A follower whose journal has filled the disk can only get out
     through a snapshot from the leader, and even that of an empty state needs a few blocks."""
     return RESERVE_FILE_BYTES // 8
 
@@ -231,8 +231,10 @@ class _FileWithReserve:
         return self._disk.with_room(size, self._preallocate, size)
 
     def _preallocate(self, size: int) -> bool:
+        # Only the segment that records a snapshot is this small (`Wal.for_retry`), and it completes a rescue.
+        kept_bytes = 0 if size <= rescue_bytes() // 16 else rescue_bytes()
         # Whether a size beyond the reported space fits is left to the file system.
-        if size <= self._disk.free_bytes() < size + rescue_bytes():
+        if size <= self._disk.free_bytes() < size + kept_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return self._file.preallocate(size)
 

@@ -94,6 +94,7 @@ class Batch:
     last_index: int  # of this batch's entries, or 0 if it has none
     first_index: int  # where the log starts once this is durable
     released: list[list[LogEntry]]  # dropped from memory; freed in the thread, a few at a time
+    frees_space: bool = False  # made by `Wal.for_retry`; a new segment is then as small as possible
 
 
 class Wal:
@@ -387,15 +388,58 @@ class Wal:
         if writer.can_delete(self._durable_first_index):
             writer.delete_oldest()
         if batch.group is not None:
-            writer.append(batch.group, lambda: encode_carry(batch.before))
+            writer.append(batch.group, lambda: encode_carry(batch.before), minimal=batch.frees_space)
         self._note_written(batch)
         for entries in batch.released:
             while entries:
                 del entries[-RELEASED_PER_STEP:]
 
     def may_retry(self, error: BaseException) -> bool:
-        """Whether `write` only lacked the space for a new segment, so that it may be called again."""
+        """Whether `write` only lacked the space for a new segment, so that `for_retry` applies."""
         return isinstance(error, DiskFull) and not self._writer.has_failed
+
+    def for_retry(self, failed: Batch) -> Batch:
+        """Returns the batch to write in place of one that found no space.
+
+        Old segments can be deleted only once the disk says that a snapshot has replaced them. That record
+        must not wait behind entries which need their space. So it goes first, in a batch of its own, and the
+        entries that the snapshot doesn't cover are staged again.
+        """
+        assert failed is self._in_flight
+        base, on_disk = self._base, failed.before
+        if base is None or self.base_index <= self._durable_first_index:
+            return failed
+        payload, index, term = base
+        if index <= self.durable_index:
+            kind, position, next_index, cut_below = (
+                KIND_COMPACT,
+                self.durable_position,
+                on_disk.next_index,
+                None,
+            )
+        else:
+            kind, position, next_index, cut_below = KIND_RESET, self._positions[0], index + 1, 1
+        self._before = Carry(self._term, self._voted_for, on_disk.commit_index, next_index, base)
+        self._restage_from(max(index, self.durable_index) + 1)
+        hard_state = encode_hard_state(self._term, self._voted_for)
+        group = Group([hard_state, payload_head(kind, index, term, len(payload)), payload], 2)
+        self._in_flight = Batch(
+            position, group, on_disk, cut_below, 0, index, failed.released, frees_space=True
+        )
+        return self._in_flight
+
+    def _restage_from(self, first_index: int) -> None:
+        """Replaces the staged records by those that lead from `_before` to the log in memory."""
+        self._parts, self._record_count = [], 0
+        self._cut_below, self._staged_index = None, 0
+        self._commit_index_written = self._before.commit_index
+        self.repeat_term()  # Even without entries, a sync must reach the positions of the dropped records.
+        if first_index < self._before.next_index:
+            self._stage(encode_truncate(first_index))
+            self._forget_from(first_index)
+        for payload, index, term in self.entries[first_index - self.entries[0][1] :]:
+            self._stage(payload_head(KIND_ENTRY, index, term, len(payload)), payload)
+            self._staged_index = index
 
     def begin_write(self, batch: Batch, done: Callable[[JournalFailed | None], None]) -> bool:
         """Starts writing a small batch on the loop, without blocking. `done` is called with None once the

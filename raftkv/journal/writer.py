@@ -128,15 +128,18 @@ class Writer:
     def has_failed(self) -> bool:
         return self._failure is not None
 
-    def append(self, group: Group, carry: Callable[[], bytes]) -> None:
+    def append(self, group: Group, carry: Callable[[], bytes], *, minimal: bool = False) -> None:
         """Writes one group commit, which is on disk when this returns. `carry` encodes the state before it,
-        with which a new segment begins. After DiskFull it may be called again, unless `has_failed`."""
+        with which a new segment begins. With `minimal`, such a segment has no room for further frames. After
+        DiskFull it may be called again, unless `has_failed`."""
         size = group.frame_bytes
         if size > GROUP_BYTES_MAX:
             raise self._fail(JournalFailed(f"a group commit of {size} bytes is more than a frame can hold"))
         frame = self._next_frame(group)
         if frame is None:
-            self._publish([Group((carry(), *group.parts), group.record_count + 1)], anew=False)
+            self._publish(
+                [Group((carry(), *group.parts), group.record_count + 1)], anew=False, minimal=minimal
+            )
             return
         with self._failing(WRITING_FRAME, len(frame)):
             assert self._file is not None
@@ -201,12 +204,12 @@ class Writer:
             self._file.close()
             self._file = None
 
-    def _publish(self, groups: Sequence[Group], *, anew: bool) -> None:
+    def _publish(self, groups: Sequence[Group], *, anew: bool, minimal: bool = False) -> None:
         content = HEADER_BYTES if self._key is None else HEADER_BYTES_MAX
         content += sum(map(self._frame_bytes, groups))
         name = segment_name(self._number)
         with self._failing(f"making {name}", content):
-            size = self._segment_size(content)
+            size = _whole_sectors(content if minimal else max(content, self._affordable_bytes()))
         file, preallocated = self._allocate(size)
         with self._failing(f"making {name}", size):
             self.close()
@@ -220,10 +223,9 @@ class Writer:
         self._limit = size
         self._number += 1
 
-    def _segment_size(self, content_bytes: int) -> int:
+    def _affordable_bytes(self) -> int:
         usual = self._segment_bytes_max
-        affordable = max(self._disk.free_bytes() // FREE_SHARE_DIVISOR, usual // SHRUNK_DIVISOR)
-        return -(-max(min(usual, affordable), content_bytes) // SECTOR_BYTES) * SECTOR_BYTES
+        return min(usual, max(self._disk.free_bytes() // FREE_SHARE_DIVISOR, usual // SHRUNK_DIVISOR))
 
     def _allocate(self, size: int) -> tuple[File, bool]:
         """Creates the next segment's file, and returns whether it is preallocated."""
@@ -303,6 +305,10 @@ class Writer:
     def _fail(self, failure: JournalFailed) -> JournalFailed:
         self._failure = failure
         return failure
+
+
+def _whole_sectors(size_bytes: int) -> int:
+    return -(-size_bytes // SECTOR_BYTES) * SECTOR_BYTES
 
 
 def data_removed(subject: str) -> JournalFailed:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
-from raftkv.journal.wal import Wal
+from raftkv.journal.wal import Batch, Wal
 from raftkv.kv.command import decode_entry, encode
 from raftkv.kv.discarded import DiscardedTable
 from raftkv.kv.history import Window
@@ -532,12 +532,12 @@ class Engine:
         if batch is None:
             return
         self._syncs.began()
+        self._write(batch)
 
+    def _write(self, batch: Batch) -> None:
         def synced(result: Any) -> None:
             if isinstance(result, BaseException) and self.wal.may_retry(result):
-                self.full_journal.wait(
-                    lambda: self._ports.run("journal", lambda: self.wal.write(batch), synced)
-                )
+                self.full_journal.wait(lambda: self._write(self.wal.for_retry(batch)))
                 return
             self._syncs.ended()
             if isinstance(result, BaseException):
@@ -573,7 +573,7 @@ class Engine:
         elif (waited_s := self.disk_hangs_s) and not self.fitness.is_shared and self.transfer.begin(None):
             log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self.name, waited_s, self.transfer.to)
 
-    def _on_synced(self, batch: Any) -> None:
+    def _on_synced(self, batch: Batch) -> None:
         self.wal.synced(batch)
         if self.full_journal.waits:
             self.full_journal.end()

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import DiskFull, JournalFailed
-from raftkv.journal.wal import Wal
+from raftkv.journal.wal import Batch, Wal
 from raftkv.journal.writer import Writer
 from raftkv.node.startup import sync
 from tests.fault.journal_workload import KEYS, SEGMENT_BYTES, stage_random_record, state_of
@@ -128,6 +128,62 @@ def test_a_write_that_finds_no_space_for_a_segment_can_be_repeated() -> None:
     wal.write(batch)
     disk.power_cut()
     assert start(disk, full=True)[:] == [(b"x" * SEGMENT_BYTES, 1, 1)]
+
+
+def write_until_full(wal: Wal, batch: Batch | None) -> Batch | None:
+    """Returns the batch that found no space, or None once everything is durable."""
+    while batch is not None:
+        try:
+            wal.write(batch)
+        except DiskFull:
+            return batch
+        wal.synced(batch)
+        batch = wal.cut()
+    return None
+
+
+@pytest.mark.parametrize("snapshot_index", [10, 12, 20], ids=["written", "unwritten", "beyond the log"])
+def test_a_snapshot_frees_a_journal_whose_unwritten_entries_do_not_fit(snapshot_index: int) -> None:
+    disk = MemoryDisk(random.Random(0))
+    wal = start(disk, full=False)
+    wal.add(b"first", 1, 1)
+    for index in range(2, 11):
+        wal.add(b"x" * SEGMENT_BYTES, index, 1)
+        sync(wal)
+    disk.capacity_bytes = wal.disk_bytes + 1024
+    wal.add(b"x" * SEGMENT_BYTES, 11, 1)
+    waiting = write_until_full(wal, wal.cut())
+    assert waiting is not None
+    for index in (12, 13):
+        wal.add(b"x" * SEGMENT_BYTES, index, 1)
+    if snapshot_index <= 13:
+        wal.compact(snapshot_index, 1)
+    else:
+        wal.reset(snapshot_index, 1, b"")
+    for _ in range(10):  # Each attempt deletes one segment.
+        waiting = waiting and write_until_full(wal, wal.for_retry(waiting))
+    assert (waiting, wal.durable_position) == (None, wal.position)
+    disk.power_cut()
+    assert start(disk, full=False)[:] == wal[:]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_what_is_reported_durable_survives_whatever_was_staged_while_the_disk_was_full(seed: int) -> None:
+    rng = random.Random(seed)
+    disk = MemoryDisk(rng)
+    wal, waiting = start(disk, full=False), None
+    for _ in range(60):
+        for _ in range(rng.randint(0, 6)):
+            stage_random_record(wal, rng)
+        disk.capacity_bytes = rng.choice((0, 0, wal.disk_bytes + 1024, None))
+        waiting = write_until_full(wal, wal.for_retry(waiting) if waiting else wal.cut())
+        crashed = copy.deepcopy(disk)
+        crashed.power_cut()
+        recovered = start(crashed, full=False)
+        assert {entry for entry in wal[1:] if entry[1] <= wal.durable_index} <= set(recovered[:])
+        if waiting is None:
+            assert state_of(recovered)[:3] == state_of(wal)[:3]
+            assert wal.durable_position == wal.position
 
 
 def test_a_start_that_must_change_the_key_needs_space() -> None:
