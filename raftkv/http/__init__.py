@@ -5,8 +5,8 @@
     app.py               the server: builds the pipeline, and owns what connections share
     listeners.py         the listening sockets
     connection.py        what both versions of HTTP have in common; `response_heads.py` has their headers
-    http1_connection.py  one HTTP/1.1 connection, with `http1_states.py` and `http1_socket.py`
-    http2_connection.py  one HTTP/2 connection, and the limits on what it may cost
+    http1_connection.py  one HTTP/1.1 connection; it names its layers
+    http2_connection.py  one HTTP/2 connection; it names its parts
     http2_requests.py    an ordinary HTTP request on an HTTP/2 stream; `http2_transport.py` is for watches
 
 HTTP/2 is mostly used for gRPC. Clients begin with its preface (prior knowledge), or negotiate `h2` in

@@ -26,7 +26,7 @@ from raftkv.api.telemetry.samples import access_samples, http_samples, samples, 
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
-from raftkv.http.connection import AnyConnection
+from raftkv.http.connection import AnyConnection, Flushable
 from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.http.listeners import Listeners, explain_bind_errors
@@ -155,7 +155,7 @@ class ApiServer:
             f"{secrets.token_hex(6)}-%x".__mod__, itertools.count(1)
         ).__next__
         self._last_at_once = 0  # the connection of the last immediate response
-        self._flushes: dict[AnyConnection, None] = {}
+        self._flushes: dict[Flushable, None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._timeout_check: asyncio.TimerHandle | None = None
 
@@ -361,13 +361,13 @@ class ApiServer:
         for connection in list(self.connections):
             connection.drop()
 
-    def flush_soon(self, connection: AnyConnection) -> None:
+    def flush_soon(self, connection: Flushable) -> None:
         """Flushes after the callbacks that are ready now, so that many responses share one write."""
         if not self._flushes:
             asyncio.get_running_loop().call_soon(self._flush)
         self._flushes[connection] = None
 
-    def flush_immediate_response(self, connection: AnyConnection) -> None:
+    def flush_immediate_response(self, connection: Flushable) -> None:
         """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
         pending requests are read first, which saves a quarter of the time per request. A lone client gets its
         response at once."""

@@ -16,12 +16,10 @@ from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import Budget
 from raftkv.errors import RaftkvError
 from raftkv.http.response_heads import ResponseHeads
-from raftkv.net.tls.port import client_certificate
-from raftkv.wire.body import BodyServer
+from raftkv.net.tls.port import client_certificate, unsent_mark
+from raftkv.wire.body import EVICTION_GRACE_S, BodyServer
 from raftkv.wire.pause_detector import PauseDetector
-from raftkv.wire.request_head import (
-    Heads,
-)
+from raftkv.wire.request_head import Heads
 
 log = logging.getLogger("raftkv.http")
 
@@ -31,11 +29,15 @@ EVICTION_S: Final = 0.1
 LINGER_S: Final = 5.0  # to read the rest of a rejected body, since a reset could destroy the response
 
 
+class Flushable(Protocol):
+    def flush(self) -> None:
+        """Writes the output that is ready."""
+
+
 class AnyConnection(Protocol):
     """What the server does with a connection, whether it speaks HTTP/1.1 or HTTP/2."""
 
     def check_timeouts(self, now: float) -> None: ...
-    def flush(self) -> None: ...
     def leave(self) -> None: ...
     def close_if_idle(self) -> None: ...
     def abort(self) -> None: ...
@@ -60,9 +62,35 @@ class Server(BodyServer, Protocol):
     planned: dict[tuple[bytes, bytes | None], Endpoint]
     new_request_id: Callable[[], str]
 
-    def flush_soon(self, connection: AnyConnection) -> None: ...
-    def flush_immediate_response(self, connection: AnyConnection) -> None: ...
+    def flush_soon(self, connection: Flushable) -> None: ...
+    def flush_immediate_response(self, connection: Flushable) -> None: ...
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
+
+
+class Stall:
+    """A wait for the client to read: the write buffer is full, or a closed connection is still draining.
+
+    A slow client is tolerated, so the wait begins anew whenever the client has read anything.
+    """
+
+    __slots__ = ("_mark", "_since")
+
+    def __init__(self, mark: object = None) -> None:
+        """`mark` is the transport's `unsent_mark`. Without it, the timeout begins at the first check."""
+        self._since = monotonic()
+        self._mark = mark
+
+    @property
+    def allows_eviction(self) -> bool:
+        return monotonic() - self._since > EVICTION_GRACE_S
+
+    def check(self, transport: asyncio.Transport, now: float, seconds_max: float) -> None:
+        """Aborts the transport if the client has read nothing for `seconds_max`."""
+        mark = unsent_mark(transport)
+        if mark != self._mark:
+            self._since, self._mark = now, mark
+        elif now - self._since > seconds_max:
+            transport.abort()
 
 
 async def send_streamed(

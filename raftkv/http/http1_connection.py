@@ -1,7 +1,10 @@
-"""One HTTP/1.1 connection: parses requests from its bytes, and writes the responses in the same order.
+"""One HTTP/1.1 connection: parses requests from its bytes, and starts them.
 
-`http1_states.py` has its states, and `http1_socket.py` its backpressure. A request that has to wait is kept
-as bytes, and parsed afterwards as if it had just arrived. Nothing more is read meanwhile, which bounds them.
+This is the top of three layers. `http1_responder.py` writes the responses, and `http1_socket.py` handles
+backpressure. They are base classes, so that a request pays for no calls that merely delegate.
+
+`http1_states.py` says what happens to incoming bytes. A request that has to wait is kept as bytes, and parsed
+afterwards as if it had just arrived. Nothing more is read meanwhile, which bounds those bytes.
 
 Complete single-key requests run concurrently if all of them are reads or all are writes (RFC 9112 §9.3.2). So
 writes reach the log in their order, and a read sees the writes before it. Any other request runs alone.
@@ -17,42 +20,42 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections import deque
-from functools import partial
 from time import monotonic, time
 from typing import Final, cast
 
-from raftkv.api.request import Endpoint, Request, Streamed
+from raftkv.api.request import Endpoint, Request
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.http.connection import EVICTION_S, LINGER_S, Server, address_of, certificate_of, send_streamed
-from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
+from raftkv.http.connection import (
+    EVICTION_S,
+    LINGER_S,
+    Server,
+    address_of,
+    certificate_of,
+)
+from raftkv.http.http1_responder import Responder
 from raftkv.http.http1_states import (
     CLOSED,
     CLOSING,
-    MAY_FOLLOW,
+    LINGERING,
     READY,
     SKIPPING,
     TAKING,
     TASK,
     THROTTLED,
     WAITING,
-    State,
 )
 from raftkv.net.tls.port import bytes_taken, chosen_protocol, secured
 from raftkv.wire.body import EVICTION_GRACE_S, Body
 from raftkv.wire.http2.frames import PREFACE
-from raftkv.wire.pause_detector import reset, waited_s
+from raftkv.wire.pause_detector import waited_s
 from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import (
-    CLOSES,
     NO_HEAD,
     NO_LINE,
-    PERSISTENT,
     REQUEST_LINE,
     Head,
     check_unfinished,
 )
-from raftkv.wire.responses import Response, fields_of
 
 # Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
 PENDING_MAX: Final = 64
@@ -65,53 +68,38 @@ UNFINISHED_S = 1.0
 THROTTLE_S = 0.1
 # Memory that a connection is not charged for: enough for the head of a typical request.
 FREE_BYTES: Final = 4 << 10
-CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-class Connection(ClientSocket):
-    __slots__ = (  # without them a small request takes a tenth longer
-        "_body",
-        "_client_ended",
+class Connection(Responder):
+    """An `asyncio.Protocol`. The server uses it as an `AnyConnection`, and its budgets may evict it."""
+
+    # Without slots, a small request takes a tenth longer.
+    __slots__ = (
         "_find_head",
-        "_flushing",
-        "_has_request",
         "_head_bytes_max",
         "_idle_seconds_max",
         "_needed_bytes",
-        "_ops",
+        "_parsed_bytes",
         "_period",
-        "_pipeline",
         "_planned",
-        "_task",
-        "_unparsed_since",
-        "pending",
-        "state",
     )
 
     def __init__(self, server: Server, *, ops: bool = False) -> None:
         """`ops` is set for connections to the probe and metrics listener."""
-        super().__init__(server)
+        super().__init__(server, ops=ops)
         limits = server.limits
-        self.state = READY
-        self.pending: deque[Request] = deque()
-        self._ops = ops
-        self._pipeline = server.pipeline
-        self._planned = {} if ops else server.planned
+        self._planned = {} if ops else server.planned  # the endpoints that can do without a task
         self._find_head = server.heads.find
+        # A head up to this length can break neither limit, so it needs no closer check.
         self._head_bytes_max = min(limits.request_line_bytes_max, limits.header_bytes_max)
         self._idle_seconds_max = limits.idle_seconds_max
+        # If the detector's period differs from this one, the process was paused: see `drop`.
         self._period = server.pauses.period()
-        self._unparsed_since = 0.0
-        self._has_request = False  # a request has arrived
-        self._flushing = False
-        self._needed_bytes = 0  # how long `_unparsed` must be before it is parsed again
-        self._client_ended = False  # the client has half-closed the connection
-        self._body: Body | None = None  # of the request that a task serves
-        self._task: asyncio.Task[None] | None = None
-
-    def _enter(self, state: State) -> None:
-        assert state in MAY_FOLLOW[self.state], f"{self.state.name} -> {state.name}"
-        self.state = state
+        # How much `_take` has consumed. HTTP/2's preface is recognized only while this is 0.
+        self._parsed_bytes = 0
+        # The length of the incomplete request in `_unparsed`, or 0 if that is unknown. It saves parsing the
+        # head again for each part of the body.
+        self._needed_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -139,22 +127,11 @@ class Connection(ClientSocket):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end()
-        self._leave()
+        self._unregister()
 
-    def _leave(self) -> None:
+    def _unregister(self) -> None:
         self.server.connections.discard(self)
         self._release_shares()
-
-    def _end(self) -> None:
-        if self.state is CLOSED:
-            return
-        self._enter(CLOSED)
-        self.server.requests_in_flight -= len(self.pending)
-        self.pending.clear()
-        self._unparsed = b""
-        if self._body is not None:
-            self._body.fail(ConnectionResetError("the client is gone"))
-        self._wake_stream()
 
     def eof_received(self) -> bool:
         """Handles EOF. Returns True to keep the write side open for pending responses. That is impossible
@@ -164,33 +141,15 @@ class Connection(ClientSocket):
             self._body.cut()
         elif self.state is READY and self._unparsed:
             self._take(self._unparsed)
-        elif self.state is SKIPPING:
+        elif self.state in (SKIPPING, LINGERING):
             return False
         return bool(self.pending or self._unparsed) and not secured(self._transport)
-
-    @property
-    def gone(self) -> bool:
-        return self.state is CLOSED or self._transport.is_closing()
-
-    def leave(self) -> None:
-        """Does nothing, because HTTP/1.1 can announce the end of a connection only in a response."""
-
-    def close_if_idle(self) -> None:
-        if not self.pending and self.state is not CLOSED:
-            self._close()
-
-    def _close(self) -> None:
-        """Closes gracefully: buffered data is still delivered as long as the client keeps reading."""
-        if not self._transport.is_closing():  # after a second `close`, a TLS transport ignores `abort`
-            self._transport.close()
-        self._end()
-        self._stalled = monotonic(), None
 
     @property
     def is_idle(self) -> bool:
         """Whether the connection is waiting for a request, for the rest of one, or for the client to read."""
         if self._stalled is not None:
-            return monotonic() - self._stalled[0] > EVICTION_GRACE_S
+            return self._stalled.allows_eviction
         if not self.pending:
             return True
         return self._body is not None and monotonic() - self._body.waits_since > EVICTION_GRACE_S
@@ -209,26 +168,20 @@ class Connection(ClientSocket):
         self._loop.call_later(EVICTION_S, self._transport.abort)
         return True
 
-    def drop(self) -> None:
-        """Resets the connection. Its requests may be too old to execute: see `pause_detector.py`."""
-        self._end()
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
-        reset(self._transport)
-
     def check_timeouts(self, now: float) -> None:
         """Called once a second. Closes the connection if it has timed out."""
-        if self._check_stall(now):
-            return
-        if self.state is READY and self._unparsed:
-            self._take(self._unparsed)
-        elif self.state is SKIPPING and now - self._unparsed_since > LINGER_S:
+        if self._long_response_bytes:
+            self._account_long_response()
+        if self._stalled is not None:
+            self._stalled.check(self._transport, now, self.server.limits.write_stall_seconds_max)
+        elif self.state is READY and self._unparsed:
+            self._take(self._unparsed)  # Parsing it again notices if the request is overdue.
+        elif self.state in (SKIPPING, LINGERING) and now - self._unparsed_since > LINGER_S:
             self._close()
         elif self._is_idle_too_long(now):
             if bytes_taken(self._transport) is None:
                 self._close()
-            else:
+            else:  # A graceful close would wait for a client that has stopped reading.
                 self.abort()
 
     def _is_idle_too_long(self, now: float) -> bool:
@@ -240,6 +193,7 @@ class Connection(ClientSocket):
     def data_received(self, data: bytes) -> None:
         # Not the loop's time, which uvloop keeps in whole milliseconds: most requests take less than one.
         now = monotonic()
+        # Requests that arrive after the idle timeout, or after a pause, may be too old to execute.
         late = now - self._active_at > self._idle_seconds_max and self._is_idle_too_long(now)
         if late or self.server.pauses.period() != self._period:
             self.drop()
@@ -266,7 +220,7 @@ class Connection(ClientSocket):
             self._account_memory()
         if data or (body is not None and body.is_full):
             self._transport.pause_reading()
-        if self.state is SKIPPING:
+        if self.state in (SKIPPING, LINGERING):
             self._skip()
 
     def _take(self, data: bytes) -> None:
@@ -281,8 +235,7 @@ class Connection(ClientSocket):
             if not consumed:
                 break
             at += consumed
-        if at:
-            self._has_request = True
+        self._parsed_bytes += at
         if self.state is TAKING:
             self._enter(READY)
         if at < end or self._unparsed or self._memory is not None:
@@ -313,6 +266,7 @@ class Connection(ClientSocket):
         headers_end = data.find(b"\r\n\r\n", headers_at - 2)
         if headers_end < 0:
             return self._take_unfinished(data, at)
+        # Parsed heads are cached by their lines. These begin with the version's last digit and its CRLF.
         lines, body_at = data[headers_at - 3 : headers_end + 2], headers_end + 4
         try:
             if body_at - at > self._head_bytes_max:
@@ -321,6 +275,7 @@ class Connection(ClientSocket):
         except RaftkvError as error:
             return self._refuse(error)
         method, target, key, query = line.group(1, 2, 3, 4)
+        # The key is no part of a route, so the single-key routes are found by their method alone.
         endpoint = self._planned.get((method, None if key else target.partition(b"?")[0]))
         if endpoint is not None and head.plain:
             end = body_at + head.length  # type: ignore[operator]  # a plain one has a length
@@ -380,7 +335,8 @@ class Connection(ClientSocket):
         last = self.pending[-1]
         if key is None or last.rest is None or last.endpoint.effect != endpoint.effect:
             return False
-        return not (last.relayed and self._pipeline.service.accepts_writes)  # preserves the order
+        # A write that this node proposes or forwards itself could overtake one that it has relayed.
+        return not (last.relayed and self._pipeline.service.accepts_writes)
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
         """Starts a task that serves the request, with the part of the body that has arrived."""
@@ -395,7 +351,8 @@ class Connection(ClientSocket):
         request.stream = self._body = body
         self._enter(TASK)
         # The task must not keep `line`, which refers to all of `data`. No budget would account for that.
-        self._task = self._pipeline.spawn(self._respond(request, line[1], body, chunked=line[5] == b"1"))
+        method, minor_version = line.group(1, 5)
+        self._task = self._pipeline.spawn(self._respond(request, method, body, chunked=minor_version == b"1"))
         return len(data) - len(rest) - at
 
     def _take_unfinished(self, data: bytes, at: int) -> int:
@@ -404,11 +361,11 @@ class Connection(ClientSocket):
         if len(part) < len(data) - at:
             return len(data) - at - len(part)
         limits = self.server.limits
-        if not self._has_request and part.startswith(PREFACE):
+        if not self._parsed_bytes and part.startswith(PREFACE):
             self._speak_http2(part)
             return len(data) - at
         try:
-            if self._has_request or not PREFACE.startswith(part):
+            if self._parsed_bytes or not PREFACE.startswith(part):
                 check_unfinished(part, limits)
             if self._client_ended:
                 raise BadRequest("the request is incomplete: it ends inside its headers")
@@ -428,7 +385,8 @@ class Connection(ClientSocket):
         return self._client_ended or bool(waited)
 
     def _refuse(self, error: RaftkvError) -> int:
-        """Responds with an error instead of parsing a request, and closes the connection afterwards."""
+        """Responds with an error instead of parsing a request, and closes the connection afterwards.
+        Returns 0, the number of bytes that were consumed."""
         request = self._add_request(NO_LINE, NO_HEAD)
         self._enter(CLOSING)
         self._pipeline.fail(request, error)
@@ -439,8 +397,9 @@ class Connection(ClientSocket):
         server = self.server
         request_id = head.request_id or server.new_request_id()
         pipeline = self._pipeline
-        endpoint, query = pipeline.router.unmatched(line[1]), pipeline.router.no_query
-        request = Request(pipeline, self, endpoint, head, line[2], query, request_id, self._active_at)
+        method, target = line.group(1, 2)
+        endpoint, query = pipeline.router.unmatched(method), pipeline.router.no_query
+        request = Request(pipeline, self, endpoint, head, target, query, request_id, self._active_at)
         request.ending = head.ending
         self.pending.append(request)
         server.requests_in_flight += 1
@@ -461,23 +420,16 @@ class Connection(ClientSocket):
     def _resume(self) -> None:
         """Retries the buffered requests, unless they predate a process pause."""
         now = monotonic()
-        self.server.pauses.period()
+        self.server.pauses.period()  # After a pause, this drops every connection.
         if self.state is not WAITING or self._stalled is not None:
             return
         if len(self.pending) > PENDING_MAX // 2:
-            return
+            return  # Starting many at once lets them share a batch.
         unparsed, self._unparsed = self._unparsed, b""
         self._take(unparsed)
         self._unparsed_since = now  # the time until now does not count against the client
         if self.state is READY or (self.state is TASK and not self._unparsed):
             self._transport.resume_reading()
-
-    def restart_in_task(self, request: Request) -> None:
-        """Only a task can stream a large value. The reads that are pipelined behind this one keep their
-        places, and are looked up when their responses are next."""
-        if self.is_next(request):  # or else the connection is closed
-            request.extra = ""
-            self._task = self._pipeline.spawn(self._respond(request, None, request.body, chunked=True))
 
     def _skip(self) -> None:
         """Continues with the next request once the unread body has been discarded."""
@@ -486,188 +438,18 @@ class Connection(ClientSocket):
         if not body.ended:
             return
         self._body = None
-        if self._client_ended or body.failed:
+        if self.state is LINGERING or self._client_ended or body.failed:
             self._close()
         else:
             self._enter(WAITING)
             self._resume()
-
-    def responded(self, request: Request) -> None:
-        requests = self.pending
-        if self.state is TAKING or self._flushing or not requests or requests[0].response is None:
-            return  # earlier requests come first, or the caller will flush
-        if len(requests) == 1:
-            self.flush()
-        else:
-            self.server.flush_soon(self)  # the other responses may follow at once
-
-    def flush(self) -> None:
-        """Writes the responses that are ready, in order."""
-        server, requests = self.server, self.pending
-        now = monotonic()
-        out: list[bytes] = []
-        size = count = 0
-        ending = PERSISTENT
-        if requests and self._stalled is None:
-            ends = self._ends()
-            while (
-                requests
-                and ending is not CLOSES
-                and size < JOINED_BYTES_MAX
-                and (response := requests[0].response or self._run_deferred(requests[0]))
-            ):
-                request = requests.popleft()
-                count += 1
-                ending = CLOSES if response.close or (ends and not requests) else request.ending
-                out.append(
-                    server.response_heads.http1(
-                        request, response, response.fields or fields_of(response), ending, now
-                    )
-                )
-                if response.status != 304 and request.endpoint.method != "HEAD":
-                    out.append(response.body)
-                    size += len(response.body)
-                self._pipeline.measure(request, response, now)
-        if count:
-            self._active_at = now
-            joined = b"".join(out)
-            server.bytes_sent += len(joined)
-            server.requests_in_flight -= count
-            self._transport.write(joined)
-            if size >= JOINED_BYTES_MAX:
-                self._note_long_response(size)
-            if ending is CLOSES:
-                self._finish()
-            elif self.state is TASK:
-                self._end_task()
-            elif size >= JOINED_BYTES_MAX:
-                server.flush_soon(self)
-        if self.state is WAITING:
-            self._loop.call_soon(self._resume)
-
-    def _ends(self) -> bool:
-        """Returns whether no more requests will follow those already started."""
-        return not self.server.keeps_alive or (self._client_ended and not self._unparsed)
-
-    def _run_deferred(self, request: Request) -> Response | None:
-        """Runs the step that was deferred until this request is first in line. Returns the response, if
-        any."""
-        step, request.deferred = request.deferred, None
-        if step is not None:
-            self._flushing = True
-            try:
-                step(request)
-            finally:
-                self._flushing = False
-        return request.response
-
-    def is_next(self, request: Request) -> bool:
-        return bool(self.pending) and self.pending[0] is request
-
-    def _end_task(self) -> None:
-        """Called after a task's response. The rest of the request's body may still arrive."""
-        body = self._body
-        assert body is not None
-        self._active_at = self._unparsed_since = monotonic()
-        if body.ended:
-            self._body = None
-            self._enter(WAITING)
-            if body.failed:  # a streamed response may have sent its head without `Connection: close`
-                self._close()
-        else:
-            body.skip()
-            self._enter(SKIPPING)
-            self._transport.resume_reading()
-
-    def _finish(self) -> None:
-        """Called after the last response."""
-        self._client_ended = True  # later bytes are not parsed as requests
-        if self.state is TASK:
-            self._end_task()
-        if self.state is not SKIPPING:
-            self._close()
-
-    async def _respond(self, request: Request, method: bytes | None, body: Body, *, chunked: bool) -> None:
-        """`method` is None if the request has been routed already."""
-        try:
-            response = await self._pipeline.serve(request, method, ops=self._ops)
-            if body.failed or body.is_awaited:
-                request.ending = CLOSES  # the rest of the body would look like the next request
-            if isinstance(response, Response):
-                request.reply(response)
-            else:
-                await self._stream(request, response, chunked=chunked)
-        except ConnectionError:  # the client is gone
-            if self.state is not CLOSED:
-                self.abort()
-        finally:
-            body.release()
-            # An error's traceback refers to the request. If the request kept its error as well, both would
-            # stay in memory until the next garbage collection.
-            request.stream = request.head.refusal = None
-            if self._task is asyncio.current_task():  # The response may have started the next task.
-                self._task = None
-
-    async def _stream(self, request: Request, response: Streamed, *, chunked: bool) -> None:
-        """Streams a body. With `then`, that protocol takes the connection over afterwards."""
-        chunked = chunked and not response.has_content_length
-        is_last = len(self.pending) == 1 and self._ends()
-        if response.then is not None or not (chunked or response.has_content_length) or is_last:
-            request.ending = CLOSES
-        self._stream_bytes = response.holds
-        try:
-            send = partial(self._send_chunks, request, response, chunked=chunked)
-            await send_streamed(self._pipeline, request, response, send)
-        finally:
-            self._stream_bytes = 0
-        if self.state is CLOSED:
-            return
-        self.pending.popleft()
-        self.server.requests_in_flight -= 1
-        if response.then is not None and request.method != "HEAD":
-            self._leave_to(response.then(chunked))
-        elif request.ending is CLOSES or (not self.pending and self._ends()):
-            self._finish()
-        elif self.state is TASK:
-            self._end_task()
-            self._loop.call_soon(self._resume)
-        else:  # See `restart_in_task`. The transfer does not count against the reads that have waited for it.
-            self._active_at = monotonic()
-            for later in self.pending:
-                later.restart_deadline(later.timeout_s)
-            self.flush()
-
-    async def _send_chunks(self, request: Request, response: Streamed, *, chunked: bool) -> None:
-        self._write(self._stream_head(request, response.head, chunked=chunked))
-        await self._drain()  # the next protocol would not learn that writing is paused
-        if request.method != "HEAD":
-            async for chunk in response.chunks:
-                if chunk:
-                    self._stream_bytes = max(0, self._stream_bytes - len(chunk))
-                    self._write(*(_framed(chunk) if chunked else (chunk,)))
-                    await self._drain()
-            if chunked and response.then is None:
-                self._write(b"0\r\n\r\n")
-
-    def _stream_head(self, request: Request, response: Response, *, chunked: bool) -> bytes:
-        fields = fields_of(response, chunked=chunked)
-        return self.server.response_heads.http1(request, response, fields, request.ending, monotonic())
-
-    def resume_writing(self) -> None:
-        if self.state is CLOSED:
-            return  # `check_timeouts` monitors the rest of the shutdown
-        if self._stalled is not None:  # The time that the client took to read does not count.
-            for request in self.pending:
-                request.due += monotonic() - self._active_at
-        super().resume_writing()
-        self.flush()
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
         """Hands the connection over to `protocol`."""
         if self.gone:
             raise ConnectionResetError("the client is gone")
         self._end()
-        self._leave()
+        self._unregister()
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
         self._transport.resume_reading()
@@ -677,16 +459,6 @@ class Connection(ClientSocket):
         self._leave_to(protocol)
         protocol.data_received(data)
 
-    def send_continue(self) -> None:
-        self._write(CONTINUE)
-
     def resume_body(self) -> None:
         if self.state is TASK and not self._unparsed:
             self._transport.resume_reading()
-
-
-def _framed(chunk: bytes) -> tuple[bytes, ...]:
-    """Frames one chunk. A large chunk is not copied, since a stalled client would pin both copies."""
-    if len(chunk) < JOINED_BYTES_MAX:
-        return (b"%x\r\n%b\r\n" % (len(chunk), chunk),)
-    return b"%x\r\n" % len(chunk), chunk, b"\r\n"

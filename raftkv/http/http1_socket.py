@@ -16,7 +16,7 @@ from raftkv.access.certificates import Certificate
 from raftkv.api.request import Request
 from raftkv.budget import Part
 from raftkv.errors import Overloaded
-from raftkv.http.connection import Server
+from raftkv.http.connection import Server, Stall
 from raftkv.net.tls.port import bytes_taken, secured, unsent_mark
 from raftkv.wire.body import no_room
 
@@ -24,6 +24,8 @@ JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one writ
 
 
 class ClientSocket:
+    """The lowest layer of a connection. The layers above implement `gone`, `is_idle` and `evict`."""
+
     __slots__ = (
         "_active_at",
         "_delivered",
@@ -56,12 +58,12 @@ class ClientSocket:
         self._unparsed = b""  # received bytes that have not been parsed yet
         self._unread = 0  # buffered response bytes that the client has not read
         self._stream_bytes = 0  # bytes held to produce the rest of a streamed response
-        self._stalled: tuple[float, object] | None = None  # when the stall began, and its `unsent_mark`
+        self._stalled: Stall | None = None  # set while the write buffer is full, and after closing
         self._drained: asyncio.Future[None] | None = None  # a streamed response waits for the client
-        self._delivered = 0  # with TLS: how much the client had received at the last check
-        self._long_response_bytes = (
-            0  # with TLS: the length of a long response that the client may not have yet
-        )
+        # TLS hides a slow client behind a second buffer, so the periodic check has to look for one. These are
+        # how much the client had received at the last check, and the length of a response that it may lack.
+        self._delivered = 0
+        self._long_response_bytes = 0
 
     @property
     def gone(self) -> bool:
@@ -128,7 +130,7 @@ class ClientSocket:
             self._drained.set_result(None)
 
     def pause_writing(self) -> None:
-        self._stalled = monotonic(), unsent_mark(self._transport)
+        self._stalled = Stall(unsent_mark(self._transport))
         self._unread = self._transport.get_write_buffer_size() + self._stream_bytes
         self._loop.call_soon(self._account_memory)  # not now, since the transport is in the middle of a write
 
@@ -145,24 +147,13 @@ class ClientSocket:
         if secured(self._transport):
             self._long_response_bytes = size
 
-    def _check_stall(self, now: float) -> bool:
-        """Returns whether writing is stalled. Aborts the connection if that lasts too long."""
-        if self._long_response_bytes:
-            self._unread = (
-                0 if bytes_taken(self._transport) is None else self._long_response_bytes + self._stream_bytes
-            )
-            self._account_memory()
-            if not self._unread:
-                self._long_response_bytes = 0
-        if self._stalled is None:
-            return False
-        since, mark = self._stalled
-        unsent = unsent_mark(self._transport)
-        if unsent != mark:
-            self._stalled = now, unsent
-        elif now - since > self.server.limits.write_stall_seconds_max:
-            self.abort()
-        return True
+    def _account_long_response(self) -> None:
+        """Charges for the response of `_note_long_response` until the client has received it."""
+        if bytes_taken(self._transport) is None:
+            self._unread = self._long_response_bytes = 0
+        else:
+            self._unread = self._long_response_bytes + self._stream_bytes
+        self._account_memory()
 
     def _is_still_receiving(self, now: float) -> bool:
         """Whether a client with TLS has read more of its response since the last check."""

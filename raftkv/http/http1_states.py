@@ -8,8 +8,11 @@ THROTTLED   kept, since the client sends too many requests      THROTTLE_S has p
 TASK        the body of the request that a task serves; any     its response
             after the body are kept
 SKIPPING    discarded, since the response preceded the body     the body ends, or LINGER_S has passed
+LINGERING   discarded likewise, but no request may follow       the body ends, or LINGER_S has passed
 CLOSING     ignored, since a request was malformed or rejected  the response that says so
 CLOSED      not received: it is closed or has another protocol
+
+The client's EOF is no state of its own. It can arrive in any state, and the requests before it are served.
 """
 
 from __future__ import annotations
@@ -24,12 +27,12 @@ class State(IntEnum):  # A plain Enum is hashed in Python, and each request look
     THROTTLED = auto()
     TASK = auto()
     SKIPPING = auto()
+    LINGERING = auto()
     CLOSING = auto()
     CLOSED = auto()
 
 
-READY, TAKING, WAITING, THROTTLED = State.READY, State.TAKING, State.WAITING, State.THROTTLED
-TASK, SKIPPING, CLOSING, CLOSED = State.TASK, State.SKIPPING, State.CLOSING, State.CLOSED
+READY, TAKING, WAITING, THROTTLED, TASK, SKIPPING, LINGERING, CLOSING, CLOSED = State
 
 MAY_FOLLOW: dict[State, frozenset[State]] = {
     READY: frozenset({TAKING, THROTTLED, CLOSING, CLOSED}),
@@ -37,7 +40,8 @@ MAY_FOLLOW: dict[State, frozenset[State]] = {
     WAITING: frozenset({TAKING, THROTTLED, CLOSED}),
     THROTTLED: frozenset({WAITING, CLOSED}),
     TASK: frozenset({WAITING, SKIPPING, CLOSED}),
-    SKIPPING: frozenset({WAITING, CLOSED}),
+    SKIPPING: frozenset({WAITING, LINGERING, CLOSED}),
+    LINGERING: frozenset({CLOSED}),
     CLOSING: frozenset({CLOSED}),
     CLOSED: frozenset(),
 }

@@ -81,7 +81,7 @@ class RequestStream(Stream):
             self.reset(INTERNAL_ERROR)
         finally:
             body.release()
-            request.stream = request.head.refusal = None  # see `http1_connection.py`
+            request.stream = request.head.refusal = None  # see `http1_responder.py`
 
     def responded(self, request: Request) -> None:
         response = request.response

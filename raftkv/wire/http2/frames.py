@@ -39,6 +39,7 @@ PADDED: Final = 0x8
 PRIORITIZED: Final = 0x20
 
 # Settings (§6.5.2).
+SETTING: Final = struct.Struct(">HI")  # an identifier and its value
 HEADER_TABLE_SIZE, ENABLE_PUSH, STREAMS_MAX, INITIAL_WINDOW, FRAME_SIZE_MAX, HEADERS_SIZE_MAX = range(1, 7)
 
 # Error codes (§7).
@@ -86,7 +87,7 @@ def number(value: int) -> bytes:
 
 
 def settings(values: dict[int, int]) -> bytes:
-    return frame(SETTINGS, 0, 0, b"".join(struct.pack(">HI", *setting) for setting in values.items()))
+    return frame(SETTINGS, 0, 0, b"".join(SETTING.pack(*setting) for setting in values.items()))
 
 
 def goaway(last_stream: int, code: int, reason: str) -> bytes:

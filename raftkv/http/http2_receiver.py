@@ -1,0 +1,282 @@
+"""Checks each frame that an HTTP/2 client sends, and applies it to its stream or to the session.
+
+The methods follow the frame definitions of RFC 9113 §6. Each raises `Broken` if the frame violates them. A
+*stream error* names a stream, and resets only that. Any other is a *connection error* (§5.4).
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftkv.http.http2_dispatcher import Dispatcher
+from raftkv.http.http2_session import Session
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.frames import (
+    ENHANCE_YOUR_CALM,
+    FLOW_CONTROL_ERROR,
+    FRAME_SIZE_ERROR,
+    PAYLOAD_BYTES_MAX,
+    PROTOCOL_ERROR,
+    STREAM_CLOSED,
+    WINDOW_MAX,
+    Broken,
+    unpadded,
+)
+from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, check_fields
+
+# Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
+RAPID_RESET_S: Final = 0.1
+PRIORITY_BYTES: Final = 5  # a stream dependency and a weight
+
+
+class _UnfinishedBlock(NamedTuple):
+    """A header block that continues in further frames."""
+
+    stream: int
+    ends_stream: bool
+    since: float
+    parts: list[bytes]
+
+
+class Receiver:
+    def __init__(self, session: Session, dispatcher: Dispatcher, block_bytes_max: int) -> None:
+        """`block_bytes_max` limits a header block as it is sent. Decoded, it may be twice as long."""
+        self._session = session
+        self._dispatcher = dispatcher
+        self._block_bytes_max = block_bytes_max
+        self._blocks = HeaderBlocks(2 * block_bytes_max)
+        self._block: _UnfinishedBlock | None = None  # While it is set, only CONTINUATION frames may arrive.
+
+    def unfinished_block_s(self, now: float) -> float:
+        """Returns for how long a header block has been incomplete, or 0 if none is."""
+        return 0.0 if self._block is None else now - self._block.since
+
+    def receive(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        """Raises Broken on a connection error. A stream error only resets its stream."""
+        if self._block is not None and (kind != frames.CONTINUATION or number != self._block.stream):
+            raise Broken(PROTOCOL_ERROR, "a header block is interrupted")
+        try:
+            if kind == frames.DATA:
+                self._on_data(flags, number, payload)
+            elif kind == frames.HEADERS:
+                self._on_headers(flags, number, payload)
+            elif kind == frames.WINDOW_UPDATE:
+                self._on_window_update(number, payload)
+            elif kind == frames.CONTINUATION:
+                self._on_continuation(flags, payload)
+            else:
+                self._on_control_frame(kind, flags, number, payload)
+        except Broken as error:
+            if not error.stream:
+                raise
+            session = self._session
+            session.spend_credit()
+            stream = session.streams.get(error.stream)
+            if stream is not None:
+                stream.lose()
+            session.reset(error.stream, error.code)
+
+    def _on_data(self, flags: int, number: int, payload: bytes) -> None:
+        session = self._session
+        size, ends = len(payload), flags & frames.END_STREAM != 0
+        session.room -= size
+        if session.room < 0:
+            raise Broken(FLOW_CONTROL_ERROR, "the connection's flow-control window was exceeded")
+        stream = session.streams.get(number)
+        if stream is None or stream.client_ended:
+            session.give_back(size)
+            if not number or number > session.newest:
+                raise Broken(PROTOCOL_ERROR, "a DATA frame arrived before the request's headers")
+            if number not in session.recently_reset:
+                raise Broken(STREAM_CLOSED, "the stream has ended", number)
+            return
+        stream.room -= size
+        if stream.room < 0:
+            raise Broken(FLOW_CONTROL_ERROR, "the stream's flow-control window was exceeded")
+        if flags & frames.PADDED:
+            payload = unpadded(flags, payload)
+            session.taken(stream, size - len(payload))
+        if not payload and not ends:
+            session.spend_credit()
+        has_ended = stream.ended
+        try:
+            stream.receive(payload, ends=ends)
+        except Broken:
+            session.give_back(len(payload))
+            raise
+        if has_ended and ends:  # If the response ends last, `Session.finished` does this.
+            session.forget(number)
+
+    def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
+        payload = unpadded(flags, payload)
+        if flags & frames.PRIORITIZED:
+            if len(payload) < PRIORITY_BYTES:
+                raise Broken(FRAME_SIZE_ERROR, "a HEADERS frame is too short")
+            _check_dependency(number, payload)
+            payload = payload[PRIORITY_BYTES:]
+        ends = flags & frames.END_STREAM != 0
+        if flags & frames.END_HEADERS:
+            self._on_block(number, payload, ends=ends)
+        else:
+            self._block = _UnfinishedBlock(number, ends, self._session.active_at, [])
+            self._add_to_block(self._block, payload)
+
+    def _on_continuation(self, flags: int, payload: bytes) -> None:
+        block = self._block
+        if block is None:
+            raise Broken(PROTOCOL_ERROR, "a CONTINUATION frame has no preceding HEADERS frame")
+        self._session.spend_credit()
+        self._add_to_block(block, payload)
+        if flags & frames.END_HEADERS:
+            self._block = None
+            self._on_block(block.stream, b"".join(block.parts), ends=block.ends_stream)
+
+    def _add_to_block(self, block: _UnfinishedBlock, payload: bytes) -> None:
+        block.parts.append(payload)
+        if sum(map(len, block.parts)) > self._block_bytes_max:
+            raise Broken(ENHANCE_YOUR_CALM, f"a header block has more than {self._block_bytes_max} bytes")
+
+    def _on_block(self, number: int, block: bytes, *, ends: bool) -> None:
+        """Handles a complete header block: a new request, or the trailers of an open one."""
+        session = self._session
+        if number <= session.newest or not number & 1:  # A client opens odd streams, in ascending order.
+            self._on_trailers(number, block, ends=ends)
+            return
+        session.newest = number
+        # Even an ignored block is decoded, because it updates HPACK's table.
+        request = self._blocks.request(block, number)
+        if session.goaway_sent:
+            session.recently_reset.append(number)  # GOAWAY told the client that this stream is not processed
+        else:
+            self._dispatcher.open(number, request, ends=ends)
+
+    def _on_trailers(self, number: int, block: bytes, *, ends: bool) -> None:
+        session = self._session
+        stream = session.streams.get(number)
+        if stream is None and number not in session.recently_reset:
+            ended = number in session.recently_ended
+            raise Broken(STREAM_CLOSED if ended else PROTOCOL_ERROR, "this stream can't be opened")
+        fields = self._blocks.trailers(block)
+        if stream is None:
+            return
+        if stream.client_ended:
+            raise Broken(STREAM_CLOSED, "the stream has ended", number)
+        if not ends:
+            raise Broken(PROTOCOL_ERROR, "trailers must end the stream", number)
+        try:
+            check_fields(fields)
+        except Malformed as error:
+            raise Broken(PROTOCOL_ERROR, str(error), number) from error
+        has_ended = stream.ended
+        stream.receive(b"", ends=True)
+        if has_ended:
+            session.forget(number)
+
+    def _on_window_update(self, number: int, payload: bytes) -> None:
+        session = self._session
+        if len(payload) != 4:
+            raise Broken(FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame has the wrong size")
+        more = int.from_bytes(payload, "big") & WINDOW_MAX
+        if not more:
+            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", number)
+        if not number:
+            session.window += more
+            if session.window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the window of the connection is too large")
+            session.push_waiting()
+            return
+        if number > session.newest:
+            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
+        stream = session.streams.get(number)
+        if stream is not None:
+            stream.window += more
+            if stream.window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", number)
+            stream.push()
+
+    def _on_control_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        """Handles frames that carry no part of a request. Those of unknown types are ignored (§5.5)."""
+        session = self._session
+        session.spend_credit()
+        if kind == frames.PING:
+            if number:
+                raise Broken(PROTOCOL_ERROR, "a PING frame is on a stream")
+            if len(payload) != 8:
+                raise Broken(FRAME_SIZE_ERROR, "a PING frame has the wrong size")
+            if not flags & frames.ACK:
+                session.acknowledge_ping(payload)
+        elif kind == frames.SETTINGS:
+            self._on_settings(flags, number, payload)
+        elif kind == frames.RST_STREAM:
+            self._on_reset(number, payload)
+        elif kind == frames.PRIORITY:
+            _check_priority(number, payload)
+        elif kind == frames.GOAWAY:
+            if number:
+                raise Broken(PROTOCOL_ERROR, "a GOAWAY frame is on a stream")
+            session.leave()
+        elif kind == frames.PUSH_PROMISE:
+            raise Broken(PROTOCOL_ERROR, "a client can't push")
+
+    def _on_reset(self, number: int, payload: bytes) -> None:
+        session = self._session
+        if len(payload) != 4:
+            raise Broken(FRAME_SIZE_ERROR, "a RST_STREAM frame has the wrong size")
+        if not number or number > session.newest:
+            raise Broken(PROTOCOL_ERROR, "a RST_STREAM frame is on a stream that is not open")
+        stream = session.streams.get(number)
+        if stream is not None:
+            if session.active_at - stream.began > RAPID_RESET_S:
+                session.control_credit += 1
+            stream.lose()
+            session.forget(number)
+
+    def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
+        session = self._session
+        if number:
+            raise Broken(PROTOCOL_ERROR, "a SETTINGS frame is on a stream")
+        if len(payload) % frames.SETTING.size or (flags & frames.ACK and payload):
+            raise Broken(FRAME_SIZE_ERROR, "a SETTINGS frame has the wrong size")
+        if flags & frames.ACK:
+            return
+        first_window = session.first_window
+        for name, value in frames.SETTING.iter_unpack(payload):
+            if name == frames.INITIAL_WINDOW:
+                first_window = value
+            elif (name == frames.ENABLE_PUSH and value > 1) or (
+                name == frames.FRAME_SIZE_MAX and not PAYLOAD_BYTES_MAX <= value < 1 << 24
+            ):
+                raise Broken(PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed")
+        changes_windows = first_window != session.first_window
+        if changes_windows:
+            self._set_first_window(first_window)
+        session.send(frames.frame(frames.SETTINGS, frames.ACK, 0))
+        if changes_windows:  # data that the new windows allow follows the ACK (RFC 9113 §6.5.3)
+            for stream in list(session.streams.values()):
+                stream.push()
+
+    def _set_first_window(self, value: int) -> None:
+        """Also adjusts the windows of open streams, which may become negative (RFC 9113 §6.9.2)."""
+        session = self._session
+        if value > WINDOW_MAX:
+            raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
+        more, session.first_window = value - session.first_window, value
+        session.control_credit -= len(session.streams) // 10  # no other frame causes as much work
+        for stream in list(session.streams.values()):
+            stream.window += more
+            if stream.window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
+
+
+def _check_priority(number: int, payload: bytes) -> None:
+    if not number:
+        raise Broken(PROTOCOL_ERROR, "a PRIORITY frame is on stream 0")
+    if len(payload) != PRIORITY_BYTES:
+        raise Broken(FRAME_SIZE_ERROR, "a PRIORITY frame has the wrong size", number)
+    _check_dependency(number, payload)
+
+
+def _check_dependency(number: int, payload: bytes) -> None:
+    """Priorities are ignored, but a stream can't depend on itself (RFC 7540 §5.3.1)."""
+    if int.from_bytes(payload[:4], "big") & frames.STREAM_MAX == number:
+        raise Broken(PROTOCOL_ERROR, "a stream depends on itself")

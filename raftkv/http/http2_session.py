@@ -1,0 +1,209 @@
+"""What the streams of one HTTP/2 connection share: its state, its flow-control windows and its output.
+
+Frames are queued, and all that one turn of the event loop produces leave in one write.
+
+Control frames, such as PING, SETTINGS and RST_STREAM, cause work but carry no request. So each spends
+**credit**, and the connection ends when none is left. A client gets `CONTROL_FRAMES_PER_SECOND`. It gets more
+for each response and each DATA frame, because honest clients react to those: grpc-go estimates bandwidth with
+a PING after every message, and resets the streams that it is done with.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from time import monotonic
+from typing import Final
+
+from raftkv.access.certificates import Certificate
+from raftkv.http.connection import Server, address_of, certificate_of
+from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, TAKING, State
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.frames import (
+    ENHANCE_YOUR_CALM,
+    NO_ERROR,
+    Broken,
+)
+from raftkv.wire.http2.streams import (
+    ROOM_BYTES,
+    Link,
+    Stream,
+)
+
+CONTROL_FRAMES_PER_SECOND: Final = 1000
+CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
+CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still in flight
+PING_DELAY_S: Final = 0.01  # how long the acknowledgement of a PING may wait for a response to join
+CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # the receive window of the connection
+FIRST_WINDOW: Final = 65_535  # the protocol's default window
+ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive late
+
+
+class Session(Link):
+    """The connection as its streams see it. `Link` describes the methods that they call."""
+
+    def __init__(self, server: Server, transport: asyncio.Transport) -> None:
+        self.state = OPENING  # Only `enter` changes it.
+        self.who = address_of(transport)
+        self.certificate: Certificate | None = certificate_of(transport)
+        self.memory = server.memory
+        self.active_at = monotonic()  # when bytes were last received or sent
+        self.control_credit = CONTROL_FRAMES_PER_SECOND
+        self._server = server
+        self._transport = transport
+
+        # The open streams, by number. One stays until both sides have ended it, or either has reset it.
+        self.streams: dict[int, Stream] = {}
+        # The highest number that the client has used. No lower one can be opened any more (RFC 9113 §5.1.1).
+        self.newest = 0
+        # A frame on a stream that the client knows to be closed is an error. If this side has reset the
+        # stream, the frame may have crossed the RST_STREAM, and is ignored (§5.1).
+        self.recently_ended: deque[int] = deque(maxlen=ENDED_MAX)
+        self.recently_reset: deque[int] = deque(maxlen=ENDED_MAX)
+        # The number of tasks that serve streams. A task may outlive its stream.
+        self.tasks = 0
+        # Once set, it stays set, and new streams are ignored (§6.8).
+        self.goaway_sent = False
+
+        # The send window of the connection, and the one that each new stream starts with, in bytes (§6.9).
+        self.window = self.first_window = FIRST_WINDOW
+        # Whether the transport's write buffer is full. Streams send no DATA then, whatever the windows allow.
+        self.paused = False
+        # The streams that `window` or `paused` blocks, in the order in which they will continue.
+        self._waiting: dict[Stream, None] = {}
+        # The rest of the receive window, and the consumed bytes that no WINDOW_UPDATE has reported yet. With
+        # the bytes that streams have yet to consume, they add up to CLIENT_ROOM_BYTES.
+        self.room = CLIENT_ROOM_BYTES
+        self._owed = 0
+
+        # The queued frames. If there are any, a flush is scheduled, or follows when TAKING ends.
+        self._out: list[bytes | memoryview] = []
+        self._ping_acks = b""
+        self._ping_timer: object = None  # set whenever `_ping_acks` has any
+
+    def enter(self, state: State) -> None:
+        assert state in MAY_FOLLOW[self.state], f"{self.state.name} -> {state.name}"
+        self.state = state
+
+    @property
+    def has_no_requests(self) -> bool:
+        return not self.streams and not self.tasks
+
+    def leave(self) -> None:
+        """Sends GOAWAY. Open streams continue."""
+        if not self.goaway_sent:
+            self.goaway_sent = True
+            self.send(frames.goaway(self.newest, NO_ERROR, ""))
+
+    def report(self, error: Broken) -> None:
+        """Sends GOAWAY for a connection error. The caller must close the connection."""
+        self._ping_acks = b""  # Nothing may follow this GOAWAY.
+        self.send(frames.goaway(self.newest, error.code, str(error)))
+
+    def end(self) -> None:
+        """Ends all streams. Frames that are queued already can still be flushed."""
+        self.enter(CLOSED)
+        for stream in list(self.streams.values()):
+            stream.lose()
+        self.streams.clear()
+        self._waiting.clear()
+
+    def send(self, *frames: bytes | memoryview) -> None:
+        if self.state is CLOSED:
+            return
+        if not self._out and self.state is not TAKING:
+            self._server.flush_soon(self)
+        self._out += frames
+
+    def flush(self) -> None:
+        """Writes the queued frames. If the server is closing, GOAWAY follows the last response, because
+        some clients, such as the Python package `h2`, accept none after it. The connection stays open for
+        now: a request that is on its way would cause a reset, which could overtake the GOAWAY."""
+        if self._server.closing and self.newest > 0 and self.has_no_requests:
+            self.leave()
+        if self._out:
+            if self._ping_acks:
+                self._out.append(self._ping_acks)
+                self._ping_acks = b""
+            joined = b"".join(self._out)
+            self._out.clear()
+            self._server.bytes_sent += len(joined)
+            self.active_at = monotonic()
+            self._transport.write(joined)
+
+    def discard_output(self) -> None:
+        """Call this when the transport is lost. A scheduled flush would otherwise make uvloop raise."""
+        self._out.clear()
+
+    def acknowledge_ping(self, payload: bytes) -> None:
+        """The acknowledgement is sent with the next response, or after `PING_DELAY_S`. grpc-go pings after
+        every response, so sending each at once would double the writes here and the reads at the client."""
+        self._ping_acks += frames.frame(frames.PING, frames.ACK, 0, payload)
+        if self._ping_timer is None:
+            self._ping_timer = asyncio.get_running_loop().call_later(PING_DELAY_S, self._send_ping_acks)
+
+    def _send_ping_acks(self) -> None:
+        self._ping_timer = None
+        if self._ping_acks:
+            self.send(b"")
+
+    def spend_credit(self) -> None:
+        self.control_credit -= 1
+        if self.control_credit < 0:
+            raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
+
+    def renew_credit(self) -> None:
+        """Call this once a second."""
+        self.control_credit = min(max(self.control_credit, CONTROL_FRAMES_PER_SECOND), CREDIT_MAX)
+
+    def wait_for_window(self, stream: Stream) -> None:
+        self._waiting[stream] = None
+
+    def push_waiting(self) -> None:
+        """Resumes blocked streams round-robin: one that blocks again goes to the back of the queue."""
+        for stream in list(self._waiting):
+            if self.window <= 0 or self.paused:
+                return
+            del self._waiting[stream]
+            stream.push()
+
+    def taken(self, stream: Stream, size: int) -> None:
+        self.give_back(size)
+        if not stream.client_ended:
+            stream.owed += size
+            if stream.owed > ROOM_BYTES // 2:
+                self.send(frames.window_update(stream.number, stream.owed))
+                stream.room += stream.owed
+                stream.owed = 0
+
+    def give_back(self, size: int) -> None:
+        """Returns bytes to the connection's receive window. Reporting half of it at a time saves frames."""
+        self._owed += size
+        if self._owed > CLIENT_ROOM_BYTES // 2:
+            self.send(frames.window_update(0, self._owed))
+            self.room += self._owed
+            self._owed = 0
+
+    def finished(self, stream: Stream) -> None:
+        if not stream.lost:
+            self.control_credit += CREDIT_PER_RESPONSE
+        if self._waiting:
+            self._waiting.pop(stream, None)
+        if stream.client_ended:
+            self.forget(stream.number)
+            if not (self.streams or self.state is TAKING or stream.lost or self._server.closing):
+                self.flush()  # no other response could join it
+        else:
+            stream.moved_at = monotonic()  # the rest of its body may still arrive
+
+    def forget(self, number: int) -> None:
+        """Removes a stream that both sides have ended."""
+        self.streams.pop(number, None)
+        self.recently_ended.append(number)
+
+    def reset(self, number: int, code: int) -> None:
+        """Sends RST_STREAM. The client may keep sending on the stream until it receives that."""
+        self.send(frames.reset(number, code))
+        self.streams.pop(number, None)
+        if number not in self.recently_ended:
+            self.recently_reset.append(number)
