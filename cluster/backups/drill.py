@@ -34,6 +34,7 @@ from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
 from raftkv.model import Item
 from raftkv.node.restore import Restored
+from raftkv.snapshot.store import manifest_like
 
 READY_SECONDS_MAX = 120.0
 CLIENT_SECONDS_MAX = 60.0
@@ -102,7 +103,9 @@ def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
     if manifest is None or recovered.entries:
         return
     if manifest.cutting == written.cutting:
-        yield Check("sha256 of the state", manifest.sha256, written.sha256)
+        # A restore writes at the lowest possible level, which may have another layout.
+        alike = written if written.layout is manifest.layout else manifest_like(manifest, recovered.machine)
+        yield Check("sha256 of the state", manifest.sha256, alike.sha256)
     yield Check("keys", manifest.keys, written.keys)
     yield Check("bytes of keys and records", manifest.data_bytes, written.data_bytes)
     yield Check("outcomes kept", manifest.idempotency_records, written.idempotency_records)

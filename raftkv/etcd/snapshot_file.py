@@ -298,6 +298,7 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
             records.pop(item.key, None)
         elif item.key:  # `etcdutl snapshot restore --bump-revision` leaves an empty record
             lease = unsigned(item.lease) if unsigned(item.lease) in ttls_s else 0
+            revision = max(revision, item.mod_revision)  # No item may be newer than the history's floor.
             revisions = item.create_revision, item.mod_revision, item.version
             records[item.key] = record.pack(*revisions, DEFAULT_CONTENT_TYPE, item.value, lease)
     keys = sorted(records)

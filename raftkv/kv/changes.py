@@ -101,6 +101,10 @@ class Changes:
         return moves
 
 
+def is_gone(new: Record) -> bool:
+    return len(new) < record.HEAD_BYTES
+
+
 def lease_of(stored: Record | None) -> int:
     """Returns 0 for a key that is absent or `DELETED`."""
     return record.lease(stored) if stored else 0

@@ -1,13 +1,7 @@
 """The store's recent changes, in order, for watches, reads at a past revision and `/v1/history`.
 
 A change is `(revision, key, old record, new record)`. It shares its records with the table of items, and
-keeps alive what was replaced or deleted. Changes are stored by column, in segments:
-
-    revisions  57      58      58      59
-    times      8120    8121    8121    8121            log time, in ms
-    keys       a       b       a       b
-    olds       None    None    r57     r58             the record before; None: the key was absent
-    news       r57     r58     r58     DELETED         the record after; DELETED or EXPIRED: the key is gone
+keeps alive what was replaced or deleted. Changes are stored by column, in segments (`segment.py`).
 
 `floor` is the oldest revision that can be read: the state at it, and every change after it, are here. The
 `Window` is bounded by count, bytes and log time, which are the same on every replica. When it is full, a 64th
@@ -23,10 +17,8 @@ holds on to them for a moment (`overflow`), so that watchers that were up to dat
 No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
 `raft/protocol.py`.
 
-In a snapshot each change is one record, and the bounds have a table of their own:
+`history_pages.py` puts the changes into a snapshot. The bounds have a table of their own:
 
-    change   revision u64 | number within the revision u32                                        big endian
-             -> time u64 | key length u32 | old length u32 + 1, or 0 | key | old | new         little endian
     bounds   "floor"  -> u64 little endian
              "window" -> msgpack [changes, bytes, age_ms]
              "clock"  -> msgpack [[log time, Unix time] at the start of each term, oldest first]
@@ -40,27 +32,25 @@ In a snapshot each change is one record, and the bounds have a table of their ow
 A restore creates a new cluster from a state that may be older than what clients have seen. Its revisions
 therefore jump to a number that grows with the clock, faster than a cluster writes: see `adoption_point`. No
 revision or fencing token is reused, and a revision in the gap is recognized as rolled back.
-
-An old length of 0 stands for the `new` of the key's previous change, which is in the snapshot as well, or for
-none. So a snapshot holds each record of the window once, as memory does.
 """
 
 from __future__ import annotations
 
 import struct
-import sys
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, chain, repeat
+from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftkv.kv import record
 from raftkv.kv.changes import DELETED as DELETED
 from raftkv.kv.changes import Changed, Changes, DeletedRun
+from raftkv.kv.changes import is_gone as is_gone
 from raftkv.kv.record import Key, Record
+from raftkv.kv.segment import OVERHEAD_BYTES, size_of
+from raftkv.kv.segment import Segment as Segment
 from raftkv.kv.table import Table
 from raftkv.levels import WITH_LASTING_HISTORY
 
@@ -68,7 +58,6 @@ EXPIRED: Final = b"x"  # its lease ended
 
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
-OVERHEAD_BYTES: Final = 100  # per change, in addition to its key and records
 _SLACK: Final = 64
 SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
 
@@ -82,8 +71,6 @@ _EPOCH_MS = 1_767_225_600_000  # the start of 2026
 _POINT_MS = 10  # allows for 100,000 revisions per second, and reaches `LONG_REVISION` in 2057
 _COMPACTOR_MS = 86_400_000
 _U64 = struct.Struct("<Q")
-_KEY = struct.Struct(">QI")
-_RECORD = struct.Struct("<QII")
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -102,122 +89,6 @@ class Change(NamedTuple):
     key: Key
     old: Record | None
     new: Record
-
-
-def is_gone(new: Record) -> bool:
-    return len(new) < record.HEAD_BYTES
-
-
-class Segment:
-    """Parallel columns. Only the last segment of a history ever changes; others are replaced."""
-
-    __slots__ = (
-        "_growth",
-        "_order",
-        "_sorted_keys",
-        "bytes",
-        "keys",
-        "news",
-        "olds",
-        "revisions",
-        "sealed",
-        "times",
-    )
-
-    def __init__(
-        self,
-        revisions: array[int],
-        times: array[int],
-        keys: Sequence[Key],
-        olds: Sequence[Record | None],
-        news: Sequence[Record],
-    ) -> None:
-        self.revisions = revisions
-        self.times = times
-        self.keys = keys
-        self.olds = olds
-        self.news = news
-        self.sealed = False  # it is full, and will not change
-        self.bytes = 0  # the `size` of all its changes, once it is sealed
-        # The index of a sealed segment. The first reader that needs a part of it builds that part.
-        self._sorted_keys: Sequence[Key] | None = None
-        self._order: Sequence[int] = ()  # the position of each of the sorted keys
-        self._growth: Sequence[int] = ()  # at n, the `growth` from the first n changes in that order
-
-    @classmethod
-    def of_run(cls, run: DeletedRun, log_time_ms: int) -> Segment:
-        count = len(run.keys)
-        revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
-        segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
-        segment.seal(run.bytes + OVERHEAD_BYTES * count)
-        segment._sorted_keys, segment._order = segment.keys, range(count)
-        return segment
-
-    @property
-    def is_run(self) -> bool:
-        """Whether it is part of a deleted range, so that its keys ascend."""
-        return self._sorted_keys is self.keys
-
-    def seal(self, size_bytes: int) -> None:
-        """The garbage collector walks through lists in every full collection, but not tuples of bytes."""
-        self.keys, self.olds, self.news = tuple(self.keys), tuple(self.olds), tuple(self.news)
-        self.sealed, self.bytes = True, size_bytes
-
-    def may_have(self, start: Key, end: Key | None) -> bool:
-        """Returns False only if no key in `start <= key < end` changed here. This lets readers of a few keys
-        skip most of the history."""
-        if not self.sealed:
-            return True
-        keys = self._sorted_keys or self._sort()
-        at = bisect_left(keys, start)
-        return at < len(keys) and (end is None or keys[at] < end)
-
-    def within(self, start: Key, end: Key | None) -> Sequence[int]:
-        """Returns the positions of the changes with `start <= key < end`, oldest first."""
-        if not self.sealed:
-            return [at for at, key in enumerate(self.keys) if key >= start and (end is None or key < end)]
-        first, stop = self._span(start, end)
-        return range(stop) if stop - first == len(self.keys) else sorted(self._order[first:stop])
-
-    def growth(self, start: Key, end: Key | None) -> int:
-        """Returns how many keys the changes have created in the range, less those that they have removed."""
-        if not self.sealed:
-            return sum(self._growths(self.within(start, end)))
-        first, stop = self._span(start, end)
-        if first == stop:
-            return 0
-        if not self._growth:
-            self._growth = array("i", accumulate(self._growths(self._order), initial=0))
-        return self._growth[stop] - self._growth[first]
-
-    def _growths(self, positions: Iterable[int]) -> list[int]:
-        return [(self.olds[at] is None) - is_gone(self.news[at]) for at in positions]
-
-    def _span(self, start: Key, end: Key | None) -> tuple[int, int]:
-        """Returns where the range begins and ends among the sorted keys."""
-        keys = self._sorted_keys or self._sort()
-        first = bisect_left(keys, start)
-        return first, len(keys) if end is None else bisect_left(keys, end, first)
-
-    def _sort(self) -> Sequence[Key]:
-        key_at = list(self.keys).__getitem__  # A tuple's method is slower.
-        self._order = array("I", sorted(range(len(self.keys)), key=key_at))
-        self._sorted_keys = tuple(map(key_at, self._order))
-        return self._sorted_keys
-
-    def part(self, begin: int, end: int | None = None) -> Segment:
-        """Returns a copy of the changes from `begin` to `end`."""
-        return Segment(
-            self.revisions[begin:end],
-            self.times[begin:end],
-            self.keys[begin:end],
-            self.olds[begin:end],
-            self.news[begin:end],
-        )
-
-    def size(self, end: int) -> int:
-        """Returns an upper bound on the bytes of the first `end` changes."""
-        return _size_of(self.keys[:end], self.olds[:end], self.news[:end])
 
 
 class History:
@@ -390,7 +261,7 @@ class History:
             self._absorb_runs(log_time_ms)
         elif len(new.singles) == 1:  # as in every entry of a lone writer
             ((revision, key, old, stored),) = new.singles
-            self._append((revision,), (log_time_ms,), (key,), (old,), (stored,))
+            self.append((revision,), (log_time_ms,), (key,), (old,), (stored,))
         else:
             self._absorb(new.singles, log_time_ms)
         new.singles.clear()
@@ -409,7 +280,7 @@ class History:
         """Readers work through one segment at a time, so a large revision is spread over several."""
         for at in range(0, len(changes), SEGMENT_CHANGES):
             revisions, keys, olds, news = zip(*changes[at : at + SEGMENT_CHANGES], strict=True)
-            self._append(revisions, repeat(log_time_ms, len(keys)), keys, olds, news)
+            self.append(revisions, repeat(log_time_ms, len(keys)), keys, olds, news)
 
     def _absorb_runs(self, log_time_ms: int) -> None:
         for piece in self.new.pieces():
@@ -425,7 +296,7 @@ class History:
                 self._bytes += segment.bytes
         self.new.runs.clear()
 
-    def _append(
+    def append(
         self,
         revisions: Iterable[int],
         times: Iterable[int],
@@ -433,13 +304,14 @@ class History:
         olds: Sequence[Record | None],
         news: Sequence[Record],
     ) -> None:
+        """Adds changes without applying the window, as loading a snapshot must."""
         tail: Any = self._segments[-1]  # Its columns are lists, since it is not sealed.
         tail.revisions.extend(revisions)
         tail.times.extend(times)
         tail.keys += keys
         tail.olds += olds
         tail.news += news
-        added = _size_of(keys, olds, news)
+        added = size_of(keys, olds, news)
         self._count += len(keys)
         self._bytes += added
         self._tail_bytes += added
@@ -577,11 +449,8 @@ class History:
 
     # --- snapshots ---------------------------------------------------------------------------------
 
-    def view(self) -> HistoryView:
-        return HistoryView(self._segments, self.floor)
-
     def load_bounds(self) -> None:
-        """Call this after loading the table of bounds, and before loading the changes. Raises ValueError."""
+        """Call this after loading the table of bounds. Raises ValueError."""
         floor, window, clock = map(self.bounds.get, (_FLOOR, _WINDOW, _CLOCK))
         if floor is None or window is None or clock is None:
             if self.bounds.count:
@@ -599,46 +468,6 @@ class History:
             self.gaps = () if gaps is None else msgspec.msgpack.decode(gaps, type=tuple[tuple[int, int], ...])
         except (struct.error, msgspec.MsgspecError) as error:
             raise ValueError(f"the history's bounds can't be read: {error}") from error
-
-    def extend(
-        self,
-        positions: Sequence[bytes],
-        records: Sequence[bytes],
-        last: dict[Key, tuple[Key, Record]],
-        items: Table,
-    ) -> None:
-        """Loads the next changes from a snapshot. Raises ValueError.
-
-        The caller keeps `last` between calls. It has the records that later changes will replace, each with
-        its key, so that all changes of a key share one object. Records that are in `items` are shared too.
-        """
-        try:
-            revisions = [revision for revision, _ in map(_KEY.unpack, positions)]
-            heads = list(map(_RECORD.unpack_from, records))
-        except struct.error as error:
-            raise ValueError(f"the history contains a record that is not a change: {error}") from error
-        key_at, record_bytes_min = _RECORD.size, record.HEAD_BYTES
-        copies = [stored[key_at : key_at + size] for stored, (_, size, _) in zip(records, heads, strict=True)]
-        keys: list[Key] = []
-        olds: list[Record | None] = []
-        news: list[Record] = []
-        for stored, (_, key_length, old_length), copy, held in zip(
-            records, heads, copies, items.get_many(copies), strict=True
-        ):
-            at = key_at + key_length
-            key, old = last.pop(copy, None) or (copy, None)
-            if old_length:
-                old = stored[at : at + old_length - 1] if old_length > record_bytes_min else None
-                at += old_length - 1
-            new = stored[at:]
-            if held == new:  # A record has its revision, so this is the key's last change.
-                new = held
-            elif len(new) >= record_bytes_min:
-                last[key] = key, new
-            keys.append(key)
-            olds.append(old)
-            news.append(new)
-        self._append(revisions, [time for time, _, _ in heads], keys, olds, news)
 
     def copy_from(self, other: History) -> None:
         """Fills this empty history. Full segments are shared, since they never change."""
@@ -660,58 +489,6 @@ class History:
         self._count = self._bytes = self._tail_bytes = 0
 
 
-class HistoryView:
-    """A point-in-time view of the history, read forward like a `TableView`. Changes that leave the window
-    stay in memory until the view is closed.
-    """
-
-    __slots__ = ("_at", "_floor", "_number", "_remaining", "_revision")
-
-    def __init__(self, segments: Sequence[Segment], floor: int) -> None:
-        self._remaining = [*segments[:-1], segments[-1].part(0)]
-        self._at = 0  # how much of the first remaining segment was read
-        self._floor = floor
-        self._revision = self._number = 0  # of the last change that was read
-
-    @property
-    def kept(self) -> int:
-        return 0
-
-    def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
-        """Returns the next changes in snapshot format, or none at the end. Stops after the change that
-        reaches `bytes_max`.
-        """
-        positions: list[bytes] = []
-        records: list[bytes] = []
-        room = sys.maxsize if bytes_max is None else bytes_max
-        floor, previous, number = self._floor, self._revision, self._number
-        while self._remaining and len(positions) < count and room > 0:
-            before = len(positions)
-            part = self._remaining[0].part(self._at, self._at + count - before)
-            for revision, time, key, old, new in zip(
-                part.revisions, part.times, part.keys, part.olds, part.news, strict=True
-            ):
-                number, previous = number + 1 if revision == previous else 0, revision
-                if old is None or record.mod_revision(old) > floor:
-                    stored = _RECORD.pack(time, len(key), 0) + key + new
-                else:
-                    stored = b"".join((_RECORD.pack(time, len(key), len(old) + 1), key, old, new))
-                positions.append(_KEY.pack(revision, number))
-                records.append(stored)
-                room -= _KEY.size + len(stored)
-                if room <= 0:
-                    break
-            self._at += len(positions) - before
-            if self._at == len(self._remaining[0].keys):
-                self._remaining.pop(0)
-                self._at = 0
-        self._revision, self._number = previous, number
-        return positions, records
-
-    def close(self) -> None:
-        self._remaining.clear()
-
-
 def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
     later = segments[bisect_right(segments, revision, key=_last_revision) :]
     if not later:
@@ -722,11 +499,6 @@ def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
     if len(later) > 1 and not later[-1].sealed:
         later[-1] = later[-1].part(0)
     return (segment for segment in later if segment.keys)
-
-
-def _size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:
-    records = sum(map(len, filter(None, olds))) + sum(map(len, news))
-    return sum(map(len, keys)) + records + OVERHEAD_BYTES * len(keys)
 
 
 def _open() -> Segment:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
+from typing import Protocol
 
 from raftkv.kv import record
-from raftkv.kv.history import HistoryView
-from raftkv.kv.table import TableView
+from raftkv.kv.history_pages import Sharing
+from raftkv.levels import WITH_SHARED_RECORDS
 from raftkv.model import Item
 
 PAGE_RECORDS = 1_000  # about 0.3 ms of the loop's time
@@ -33,6 +34,27 @@ class Section(IntEnum):
     LEASES = 9
     LEASE_KEYS = 10
     OBJECTS = 11
+
+
+class Layout(Enum):
+    """How an image holds the records that belong to both the items and the history."""
+
+    SHARED = auto()  # once: see `history_pages.py`
+    REPEATED = auto()  # twice: see `format_5.py`
+
+    @classmethod
+    def at(cls, level: int) -> Layout:
+        """Returns the layout of snapshots at the cluster's protocol level."""
+        return cls.SHARED if level >= WITH_SHARED_RECORDS else cls.REPEATED
+
+
+class View(Protocol):
+    """The source of one section's pages. `table.TableView` explains the methods."""
+
+    @property
+    def kept(self) -> int: ...
+    def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]: ...
+    def close(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,16 +92,18 @@ class Image:
     Use it on the thread that applies the log. A page's lists may be passed to another thread.
     """
 
-    __slots__ = ("_views", "records_total", "state")
+    __slots__ = ("_views", "records_total", "sharing", "state")
 
     def __init__(
         self,
         state: MachineState,
-        views: Sequence[tuple[Section, TableView | HistoryView]],
+        views: Sequence[tuple[Section, View]],
         records_total: int,
+        sharing: Sharing | None = None,
     ) -> None:
         self.state = state
         self.records_total = records_total  # for progress; only an upper bound if the image covers a range
+        self.sharing = sharing  # None unless the layout is `SHARED`, and a history is kept
         self._views = list(views)
 
     def next_page(self, count: int = PAGE_RECORDS, bytes_max: int = PAGE_BYTES_MAX) -> Page:

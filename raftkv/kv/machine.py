@@ -18,11 +18,12 @@ from typing import Protocol
 
 import msgspec
 
-from raftkv.kv import record
+from raftkv.kv import format_5, history_pages, record
 from raftkv.kv.changes import DELETED, Changed, Changes, DeletedRun, lease_of
-from raftkv.kv.history import SEGMENT_CHANGES, History, HistoryView, Window
+from raftkv.kv.history import SEGMENT_CHANGES, History, Window
+from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
 from raftkv.kv.idempotency import IdempotencyTable, Known
-from raftkv.kv.image import Image, MachineState, Page, Section
+from raftkv.kv.image import Image, Layout, MachineState, Page, Section, View
 from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.record import Key, Record, Value
@@ -207,16 +208,25 @@ class Machine:
             self._seal()
         return self._hashes.hash
 
-    def image(self) -> Image:
+    def image(self, layout: Layout = Layout.REPEATED) -> Image:
         """Returns a point-in-time image of the whole state. Taking it is cheap; the caller must close it."""
         state = self.state()  # this comes first, because it completes the history
-        views: list[tuple[Section, TableView | HistoryView]] = [
-            (section, table.view(raw=True)) for section, table in self._sections()
-        ]
-        views.append((Section.HISTORY, self.open_history.view()))
-        views.sort(key=lambda view: view[0])
-        count = sum(table.count for _, table in self._sections()) + self.open_history.count
-        return Image(state, views, count)
+        history, sharing = self.open_history, None
+        views: dict[Section, View] = {
+            section: table.view(raw=True) for section, table in self._sections() if table is not self.items
+        }
+        views[Section.ITEMS] = items = self.items.view(raw=True)
+        changes = history_pages.numbered_changes(history)
+        if layout is Layout.SHARED and history.window is not None:
+            sharing = Sharing()
+            views[Section.ITEMS] = ItemsView(items, history.floor, sharing.left_out)
+            views[Section.HISTORY] = HistoryView(
+                history_pages.encode(changes, history.floor, sharing.supplied)
+            )
+        else:
+            views[Section.HISTORY] = HistoryView(format_5.encode(changes, history.floor))
+        count = sum(table.count for _, table in self._sections()) + history.count
+        return Image(state, sorted(views.items()), count, sharing)
 
     def image_of_items(self, prefix: Key = b"") -> Image:
         """Like `image`, for only the items with this prefix."""
@@ -224,20 +234,22 @@ class Machine:
         return Image(self.state(), [(Section.ITEMS, view)], self.items.count)
 
     @classmethod
-    def load(cls, state: MachineState, pages: Iterable[Page]) -> Machine:
+    def load(cls, state: MachineState, pages: Iterable[Page], layout: Layout = Layout.REPEATED) -> Machine:
         """Rebuilds a machine from an image's state and pages, in order. Raises ValueError if they are
         invalid.
         """
         machine = cls(state.hash)
-        history, last = machine.open_history, dict[Key, tuple[Key, Record]]()
-        tables = dict(machine._sections())
+        history, tables = machine.open_history, dict(machine._sections())
+        loader_type = history_pages.Loader if layout is Layout.SHARED else format_5.Loader
+        loader = loader_type(machine.items, history)
         for page in pages:
-            if page.section is Section.HISTORY:
-                if history.window is None:
-                    history.load_bounds()
-                history.extend(page.keys, page.records, last, machine.items)
+            if page.section is Section.ITEMS:
+                loader.add_items(page.keys, page.records)
+            elif page.section is Section.HISTORY:
+                loader.add_changes(page.keys, page.records)
             else:
                 tables[page.section].extend(page.keys, page.records)
+        loader.finish()
         history.load_bounds()
         machine._changes = None if history.window is None else history.new.singles
         machine.applied_index = state.index

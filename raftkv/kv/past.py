@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 
 from raftkv.errors import Compacted
 from raftkv.kv import record
-from raftkv.kv.history import Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
+from raftkv.kv.segment import Segment
 from raftkv.kv.table import Table
 
 SCANNED_AT_ONCE = 1_000

@@ -162,9 +162,9 @@ class Table:
 
     # --- many keys ---------------------------------------------------------------------------------
 
-    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+    def locate_many(self, keys: Sequence[bytes]) -> list[Block]:
         blocks, lows = self._blocks, self._lows
-        return [blocks[bisect_right(lows, key) - 1].get(key) for key in keys]
+        return [blocks[bisect_right(lows, key) - 1] for key in keys]
 
     def blocks(self, start: bytes, end: bytes | None) -> Iterator[Block]:
         """Yields the pairs in [start, end) without sorting them. The blocks ascend, and none is empty.
@@ -334,10 +334,11 @@ class Table:
         at = len(self._blocks) if end is None else bisect_left(self._lows, end)
         return max(_within(self._blocks[at - 1], b"", end), default=None) or max(self._blocks[at - 2])
 
-    def extend(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+    def extend(self, keys: Sequence[bytes], values: Sequence[bytes], *, placeholders: bool = False) -> None:
         """Adds pairs whose keys all come after the table's last. Raises ValueError if they are out of order.
 
-        For loading: no view may be open.
+        For loading: no view may be open. With `placeholders`, a key stands in for its empty value. The caller
+        must then put the value into the key's block, and add its length to `bytes`.
         """
         assert not self._views
         if not keys:
@@ -345,16 +346,19 @@ class Table:
         block = self._unshare(self._lows[-1])
         if (self.count and max(block) >= keys[0]) or not all(map(lt, keys, keys[1:])):
             raise ValueError("keys are not in ascending order")
-        if not all(values) or len(keys) != len(values):
+        is_complete = all(values)
+        if not (is_complete or placeholders) or len(keys) != len(values):
             raise ValueError("a value is empty or missing")
+        self.count += len(keys)
+        self.bytes += sum(map(len, keys)) + sum(map(len, values))
+        if not is_complete:
+            values = [value or key for key, value in zip(keys, values, strict=True)]
         at = min(max(_BLOCK_KEYS_LOADED - len(block), 0), len(keys))
         block.update(zip(keys[:at], values[:at], strict=True))
         for begin in range(at, len(keys), _BLOCK_KEYS_LOADED):
             part = slice(begin, begin + _BLOCK_KEYS_LOADED)
             self._lows.append(keys[begin])
             self._blocks.append(dict(zip(keys[part], values[part], strict=True)))
-        self.count += len(keys)
-        self.bytes += sum(map(len, keys)) + sum(map(len, values))
 
     def copy_from(self, other: Table) -> None:
         """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""

@@ -92,6 +92,7 @@ class DiskSpace:
             history_bytes=machine.open_history.bytes_kept,
             snapshot_bytes=0 if snapshot is None else snapshot.bytes,
             snapshot_raw_bytes=0 if snapshot is None else snapshot.raw_bytes,
+            snapshot_shared_bytes=0 if snapshot is None else snapshot.shared_bytes or 0,
             journal_bytes=self._measured.journal_bytes + self._appended_since_measured(),
         )
 

@@ -29,7 +29,7 @@ from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.store import write_snapshot
+from raftkv.snapshot.store import manifest_like
 from raftkv.values.copying import affects_keys, describe_lost, verify_values
 from raftkv.values.objects import Objects
 
@@ -52,22 +52,6 @@ class Request(msgspec.Struct, frozen=True):
     keys: tuple[bytes, ...] = ()
 
 
-class _NullStore:
-    """A snapshot store that discards the data, for computing only the manifest."""
-
-    def time_ms(self) -> int:
-        return 0
-
-    def begin(self, snapshot: str) -> _NullStore:
-        return self
-
-    def write_chunk(self, number: int, data: bytes) -> None: ...
-
-    def commit(self, manifest: Manifest) -> None: ...
-
-    def abort(self) -> None: ...
-
-
 def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], None] = time.sleep) -> str:
     """Returns what a restore gets wrong, or "". Raises RaftkvError if there is nothing to restore."""
     _wait_for_log(store, expected, sleep)
@@ -79,7 +63,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
     recovered = recover(store, target, report)
-    restored = write_snapshot(_NullStore(), recovered.machine, recovered.term, expected.membership)
+    restored = manifest_like(expected, recovered.machine)
     same_cutting = restored.cutting == expected.cutting  # false if an older release made the node's snapshot
     for attribute in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):
         expected_value, actual_value = getattr(expected, attribute), getattr(restored, attribute)

@@ -19,7 +19,7 @@ from typing import Any
 
 from raftkv.errors import Fatal
 from raftkv.journal.wal import Wal
-from raftkv.kv.image import Image
+from raftkv.kv.image import Image, Layout
 from raftkv.kv.machine import Machine
 from raftkv.raft.core import Core
 from raftkv.raft.ports import Ports
@@ -323,14 +323,15 @@ class Compaction:
         self._covering = self._point_at(index)
         if self._scale > 1:  # the long journal takes the disk space of one snapshot
             self._retain(SNAPSHOTS_KEPT - 1)
-        self._image = self._machine().image()
+        membership = core.membership_at(index)
+        self._image = self._machine().image(Layout.at(membership.level))
         self._machine().open_history.unsaved_writes = 0
         self._writer = SnapshotWriter(
             self._store,
             cluster=core.membership.cluster,
             index=index,
             term=term,
-            membership=core.membership_at(index),
+            membership=membership,
             image=self._image,
         )
         self.progress = 0.0

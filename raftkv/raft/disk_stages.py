@@ -72,6 +72,7 @@ class Usage(NamedTuple):
     snapshot_bytes: int = 0  # the latest snapshot, as it is on the disk
     snapshot_raw_bytes: int = 0  # the same before compression
     journal_bytes: int = 0  # the entries that the next snapshot replaces
+    snapshot_shared_bytes: int = 0  # what that snapshot holds once, but `image_bytes` counts twice
 
     @property
     def spare_history_bytes(self) -> int:
@@ -168,7 +169,8 @@ def _recovers(disk: Disk, *, cut_bytes: int) -> bool:
     """Whether cutting that much history, and the early snapshot after it, would end the shortage."""
     usage = disk.usage
     image_bytes = usage.image_bytes - cut_bytes
-    growth_bytes = image_bytes - usage.snapshot_raw_bytes  # New data may not compress at all.
+    raw_bytes = image_bytes - max(0, min(usage.snapshot_shared_bytes, usage.history_bytes) - cut_bytes)
+    growth_bytes = raw_bytes - usage.snapshot_raw_bytes  # New data may not compress at all.
     if growth_bytes < 0:
         growth_bytes = growth_bytes * usage.snapshot_bytes // usage.snapshot_raw_bytes
     gain_bytes = usage.journal_bytes - growth_bytes

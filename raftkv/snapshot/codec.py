@@ -11,7 +11,7 @@ A snapshot is a manifest and numbered chunks:
          | key lengths           u32 × count
          | record lengths        u32 × count
          | keys                  ascending within a section, over all its pages
-         | records               `kv.record` for items; see `kv.idempotency`, `kv.tokens`, `kv.history`
+         | records               `kv.record` for items; see `kv.idempotency`, `kv.tokens`, `kv.history_pages`
 
 Where a chunk ends depends only on the records near its end (`chunk_ends`). So two snapshots have equal chunks
 wherever they have equal records, even if records before them were added or deleted. `backup/` sends such a
@@ -19,8 +19,9 @@ chunk only once. A reader accepts any chunk boundaries.
 
 Sections are in the order of their numbers. Each snapshot uses the lowest format that can hold it, so that as
 many releases as possible can read it: format 1 has the sections up to QUEUE, 2 adds TOKENS, 3 has all of
-them. 4 has tokens that a cluster below level 4 of the protocol doesn't know. From level 5 on, every snapshot
-has format 5, whose leases and history bounds have more fields.
+them. 4 has tokens that a cluster below level 4 of the protocol doesn't know. From level 5 on, the lowest is
+format 5, whose leases and history bounds have more fields. From level 7 on, a snapshot with a history has
+format 6, in which the items leave out the records that the history has.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `cutting` is the same, so this hash can be compared between them.
@@ -49,7 +50,7 @@ import msgspec
 import zstandard
 
 from raftkv.errors import SnapshotDamaged, SnapshotTooNew
-from raftkv.kv.image import MachineState, Page, Section
+from raftkv.kv.image import Layout, MachineState, Page, Section
 from raftkv.model import Membership
 
 FORMAT: Final = 1
@@ -57,7 +58,8 @@ FORMAT_WITH_TOKENS: Final = 2
 FORMAT_WITH_HISTORY: Final = 3
 FORMAT_WITH_ROLES: Final = 4  # written from the level of the protocol with the same number on
 FORMAT_WITH_RENEWALS: Final = 5  # likewise
-FORMATS: Final = range(FORMAT, FORMAT_WITH_RENEWALS + 1)
+FORMAT_WITH_SHARED_RECORDS: Final = 6
+FORMATS: Final = range(FORMAT, FORMAT_WITH_SHARED_RECORDS + 1)
 CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
 CUTTING: Final = 2
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average
@@ -107,6 +109,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     state_hash: str = ""  # in hex; see `kv.state_hash`. Empty if the writer did not know it
     cutting: int = 1  # the version of the rule for chunk and page boundaries; 2 is `chunk_ends`
+    # The part of `data_bytes` that only the history holds. Older formats lack the field, and must not gain it
+    # when they are encoded again, because the backup knows a manifest by its hash.
+    shared_bytes: int | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def layout(self) -> Layout:
+        return Layout.SHARED if self.format >= FORMAT_WITH_SHARED_RECORDS else Layout.REPEATED
 
     @property
     def state(self) -> MachineState:

@@ -23,7 +23,7 @@ def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done,
     """Returns the machine as it was at the snapshot's index. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
     try:
-        machine = Machine.load(manifest.state, read_pages(store, manifest, progress))
+        machine = Machine.load(manifest.state, read_pages(store, manifest, progress), manifest.layout)
     except ValueError as error:
         raise damaged(store, manifest_name(snapshot), error) from error
     _check_counts(store, manifest, (machine.keys, machine.idempotency_records))

@@ -13,14 +13,18 @@ from itertools import accumulate
 from operator import add
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from raftkv.errors import SnapshotDamaged
-from raftkv.kv.image import Image, Page, Section
+from raftkv.kv.history_pages import Sharing
+from raftkv.kv.image import Image, Layout, Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership
 from raftkv.snapshot.codec import (
     CHUNK_AVERAGES_MAX,
     CHUNK_RAW_BYTES,
     CUTTING,
+    FORMAT_WITH_SHARED_RECORDS,
     PAGE_BYTES,
     PAGE_RECORDS,
     Chunk,
@@ -85,7 +89,7 @@ def write_snapshot(
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> Manifest:
     """Writes a snapshot of a machine that no other thread is using. `progress` counts records."""
-    with contextlib.closing(machine.image()) as image:
+    with contextlib.closing(machine.image(Layout.at(membership.level))) as image:
         index, records = machine.applied_index, 0
         writer = SnapshotWriter(
             store, cluster=membership.cluster, index=index, term=term, membership=membership, image=image
@@ -99,6 +103,28 @@ def write_snapshot(
         except BaseException:
             writer.abort()
             raise
+
+
+def manifest_like(other: Manifest, machine: Machine) -> Manifest:
+    """Returns the manifest that the machine would have in the cluster of `other`, to compare their hashes.
+    Writes nothing."""
+    return write_snapshot(_NullStore(), machine, other.term, other.membership)
+
+
+class _NullStore:
+    """A snapshot store that discards the data, for computing only the manifest."""
+
+    def time_ms(self) -> int:
+        return 0
+
+    def begin(self, snapshot: str) -> _NullStore:
+        return self
+
+    def write_chunk(self, number: int, data: bytes) -> None: ...
+
+    def commit(self, manifest: Manifest) -> None: ...
+
+    def abort(self) -> None: ...
 
 
 class SnapshotWriter:
@@ -115,6 +141,7 @@ class SnapshotWriter:
         self._term = term
         self._membership = membership
         self._state = image.state
+        self._sharing = image.sharing
         self._time_ms = 0
         self._id = ""
         self._publication: Publication | None = None
@@ -150,6 +177,8 @@ class SnapshotWriter:
         self._close_chunk()
         publication = self._ensure_publication()
         manifest = self._manifest()
+        if self._sharing is not None:
+            manifest = _with_sharing(manifest, self._sharing)
         publication.commit(manifest)
         return manifest
 
@@ -241,6 +270,17 @@ class SnapshotWriter:
             state_hash=self._state.hash.hex(),
             cutting=CUTTING,
         )
+
+
+def _with_sharing(manifest: Manifest, sharing: Sharing) -> Manifest:
+    if sharing.left_out != sharing.supplied:  # The journal must not give way to a snapshot that lacks data.
+        raise ValueError(f"the items leave out {sharing.left_out}, but the history has {sharing.supplied}")
+    return replace(
+        manifest,
+        format=FORMAT_WITH_SHARED_RECORDS,
+        data_bytes=manifest.data_bytes + sharing.left_out.bytes,
+        shared_bytes=sharing.left_out.bytes,
+    )
 
 
 def damaged(store: Reader, name: str, reason: object) -> SnapshotDamaged:

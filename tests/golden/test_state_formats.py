@@ -55,6 +55,7 @@ LEVEL_2_ENTRY = HERE / "log_entry_1_level_2.bin"
 LEVEL_2_SNAPSHOT = HERE / "snapshot_3"
 LEVEL_4_ENTRY = HERE / "log_entry_1_level_4.bin"
 LEVEL_4_SNAPSHOT = HERE / "snapshot_4"
+LEVEL_7_SNAPSHOT = HERE / "snapshot_6"
 LOG_TIME_MS = 1_234_567_890_123
 COMMANDS: list[Command] = [
     Put(b"a", b"1"),
@@ -173,6 +174,21 @@ def level_4_machine() -> Machine:
     return sample_machine([*COMMANDS, *TOKEN_COMMANDS, *LEVEL_4_COMMANDS])
 
 
+def level_7_machine() -> Machine:
+    """Its history has every kind of old record and of new one."""
+    return sample_machine([*COMMANDS, *LEVEL_2_COMMANDS, Put(b"nested", b"2")])
+
+
+def test_snapshot_format_6_is_stable(tmp_path: Path) -> None:
+    shutil.copytree(LEVEL_7_SNAPSHOT, tmp_path / "snapshot")
+    store = DirectoryStore.open(tmp_path / "snapshot")
+    (manifest,) = store.list()
+    assert manifest.format == 6
+    loaded, applied = load_machine(store, manifest.id), level_7_machine()
+    assert (loaded.state(), dump(loaded)) == (applied.state(), dump(applied))
+    assert publish(store, applied, level=7).sha256 == manifest.sha256
+
+
 def test_level_4_log_entries_are_stable() -> None:
     payload = LEVEL_4_ENTRY.read_bytes()
     assert decode_entry(payload) == (LOG_TIME_MS, LEVEL_4_COMMANDS)
@@ -289,6 +305,7 @@ def write_missing_files() -> None:
         (SNAPSHOT_WITH_TOKENS, machine_with_tokens(), 1),
         (LEVEL_2_SNAPSHOT, level_2_machine(), 2),
         (LEVEL_4_SNAPSHOT, level_4_machine(), 4),
+        (LEVEL_7_SNAPSHOT, level_7_machine(), 7),
     ):
         if not path.exists():
             path.mkdir()

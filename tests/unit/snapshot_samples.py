@@ -6,12 +6,12 @@ import random
 
 from msgspec.structs import replace
 
-from raftkv.kv.image import Page
+from raftkv.kv.image import Layout, Page
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Idempotency, Increment, Put
 from raftkv.model import Member, Membership
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.snapshot.codec import Manifest, encode_page
+from raftkv.snapshot.codec import Manifest, decode_pages, encode_page
 from raftkv.snapshot.store import Destination, SnapshotWriter
 
 CLUSTER = "1f0c2a77" * 4
@@ -37,7 +37,7 @@ def publish(
     store: Destination, machine: Machine, term: int = 3, page_records: int = 5, level: int = PROTOCOL
 ) -> Manifest:
     """Publishes as a node does, in small pages. `level` is the cluster's protocol level."""
-    image = machine.image()
+    image = machine.image(Layout.at(level))
     writer = SnapshotWriter(
         store,
         cluster=CLUSTER,
@@ -57,12 +57,17 @@ def publish(
         image.close()
 
 
-def pages_of(machine: Machine) -> list[Page]:
-    image = machine.image()
+def pages_of(machine: Machine, layout: Layout = Layout.REPEATED) -> list[Page]:
+    image = machine.image(layout)
     pages = []
     while page := image.next_page():
         pages.append(page)
     return pages
+
+
+def reloaded(machine: Machine, layout: Layout = Layout.SHARED) -> Machine:
+    raw = b"".join(map(encode_page, pages_of(machine, layout)))
+    return Machine.load(machine.state(), decode_pages(raw), layout)
 
 
 def dump(machine: Machine) -> bytes:

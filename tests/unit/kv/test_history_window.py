@@ -29,8 +29,8 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.past import Past
 from raftkv.kv.record import Record, value
 from raftkv.service.past import check_after, check_revision, latest_changes
-from raftkv.snapshot.codec import decode_pages, encode_page
-from tests.unit.snapshot_samples import pages_of
+from raftkv.snapshot.codec import encode_page
+from tests.unit.snapshot_samples import pages_of, reloaded
 
 MIB = 1 << 20
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 1_700_000_000_000)
@@ -44,11 +44,6 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 def run(machine: Machine, *commands: Command, at_ms: int = 0) -> list[object]:
     """Applies each command in its own entry."""
     return [machine.apply(machine.applied_index + 1, at_ms, command).result for command in commands]
-
-
-def reloaded(machine: Machine) -> Machine:
-    pages = [page for part in pages_of(machine) for page in decode_pages(encode_page(part))]
-    return Machine.load(machine.state(), pages)
 
 
 def changes(machine: Machine, after: int) -> list[tuple[int, bytes, bytes | None, bytes | None]]:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.kv import command as commands
 from raftkv.kv import table as table_module
-from raftkv.kv.image import Image, Page, Section
+from raftkv.kv.image import Image, Layout, Page, Section
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import (
     Append,
@@ -268,7 +268,10 @@ def dump(machine: Machine) -> bytes:
 
 
 def reloaded(machine: Machine) -> Machine:
-    return Machine.load(machine.state(), decode_pages(dump(machine)))
+    for layout in Layout:
+        raw = b"".join(map(encode_page, pages(machine.image(layout))))
+        machine = Machine.load(machine.state(), decode_pages(raw), layout)
+    return machine
 
 
 Steps = st.lists(

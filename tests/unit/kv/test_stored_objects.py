@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.kv import record
 from raftkv.kv.columns import Items
-from raftkv.kv.image import Section
+from raftkv.kv.image import Layout, Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Append,
@@ -55,7 +55,7 @@ from raftkv.kv.operations.values import (
 )
 from raftkv.model import Applied, Cold, Item, Reference, Result
 from tests.seeds import seeds
-from tests.unit.snapshot_samples import dump
+from tests.unit.snapshot_samples import dump, reloaded
 
 KEYS = [b"k%d" % number for number in range(6)]
 VALUE = b"v" * 2000
@@ -117,8 +117,8 @@ class Log:
         return PutReference.of_put(Put(key, b"", **options), Reference(number, 0, size, digest(b"large")))
 
     def reload(self):
-        image = self.machine.image()
-        self.machine = Machine.load(image.state, list(iter(lambda: image.next_page() or None, None)))
+        for layout in Layout:
+            self.machine = reloaded(self.machine, layout)
 
     def state(self, number):
         record = self.machine.objects.get(number)

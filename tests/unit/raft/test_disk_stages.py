@@ -30,9 +30,10 @@ def disk(
     history: int = 10,
     journal: int = 0,
     compression: int = 1,
+    shared: int = 0,
 ) -> Disk:
     """The latest snapshot has 80 MiB of data and 10 of history."""
-    sizes = (data + history, data, history, 90 // compression, 90, journal)
+    sizes = (data + history, data, history, (90 - shared) // compression, 90 - shared, journal, shared)
     return Disk(Room(room * MIB, inodes), 64 * MIB, Usage(*(size * MIB for size in sizes)))
 
 
@@ -43,6 +44,7 @@ STAGES = {
     "full of data": (disk(63), None, LOW),
     "no room for a snapshot": (disk(-5), None, LOW),
     "a long journal": (disk(50, journal=22), None, RECLAIMING),
+    "a long journal, and values that are stored once": (disk(50, journal=22, shared=8), None, RECLAIMING),
     "a journal that frees too little": (disk(50, journal=21), None, LOW),
     "a journal that is not worth a snapshot": (disk(63, journal=10), None, LOW),
     "a journal of new data": (disk(63, data=120, journal=40), None, LOW),

@@ -1,0 +1,202 @@
+"""How a snapshot holds the history, and the items that were written within it.
+
+An item whose `mod_revision` is above the history's floor is also the `new` of its key's last change. Memory
+has that record once, and so has a snapshot: the item's record is left empty, and loading the history fills
+it in. Why not leave it out of the history instead? Overwriting a key would then alter an old part of the
+history, whose chunk the backup would have to send again.
+
+Each change is one pair in a page. The numbers are big endian, so the pairs ascend:
+
+    revision u64 | time u64 | number within the revision u32 | old length u32 | key   ->   old | new
+
+    old length   0       the key was absent
+                 1       the old record is the `new` of the key's previous change, and is not repeated
+                 other   the old record is from the floor or before it, and has this length
+
+So most records need no decoding. `format_5.py` has the layout that older releases read and write.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.kv.columns import Heads
+from raftkv.kv.history import History
+from raftkv.kv.record import HEAD_BYTES, Key, Record, mod_revision
+from raftkv.kv.segment import Segment
+from raftkv.kv.table import Table, TableView
+
+_POSITION: Final = struct.Struct(">QQII")
+_ABSENT: Final = 0
+_PREVIOUS: Final = 1
+_IN_HISTORY: Final = b""  # in place of an item's record
+
+# Revision, number within the revision, log time, key, old record, new record.
+NumberedChange = tuple[int, int, int, Key, Record | None, Record]
+
+
+@dataclass(slots=True)
+class Tally:
+    """The number and the total length of some records."""
+
+    count: int = 0
+    bytes: int = 0
+
+
+class Sharing:
+    """Counts the records that the items leave out, and those that the history supplies: each `new` that no
+    later change replaces. At the end of an image the two are equal, or else it could not be loaded."""
+
+    def __init__(self) -> None:
+        self.left_out = Tally()
+        self.supplied = Tally()
+
+
+class ItemsView:
+    """A view of the items that leaves out the records above `floor`."""
+
+    def __init__(self, items: TableView, floor: int, left_out: Tally) -> None:
+        self._items = items
+        self._floor = floor
+        self._left_out = left_out
+
+    @property
+    def kept(self) -> int:
+        return self._items.kept
+
+    def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
+        keys, records = self._items.read(count, bytes_max)
+        floor, revisions = self._floor, Heads(records).column("mod_revision")
+        stored = [_IN_HISTORY if at > floor else each for each, at in zip(records, revisions, strict=True)]
+        self._left_out.count += stored.count(_IN_HISTORY)
+        self._left_out.bytes += sum(map(len, records)) - sum(map(len, stored))
+        return keys, stored
+
+    def close(self) -> None:
+        self._items.close()
+
+
+class HistoryView:
+    """Encoded changes, which are read forward like a `TableView`."""
+
+    kept = 0
+
+    def __init__(self, pairs: Iterator[tuple[bytes, bytes]]) -> None:
+        self._pairs = pairs
+
+    def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
+        positions: list[bytes] = []
+        records: list[bytes] = []
+        room = sys.maxsize if bytes_max is None else bytes_max
+        for position, stored in self._pairs:
+            positions.append(position)
+            records.append(stored)
+            room -= len(position) + len(stored)
+            if room <= 0 or len(positions) >= count:
+                break
+        return positions, records
+
+    def close(self) -> None:
+        self._pairs = iter(())
+
+
+def numbered_changes(history: History) -> Iterator[NumberedChange]:
+    """Returns the changes as of this call. Those that leave the window stay in memory until they are read."""
+    return _numbered(deque(history.after(history.floor)))
+
+
+def _numbered(segments: deque[Segment]) -> Iterator[NumberedChange]:
+    previous = number = 0
+    while segments:
+        segment = segments.popleft()
+        for revision, time, key, old, new in zip(
+            segment.revisions, segment.times, segment.keys, segment.olds, segment.news, strict=True
+        ):
+            number, previous = number + 1 if revision == previous else 0, revision
+            yield revision, number, time, key, old, new
+
+
+def encode(changes: Iterable[NumberedChange], floor: int, supplied: Tally) -> Iterator[tuple[bytes, bytes]]:
+    pack = _POSITION.pack
+    for revision, number, time, key, old, new in changes:
+        if len(new) >= HEAD_BYTES:
+            supplied.count += 1
+            supplied.bytes += len(new)
+        if old is None:
+            yield pack(revision, time, number, _ABSENT) + key, new
+        elif mod_revision(old) > floor:
+            supplied.count -= 1
+            supplied.bytes -= len(old)
+            yield pack(revision, time, number, _PREVIOUS) + key, new
+        else:
+            yield pack(revision, time, number, len(old)) + key, old + new
+
+
+class Loader:
+    """Loads the items, and then replays the changes onto them. Every method raises ValueError for pages that
+    contradict each other.
+
+    While an item waits for its record, its key stands in for it. A dict has no other way to hand out its key
+    object, which the history should share: a copy of each would take a seventh more memory.
+    """
+
+    def __init__(self, items: Table, history: History) -> None:
+        self._items = items
+        self._history = history
+        self._missing = 0  # the records that were left out, less those that were supplied so far
+        self._doomed: dict[Key, Record] = {}  # the keys that are not items, so a later change removes them
+
+    def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:
+        self._items.extend(keys, records, placeholders=True)
+        self._missing += records.count(_IN_HISTORY)
+
+    def add_changes(self, positions: Sequence[bytes], records: Sequence[bytes]) -> None:
+        try:
+            revisions, times, _, old_lengths = zip(*map(_POSITION.unpack_from, positions), strict=True)
+        except struct.error as error:
+            raise ValueError(f"the history contains a record that is not a change: {error}") from error
+        key_at = _POSITION.size
+        keys = [position[key_at:] for position in positions]
+        self._history.append(revisions, times, *self._replay(keys, old_lengths, records))
+
+    def _replay(
+        self, keys: list[Key], old_lengths: Sequence[int], records: Sequence[bytes]
+    ) -> tuple[list[Key], list[Record | None], list[Record]]:
+        """Gives each key its new record. Returns the columns of the changes."""
+        olds: list[Record | None] = [None] * len(keys)
+        news = list(records)
+        doomed, count, size = self._doomed, 0, 0
+        for at, block in enumerate(self._items.locate_many(keys)):
+            key, old_length, new = keys[at], old_lengths[at], news[at]
+            held = block.get(key)
+            if held is None:
+                block, held = doomed, doomed.pop(key, key)
+            if old_length == _PREVIOUS:
+                olds[at] = held
+                count, size = count - 1, size - len(held)
+            elif held != key:
+                raise ValueError("a change in the history does not follow from its key's previous record")
+            else:
+                key = keys[at] = held
+                if old_length != _ABSENT:
+                    if not HEAD_BYTES <= old_length <= len(new):
+                        raise ValueError(f"a change in the history has an old record of {old_length} bytes")
+                    olds[at] = new[:old_length]
+                    new = news[at] = new[old_length:]
+            if len(new) >= HEAD_BYTES:
+                block[key] = new
+                count, size = count + 1, size + len(new)
+            elif block is not doomed:
+                block[key] = key
+        self._missing -= count
+        self._items.bytes += size
+        return keys, olds, news
+
+    def finish(self) -> None:
+        if self._missing or self._doomed:
+            raise ValueError("the history does not end with the records that the items leave out")

@@ -1,0 +1,138 @@
+"""Consecutive changes of the history, stored by column, with an index of their keys.
+
+revisions  57      58      58      59
+times      8120    8121    8121    8121            log time, in ms
+keys       a       b       a       b
+olds       None    None    r57     r58             the record before; None: the key was absent
+news       r57     r58     r58     DELETED         the record after; DELETED or EXPIRED: the key is gone
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from typing import Final
+
+from raftkv.kv.changes import DELETED, DeletedRun, is_gone
+from raftkv.kv.record import Key, Record
+
+OVERHEAD_BYTES: Final = 100  # per change, in addition to its key and records
+
+
+class Segment:
+    """Parallel columns. Only the last segment of a history ever changes; others are replaced."""
+
+    __slots__ = (
+        "_growth",
+        "_order",
+        "_sorted_keys",
+        "bytes",
+        "keys",
+        "news",
+        "olds",
+        "revisions",
+        "sealed",
+        "times",
+    )
+
+    def __init__(
+        self,
+        revisions: array[int],
+        times: array[int],
+        keys: Sequence[Key],
+        olds: Sequence[Record | None],
+        news: Sequence[Record],
+    ) -> None:
+        self.revisions = revisions
+        self.times = times
+        self.keys = keys
+        self.olds = olds
+        self.news = news
+        self.sealed = False  # it is full, and will not change
+        self.bytes = 0  # the `size` of all its changes, once it is sealed
+        # The index of a sealed segment. The first reader that needs a part of it builds that part.
+        self._sorted_keys: Sequence[Key] | None = None
+        self._order: Sequence[int] = ()  # the position of each of the sorted keys
+        self._growth: Sequence[int] = ()  # at n, the `growth` from the first n changes in that order
+
+    @classmethod
+    def of_run(cls, run: DeletedRun, log_time_ms: int) -> Segment:
+        count = len(run.keys)
+        revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
+        segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
+        segment.seal(run.bytes + OVERHEAD_BYTES * count)
+        segment._sorted_keys, segment._order = segment.keys, range(count)
+        return segment
+
+    @property
+    def is_run(self) -> bool:
+        """Whether it is part of a deleted range, so that its keys ascend."""
+        return self._sorted_keys is self.keys
+
+    def seal(self, size_bytes: int) -> None:
+        """The garbage collector walks through lists in every full collection, but not tuples of bytes."""
+        self.keys, self.olds, self.news = tuple(self.keys), tuple(self.olds), tuple(self.news)
+        self.sealed, self.bytes = True, size_bytes
+
+    def may_have(self, start: Key, end: Key | None) -> bool:
+        """Returns False only if no key in `start <= key < end` changed here. This lets readers of a few keys
+        skip most of the history."""
+        if not self.sealed:
+            return True
+        keys = self._sorted_keys or self._sort()
+        at = bisect_left(keys, start)
+        return at < len(keys) and (end is None or keys[at] < end)
+
+    def within(self, start: Key, end: Key | None) -> Sequence[int]:
+        """Returns the positions of the changes with `start <= key < end`, oldest first."""
+        if not self.sealed:
+            return [at for at, key in enumerate(self.keys) if key >= start and (end is None or key < end)]
+        first, stop = self._span(start, end)
+        return range(stop) if stop - first == len(self.keys) else sorted(self._order[first:stop])
+
+    def growth(self, start: Key, end: Key | None) -> int:
+        """Returns how many keys the changes have created in the range, less those that they have removed."""
+        if not self.sealed:
+            return sum(self._growths(self.within(start, end)))
+        first, stop = self._span(start, end)
+        if first == stop:
+            return 0
+        if not self._growth:
+            self._growth = array("i", accumulate(self._growths(self._order), initial=0))
+        return self._growth[stop] - self._growth[first]
+
+    def _growths(self, positions: Iterable[int]) -> list[int]:
+        return [(self.olds[at] is None) - is_gone(self.news[at]) for at in positions]
+
+    def _span(self, start: Key, end: Key | None) -> tuple[int, int]:
+        """Returns where the range begins and ends among the sorted keys."""
+        keys = self._sorted_keys or self._sort()
+        first = bisect_left(keys, start)
+        return first, len(keys) if end is None else bisect_left(keys, end, first)
+
+    def _sort(self) -> Sequence[Key]:
+        key_at = list(self.keys).__getitem__  # A tuple's method is slower.
+        self._order = array("I", sorted(range(len(self.keys)), key=key_at))
+        self._sorted_keys = tuple(map(key_at, self._order))
+        return self._sorted_keys
+
+    def part(self, begin: int, end: int | None = None) -> Segment:
+        """Returns a copy of the changes from `begin` to `end`."""
+        return Segment(
+            self.revisions[begin:end],
+            self.times[begin:end],
+            self.keys[begin:end],
+            self.olds[begin:end],
+            self.news[begin:end],
+        )
+
+    def size(self, end: int) -> int:
+        """Returns an upper bound on the bytes of the first `end` changes."""
+        return size_of(self.keys[:end], self.olds[:end], self.news[:end])
+
+
+def size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:
+    records = sum(map(len, filter(None, olds))) + sum(map(len, news))
+    return sum(map(len, keys)) + records + OVERHEAD_BYTES * len(keys)
