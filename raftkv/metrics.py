@@ -101,9 +101,9 @@ class _Collected:
 class Metrics:
     """The metrics registry. `process` adds the standard process metrics."""
 
-    def __init__(self, *, process: bool = True) -> None:
+    def __init__(self, *, process: bool = True, derive: Derive | None = None) -> None:
         self.requests: dict[tuple[str, str], RequestTimes] = {}  # by route and method
-        self.derive: Derive | None = None
+        self.derive = derive
         self._sources: list[Source] = []
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)

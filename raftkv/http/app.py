@@ -31,7 +31,7 @@ from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.http.listeners import Listeners, explain_bind_errors
 from raftkv.http.response_heads import ResponseHeads
-from raftkv.metrics import Metrics
+from raftkv.metrics import Metrics, Source
 from raftkv.net.tls.credentials import Security
 from raftkv.rest.node import VERSION, NodeHandlers
 from raftkv.rest.snapshots import Operations
@@ -110,7 +110,7 @@ class ApiServer:
         *,
         limits: Limits,
         route: str = "forward",
-        metrics: Metrics | None = None,
+        node_samples: Source = tuple,
         tasks_only: bool = False,
         security: Security | None = None,
         issuers: Issuers | None = None,
@@ -129,7 +129,7 @@ class ApiServer:
         are this node's names, and `origins` are other sites whose pages may use it."""
         self.service = service
         self.limits = limits
-        self.metrics = metrics or Metrics()
+        self.metrics = Metrics(derive=None if other is None else other.derive_metrics)
         self.security = security or Security()
         self.requests = requests or RequestLog()
         self.port = 0
@@ -171,7 +171,7 @@ class ApiServer:
         self.planned = {} if tasks_only else self.pipeline.router.planned()
         self.grpc = Grpc() if other is None else other.grpc(self)
 
-        self.metrics.derive = None if other is None else other.derive_metrics
+        self.metrics.source(node_samples)
         self.metrics.source(lambda: samples(service, VERSION, self.security, self.admission.audit))
         self.metrics.source(lambda: values_samples(service.machine, service.resolver.cache))
         self.metrics.source(lambda: http_samples(self))

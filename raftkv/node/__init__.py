@@ -7,7 +7,8 @@ its result to the loop as a callback. No code here needs a lock.
 **Where to start.**
 
     raft_node.py       `RaftNode` starts and stops a member, and is the service layer's interface to it
-    running_member.py  its checks, readiness and handovers, once the cluster has formed
+    forming_member.py  the member until its cluster has formed
+    running_member.py  the member from then on; `ports.py` and `ticker.py` give its engine I/O and time
     data_directory.py  opens its disk; `startup.py` reconciles the journal and the snapshot
     checkpoint.py      turns the start of a long journal into a snapshot, so that it need not fit in memory
     disk_space.py      keeps enough room on the disk for the next snapshot, by `raft/disk_stages.py`
@@ -16,7 +17,8 @@ its result to the loop as a callback. No code here needs a lock.
     witness.py         notices that a member runs on an older copy of its disk
     commit_delay.py    lets the next append carry the commit index while writes follow each other closely
     threads.py         executor threads for blocking work
-    snapshots.py       local snapshots, and the cluster's backup
+    snapshots.py       the operations on snapshots that the API offers
+    store_duties.py    runs the backup, and the other jobs for the cluster's store
     drill_schedule.py  schedules test restores of the backup, which `drill.py` runs
     store_probe.py     checks that the backup store can be reached from here
     status.py          the member's status; `measures.py` has its metrics

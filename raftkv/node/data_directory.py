@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,20 +39,20 @@ class DataDirectory:
         cls,
         path: Path,
         name: str,
-        open_store: Callable[[Path], DirectoryStore],
         keys: DiskKeys,
         kernel_sync: KernelSync | None,
         log_bytes_kept: int = sys.maxsize,
     ) -> DataDirectory:
-        """Opens the directory, and re-encrypts it as `keys` and `open_store` require. Blocks.
+        """Opens the directory, and re-encrypts it as `keys` require. Blocks.
 
         Raises SnapshotDamaged, or a Fatal error such as ConfigError or JournalDamaged.
         """
 
         def open_snapshots() -> DirectoryStore:
-            store = open_store(path)
-            store.make_room = reserve.release_for_snapshot
-            return store
+            store = DirectoryStore(
+                OsDisk(path / "snapshots"), keys=keys, make_room=reserve.release_for_snapshot
+            )
+            return on_failure.enter_context(closing(store))
 
         def open_reserve() -> OsDisk:
             (path / "reserve").mkdir(exist_ok=True)  # without its parents: `verify` must notice their loss
@@ -78,13 +77,15 @@ class DataDirectory:
             marks = load_marks(path, stored.identity.cluster)
             marks = binding_marks(marks, stored.identity.instance, opened.membership)
             if len(opened.wal):
-                check_mark(marks, name, stored.identity.instance, opened.wal[-1][1])
+                _, last_index, _ = opened.wal[-1]
+                check_mark(marks, name, stored.identity.instance, last_index)
             on_failure.pop_all()
         return cls(path, stored, opened, disk, reserve, marks)
 
     def close(self) -> None:
         self.opened.wal.close()
         self.reserve.close()
+        self.opened.store.close()
 
     def verify(self, snapshot: Manifest | None) -> bool:
         """Checks that the files which a restart needs still exist. Blocks.

@@ -6,7 +6,7 @@ Other programs can't take the space that the next snapshot needs, because `journ
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -39,7 +39,6 @@ class DiskSpace:
         self._directory = directory
         self._engine = engine
         self._measured = self._mark()  # as of the latest `measure`
-        engine.compaction.on_adopted = directory.reserve.renew_journal_part
 
     async def measure(self, room_bytes_min: int) -> Room:
         """Adjusts the reserve, and saves space if little more than `room_bytes_min` is left. Raises OSError.
@@ -51,9 +50,6 @@ class DiskSpace:
         self._measured = mark
         engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
         return room
-
-    def on_room_of_others(self, callback: Callable[[], None]) -> None:
-        self._engine.fitness.on_room = callback
 
     @property
     def least_room_of_others(self) -> int | None:

@@ -1,60 +1,140 @@
-"""A node whose cluster has formed: its periodic checks, its readiness, and the handover of leadership."""
+"""A node whose cluster has formed. It builds the engine, ticks it, and hands over leadership."""
 
 from __future__ import annotations
 
 import asyncio
 import math
+import random
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 
-from raftkv.errors import Fatal, TransferFailed
+from raftkv.errors import (
+    Fatal,
+    TransferFailed,
+)
 from raftkv.levels import WITH_HISTORY, WITH_SPACED_FRAMES
+from raftkv.node import startup
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.disk_space import DiskSpace
+from raftkv.node.drill_schedule import Drills
 from raftkv.node.links import Links
+from raftkv.node.ports import LoopPorts
+from raftkv.node.settings import NodeSettings
+from raftkv.node.snapshots import Snapshots
+from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
 from raftkv.node.waiting import Waiting
 from raftkv.raft.engine import Engine
+from raftkv.raft.fitness import Condition
+from raftkv.raft.hooks import Hooks
+from raftkv.raft.status import NodeStatus
 from raftkv.system.clock import Deadline, deadline_in, now_s, seconds_until
+from raftkv.system.supervisor import Supervisor
 
-VERIFY_DISK_TICKS = 50
-CLOCK_STEP_S = 1.0
+MEMBERS_TICKS = 10  # five times a second
+VERIFY_DISK_TICKS = 50  # once a second
+CLOCK_STEP_S = 1.0  # A smaller difference between the two clocks may be drift or scheduling.
 LEADER_POLL_S = 0.02
 
 
 class RunningMember:
+    """`hooks` are the node's. Those for the disk, the links and the stores are added here."""
+
+    formed = True
+
     def __init__(
         self,
-        engine: Engine,
+        settings: NodeSettings,
+        *,
         disk: DataDirectory,
         links: Links,
+        stores: StoreDuties | None,
+        snapshots: Snapshots,
         executors: Executors,
         waiting: Waiting,
+        hooks: Hooks,
         on_fatal: Callable[[Fatal], None],
     ) -> None:
-        self.engine = engine
-        self.disk_space = DiskSpace(disk, engine)
         self._disk = disk
         self._links = links
+        self._stores = stores
         self._executors = executors
         self._waiting = waiting
         self._on_fatal = on_fatal
         self._loop = asyncio.get_running_loop()
         self._ticks = 0
-        self._led_until = float("-inf")  # when a majority was last known to follow this node
-        self._verifying_disk = False
+        self._led_until = -math.inf  # when a majority was last known to follow this node
+        self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
         self._wall_clock_offset_s = time.time() - now_s()
+        self.was_ready = False  # Once set, it stays set.
+        self.engine = self._make_engine(settings, snapshots, hooks)
+        self.disk_space = DiskSpace(disk, self.engine)
+        self._drills = None if settings.drill is None else Drills(settings.drill, self.engine)
+
+    def _make_engine(self, settings: NodeSettings, snapshots: Snapshots, hooks: Hooks) -> Engine:
+        disk, opened, links = self._disk, self._disk.opened, self._links
+        return Engine(
+            name=settings.name,
+            instance=disk.stored.identity.instance,
+            configurations=opened.configurations
+            or startup.configurations_of(opened.wal, opened.snapshot, str(settings.data_dir)),
+            wal=opened.wal,
+            machine=opened.machine,
+            snapshot=opened.snapshot,
+            store=opened.store,
+            ports=LoopPorts(links, self._executors, self._on_fatal),
+            clock=now_s,
+            rng=random.Random(),
+            timing=settings.timing,
+            compaction=settings.compaction,
+            history=settings.history,
+            lasting_history=settings.lasting_history,
+            unix_time=time.time,
+            backup_store=snapshots.published(),
+            hooks=replace(
+                hooks,
+                on_membership=links.membership_changed,
+                on_snapshot=disk.reserve.renew_journal_part,
+                archived=hooks.archived if self._stores is None else self._stores.archived,
+                condition=lambda: self._observe(hooks.condition()),
+                member_of=links.known.member,
+                awaiting_move=links.known.awaiting_move,
+                round_trip_s=lambda peer: links.transport.round_trip_s(peer) or 0.0,
+            ),
+        )
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Starts the background jobs."""
+        if self._stores is not None:
+            self._stores.start(self.engine, self._disk.opened.store, supervisor)
+        if self._drills is not None:
+            supervisor.repeat("drill", self._drills.step)
 
     def tick(self) -> None:
         engine = self.engine
         self._check_wall_clock()
         engine.wal.allow_spaced_frames(engine.core.committed_membership.level >= WITH_SPACED_FRAMES)
         engine.tick()
-        if engine.core.is_leader:
+        if engine.core.is_leader:  # A leader without a majority steps down within an election timeout.
             self._led_until = now_s() - engine.core.timing.election_timeout_s_max
         self._ticks += 1
         if self._ticks % VERIFY_DISK_TICKS == 0:
             self._verify_disk()
+        if self._stores is not None:
+            self._stores.advance(engine, self._disk.opened.store)
+        if self._ticks % MEMBERS_TICKS == 0:
+            self._maintain_members()
+
+    def _maintain_members(self) -> None:
+        """Lets a leader record what it has learned about the members, their protocol level and the stores."""
+        known = self._links.known
+        self.engine.maintain_members(
+            known.change_due,
+            level=known.common_protocol(self.engine.name),
+            store=None if self._stores is None else self._stores.maintenance.wanted_stores(),
+        )
 
     def _check_wall_clock(self) -> None:
         """Log time is monotonic, so its mapping to wall time goes wrong when the system clock is set."""
@@ -78,7 +158,35 @@ class RunningMember:
             self._verifying_disk = True
             self._executors.run("snapshot-read", lambda: disk.verify(snapshot), verified)
 
-    def why_not_ready(self, *, was_ready: bool) -> str:
+    def _observe(self, condition: Condition) -> Condition:
+        """Adds what the disk, the stores and the data contribute to the node's fitness."""
+        condition = replace(condition, space_bytes=self.disk_space.space_bytes)
+        if self._stores is not None:
+            condition = self._stores.observe(condition)
+        elif self.engine.machine.objects.count:
+            error = "the cluster has values there, but this node was started without --snapshots"
+            condition = replace(condition, store_silent_s=math.inf, store_error=error)
+        if (divergence := self.engine.agreement.divergence) is not None:
+            detail = f"at index {divergence.index} the state here differed from that of {divergence.leader}"
+            condition = replace(condition, divergence=detail)
+        return condition
+
+    def complete(self, status: NodeStatus) -> NodeStatus:
+        """Adds what only the engine knows."""
+        engine = self.engine
+        self.was_ready = self.was_ready or status.ready
+        return replace(
+            status,
+            started=self.was_ready,
+            commit_index=engine.core.commit_index,
+            applied_index=engine.core.last_applied,
+            protocol_level=engine.core.committed_membership.level,
+            unfit=engine.fitness.defects,
+            agreement=engine.agreement.status(),
+            drill=None if self._drills is None else self._drills.status(),
+        )
+
+    def why_not_ready(self) -> str:
         """Returns "" if the node is ready."""
         if self.engine.core.leader is None:
             refusals = (
@@ -91,7 +199,7 @@ class RunningMember:
         if behind := self.engine.why_behind():
             return behind
         # A new cluster can serve reads one entry before it can serve watches and leases.
-        expects_history = not was_ready and self.engine.core.committed_membership.level >= WITH_HISTORY
+        expects_history = not self.was_ready and self.engine.core.committed_membership.level >= WITH_HISTORY
         if expects_history and self.engine.machine.history.window is None:
             return "the cluster's first leader has yet to start the history"
         return ""
@@ -136,6 +244,12 @@ class RunningMember:
                 f"{to or 'no other member'} did not take over in time, since {cause}: "
                 f"{engine.name} remains the leader{later}"
             )
+
+    async def hand_over(self) -> None:
+        """If this node is the leader, tries to transfer leadership."""
+        if self.engine.core.is_leader:
+            with suppress(TransferFailed):
+                await self.transfer_leadership(None)
 
     async def leave(self, timeout_s: float) -> None:
         """Finishes the accepted writes, then transfers leadership."""

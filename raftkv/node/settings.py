@@ -34,7 +34,7 @@ class NodeSettings:
     history: Window = HISTORY
     lasting_history: Window | None = None  # for etcd's clients, if it differs
     drill: DrillSettings | None = None
-    disk_keys: DiskKeys = NOT_ENCRYPTED  # for the journal; `open_store` has its own
+    disk_keys: DiskKeys = NOT_ENCRYPTED
     joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
     legacy_secret: bytes | None = None  # see `Transport`
     values_in_store: bool = False

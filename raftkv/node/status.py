@@ -1,23 +1,67 @@
-"""Builds the parts of `NodeStatus`, a node's view of itself and the other members."""
+"""Builds `NodeStatus`, a node's view of itself and the other members."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import measures
 from raftkv.node.links import Links
+from raftkv.node.settings import NodeSettings
 from raftkv.raft.engine import Engine
 from raftkv.raft.quorum import Quorum, quorum_of
-from raftkv.raft.status import JournalStatus, Leadership, PeerStatus, Role, SnapshotStatus
+from raftkv.raft.status import JournalStatus, Leadership, NodeStatus, PeerStatus, Role, SnapshotStatus
 from raftkv.system.clock import now_s
+
+
+def node_status(
+    settings: NodeSettings,
+    wal: Wal,
+    links: Links,
+    leadership: Leadership,
+    *,
+    why_not_ready: str,
+    client_url_error: str,
+    draining: bool,
+) -> NodeStatus:
+    """Returns what any node can report. `RunningMember` and `StoreDuties` complete it."""
+    peers = tuple(
+        replace(peer, client_url_error=client_url_error)
+        if client_url_error and peer.name == settings.name
+        else peer
+        for peer in peer_statuses(settings.name, leadership, links)
+    )
+    return NodeStatus(
+        name=settings.name,
+        cluster_id=links.cluster,
+        role=leadership.role,
+        term=leadership.term,
+        leader=leadership.leader,
+        leader_url=leadership.leader_url,
+        commit_index=0,
+        applied_index=0,
+        journal=journal_status(wal, settings.data_dir),
+        snapshot=snapshot_status(links.engine, settings.data_dir),
+        peers=peers,
+        quorum=quorum_status(peers, links),
+        ready=not why_not_ready,
+        ready_reason=why_not_ready,
+        started=False,
+        draining=draining,
+        cluster_secrets=links.transport.secrets_accepted,
+        disk_key=settings.disk_keys.newest_id,
+    )
 
 
 def journal_status(wal: Wal, data_dir: Path) -> JournalStatus:
     free, total = measures.disk_room(data_dir)
-    first, last, term = (wal.base_index, wal[-1][1], wal[-1][2]) if len(wal) else (0, 0, 0)
+    first = last = term = 0
+    if len(wal):
+        first = wal.base_index
+        _, last, term = wal[-1]
     return JournalStatus(
         first_index=first,
         last_index=last,

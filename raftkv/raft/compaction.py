@@ -92,6 +92,10 @@ class Compaction:
         limits: CompactionLimits,
         clock: Callable[[], float],
         fail: Callable[[BaseException], None],
+        *,
+        archived: Callable[[], int],
+        on_adopted: Callable[[], None],
+        journal_waits: Callable[[], bool],
     ) -> None:
         """`snapshot` is the latest one on this disk. `fail` stops the node."""
         self._core = core
@@ -123,10 +127,10 @@ class Compaction:
         # A snapshot keeps the old records of all keys that change before it has read them.
         self.memory_is_tight = False
         self._has_listed = False  # until then, `kept` may lack an older snapshot
-        self.archived: Callable[[], int] = lambda: NO_ARCHIVE  # the last index that is backed up
+        self.archived = archived  # the last index that is backed up
         self.served: Callable[[], Collection[str]] = lambda: ()  # the snapshots that followers are fetching
-        self.on_adopted: Callable[[], None] = lambda: None  # a new snapshot is durable
-        self.journal_waits: Callable[[], bool] = lambda: False  # for space
+        self.on_adopted = on_adopted  # a new snapshot is durable
+        self.journal_waits = journal_waits  # for space
         self._failed_index = 0  # of the last snapshot that failed
         self.snapshots_taken = 0  # since startup
         self.failures = 0

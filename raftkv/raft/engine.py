@@ -179,15 +179,25 @@ class Engine:
         )
         self.forwarder = Forwarder(self.core, clock, rng, self._send_or_deliver)
         self.receiver = Receiver(self.core, self._send_or_deliver, hooks.on_forwarded)
-        self.fitness = FitnessMonitor(self.core, self._syncs, clock, hooks.condition)
+        self.fitness = FitnessMonitor(self.core, self._syncs, clock, hooks.condition, hooks.on_room)
         self.transfer = Transfer(self.core, clock, self.fitness.reasons_of)
         self.changes = MembershipChanges(
             self.core, self.proposals, self._check_leads, clock, hooks.awaiting_move
         )
         self.compaction = Compaction(
-            self.core, wal, lambda: self.machine, store, ports, snapshot, compaction, clock, self.fail
+            self.core,
+            wal,
+            lambda: self.machine,
+            store,
+            ports,
+            snapshot,
+            compaction,
+            clock,
+            self.fail,
+            archived=hooks.archived,
+            on_adopted=hooks.on_snapshot,
+            journal_waits=lambda: self.full_journal.waits,
         )
-        self.compaction.journal_waits = lambda: self.full_journal.waits
         self.agreement = Agreement(self.core, lambda: self.machine, clock)
         self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, backup_store)
         self._log_catch_up = LogCatchUp(self.core, wal, ports, self.handle)

@@ -51,10 +51,15 @@ class FitnessMonitor:
     """`observe` returns the node's condition. The monitor adds what it knows about the journal's syncs."""
 
     def __init__(
-        self, core: Core, syncs: SyncTimer, clock: Callable[[], float], observe: Callable[[], Condition]
+        self,
+        core: Core,
+        syncs: SyncTimer,
+        clock: Callable[[], float],
+        observe: Callable[[], Condition],
+        on_room: Callable[[], None],
     ) -> None:
         self.observe = observe
-        self.on_room: Callable[[], None] = lambda: None  # another member has reported the room on its disk
+        self.on_room = on_room  # another member has reported the room on its disk
         self.defects: tuple[Defect, ...] = ()
         self._core = core
         self._syncs = syncs

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.model import Member
+from raftkv.raft.compaction import NO_ARCHIVE
 from raftkv.raft.fitness import Condition
 from raftkv.raft.forwarding import ForwardedWrites
 
@@ -22,6 +23,12 @@ class Hooks:
     on_membership: Callable[[], None] = lambda: None
     # A follower has forwarded writes, which the owner must propose or reject.
     on_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
+    # A new local snapshot is durable.
+    on_snapshot: Callable[[], None] = lambda: None
+    # Another member has reported the room on its disk.
+    on_room: Callable[[], None] = lambda: None
+    # The last index that is backed up. The journal keeps the entries after it.
+    archived: Callable[[], int] = lambda: NO_ARCHIVE
     # What the owner observes about the node's fitness.
     condition: Callable[[], Condition] = Condition
     # A member that the owner knows of. The leader may have joined after this log's last entry.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from raftkv.config.load import Config
@@ -31,6 +30,7 @@ class CapacityCheck:
         self._raft = raft
         self._data_dir = config.data_dir
         self._memory_bytes_max = config.limits.memory_bytes_max
+        self._measured: DiskSpace | None = None  # None until the disk has been measured once
         self._history_cut = HistoryCut(service)
         self._outcome_expiry = OutcomeExpiry(service)
 
@@ -47,15 +47,15 @@ class CapacityCheck:
             if space is not None:
                 room = await space.measure(capacity.room_bytes_min)
                 reading = _with_others(replace(reading, room=room, gauge=space), space)
-                space.on_room_of_others(partial(self._read_followers, space))
+                self._measured = space
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
         capacity.update_quota(service.machine.bytes)
         if space is not None:
             self._check_history(space)
         self._outcome_expiry.check(self._raft.log_time_ms())
-        if self._raft.engine is not None:
-            self._raft.engine.compaction.memory_is_tight = capacity.memory_is_tight
+        if (engine := self._raft.engine_if_formed()) is not None:
+            engine.compaction.memory_is_tight = capacity.memory_is_tight
         is_tight = capacity.memory_is_tight or capacity.disk_is_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
 
@@ -67,10 +67,12 @@ class CapacityCheck:
             capacity.reading.taken_at, delay_s=delay_s, spare_bytes=usage.spare_history_bytes
         )
 
-    def _read_followers(self, space: DiskSpace) -> None:
-        """A leader with a roomy disk checks only once a second, in which its followers could fill up."""
+    def read_followers(self) -> None:
+        """Call this when a member reports its room. A leader with a roomy disk checks only once a second, in
+        which its followers could fill up."""
         capacity = self._service.capacity
-        capacity.read(_with_others(capacity.reading, space), memory_of(self._service.machine))
+        if self._measured is not None:
+            capacity.read(_with_others(capacity.reading, self._measured), memory_of(self._service.machine))
 
 
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:

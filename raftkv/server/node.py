@@ -18,9 +18,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 from raftkv.access.audit import Audit
 from raftkv.access.bootstrap import make_first_token
@@ -31,7 +31,6 @@ from raftkv.errors import Fatal
 from raftkv.etcd.api import etcd_api
 from raftkv.http.app import ApiServer
 from raftkv.http.listeners import connections_within
-from raftkv.metrics import Metrics
 from raftkv.net.tls.credentials import Security
 from raftkv.node.raft_node import RaftNode
 from raftkv.raft.fitness import Condition
@@ -39,7 +38,6 @@ from raftkv.server.capacity_check import CapacityCheck
 from raftkv.server.client_url import OwnUrl
 from raftkv.server.log_setup import audit_to_file, hide_in_log
 from raftkv.server.wiring import (
-    disk_keys,
     host_names,
     issuers_of,
     make_service,
@@ -51,7 +49,6 @@ from raftkv.server.wiring import (
     spans_of,
 )
 from raftkv.service.kv_service import KVService
-from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import deadline_in
 from raftkv.system.watched_files import Watcher
 from raftkv.wire.responses import JSON, encode_json
@@ -85,12 +82,16 @@ class NodeServer:
     ) -> None:
         """Reads the certificates and keys. Raises ConfigError."""
         self.config = config
-        self.security = security_of(config)
+        security, self._issuers = security_of(config), issuers_of(config)
+        self.security = (
+            security if self._issuers is None else replace(security, issuer_errors=self._issuers.errors)
+        )
         self.raft = RaftNode(
             node_settings(config),
-            open_store=self._open_snapshots,
             on_fatal=self._fail,
             on_removed=self._stop_as_removed,
+            on_room=self._room_reported,
+            surroundings=self._surroundings,
             remote=open_store(config),
             credentials=self.security.peer,
         )
@@ -99,12 +100,14 @@ class NodeServer:
         self._on_ready = on_ready
         self._on_waiting = on_waiting
         self._on_fatal = on_fatal
+        # `run` builds these in this order. The member is running by then, and may already call back.
+        self._service: KVService | None = None
+        self._capacity: CapacityCheck | None = None
         self._api: ApiServer | None = None
         self._ending = asyncio.Event()
-        self._failure: Fatal | None = None
-        self._removal: Fatal | None = None
+        self._failure: Fatal | None = None  # the first fatal error, which `run` raises
+        self._removal: Fatal | None = None  # It becomes the failure after an orderly shutdown.
         self._on_reload: list[Callable[[], None]] = []
-        self._files = ExitStack()
 
     @property
     def port(self) -> int:
@@ -126,29 +129,20 @@ class NodeServer:
         config, raft = self.config, self.raft
         async with AsyncExitStack() as stack:
             self._watch_files(self.security, stack)
-            stack.enter_context(self._files)
             stack.push_async_callback(raft.stop)
             await raft.start()
             for keys in self.security.keys:
                 raft.set_secrets(keys.current)
                 keys.on_change.append(raft.set_secrets)
-            service = make_service(config, raft)
-            raft.surroundings = partial(surroundings, service, self.security)
+            self._service = service = make_service(config, raft)
             audit = self._open_audit(stack)
-            capacity = CapacityCheck(service, raft, config)
+            self._capacity = capacity = CapacityCheck(service, raft, config)
             with suppress(OSError):  # The limits hold from the first request. The job below reports errors.
                 await capacity.run()
             api = await self._open_api(service, audit, stack)
             stack.push_async_callback(raft.supervisor.stop)  # Some jobs use the API, so they end before it.
             raft.supervisor.repeat("check_capacity", capacity.run)
-            manage_values(service, raft)
-            if config.route == "forward" and len(config.members) > 1:  # as in `preflight.py`
-                raft.supervisor.repeat(
-                    "check_client_url", OwnUrl(raft, config.member, self.security.api).check
-                )
-            if config.bootstrap_token is not None:
-                bootstrap = partial(first_token, config.bootstrap_token, service, api, audit)
-                raft.supervisor.repeat("create_first_token", bootstrap)
+            self._start_jobs(service, api, audit)
             log.info(
                 "node_listens api=%s raft=%s data=%s",
                 f"{config.api[0]}:{api.port}",
@@ -165,14 +159,25 @@ class NodeServer:
         if self._failure is not None:
             raise self._failure
 
+    def _start_jobs(self, service: KVService, api: ApiServer, audit: Audit) -> None:
+        config, raft = self.config, self.raft
+        manage_values(service, raft)
+        if config.route == "forward" and len(config.members) > 1:  # as in `preflight.py`
+            raft.supervisor.repeat("check_client_url", OwnUrl(raft, config.member, self.security.api).check)
+        if config.bootstrap_token is not None:
+            bootstrap = partial(first_token, config.bootstrap_token, service, api, audit)
+            raft.supervisor.repeat("create_first_token", bootstrap)
+
+    def _surroundings(self) -> Condition:
+        return Condition() if self._service is None else surroundings(self._service, self.security)
+
+    def _room_reported(self) -> None:
+        if self._capacity is not None:
+            self._capacity.read_followers()
+
     def warn_if_insecure(self) -> None:
         if self.security.off:
             log.warning("security_off what=%s see=docs/security.md", ",".join(self.security.off))
-
-    def _open_snapshots(self, data_dir: Path) -> DirectoryStore:
-        store = DirectoryStore.open(data_dir / "snapshots", disk_keys(self.config))
-        self._files.callback(store.close)
-        return store
 
     def _watch_files(self, security: Security, stack: AsyncExitStack) -> None:
         for keys in security.keys:
@@ -201,17 +206,13 @@ class NodeServer:
         spans = spans_of(config, lambda: (service.leadership.role, service.machine.applied_index))
         if spans is not None:
             stack.callback(spans.close)
-        metrics = Metrics()
-        metrics.source(self.raft.samples)
-        issuers = issuers_of(config)
-        if issuers is not None:
-            self.security.issuer_errors = issuers.errors
+        if (issuers := self._issuers) is not None:
             self.raft.supervisor.repeat("fetch_issuer_keys", issuers.prefetch)
         self._api = api = ApiServer(
             service,
             limits=connections_within(config.limits, self._open_files),
             route=config.route,
-            metrics=metrics,
+            node_samples=self.raft.samples,
             security=self.security,
             issuers=issuers,
             notes=notes,

@@ -62,8 +62,13 @@ class Consensus(Protocol):
         ...
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, deadline: Deadline) -> None:
-        """The commands succeed or fail together. Raises, or calls `done` once, with their results in order or
-        one error for all. `done` must not raise."""
+        """Proposes the commands atomically, in one log entry.
+
+        `done` is called once and must not raise. It receives the results in order, or an error: CommitTimeout
+        or LeaderChanged (outcome unknown), or NoLeader, NotLeader or Overloaded (not applied).
+
+        Raises NotLeader, NoLeader, NotReady, Draining or Overloaded if the commands were not accepted.
+        """
         ...
 
     @property
@@ -88,14 +93,18 @@ class Consensus(Protocol):
         ...
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, deadline: Deadline) -> None:
-        """Raises, or calls `done` once. `done` must not raise."""
+        """Starts a read barrier. `done` is called once and must not raise. It receives None once a local read
+        is linearizable, or else NoLeader or NotReady. Raises NoLeader, NotReady, Draining or Overloaded.
+        """
         ...
 
     def holds_read_lease(self) -> bool:
         """Whether the machine's state is linearizable at this moment."""
         ...
 
-    async def wait_revision(self, revision: int, *, deadline: Deadline) -> None: ...
+    async def wait_revision(self, revision: int, *, deadline: Deadline) -> None:
+        """Waits until this node has applied the revision. Raises TimeoutError."""
+        ...
 
     @property
     def leadership_moves(self) -> bool:
@@ -124,7 +133,10 @@ class Consensus(Protocol):
         """Whether a leader is known, or is probably about to be, as in a handover or just after a start."""
         ...
 
-    def staleness_ms(self) -> float: ...
+    def staleness_ms(self) -> float:
+        """Returns the time since this node last heard from a leader or was one."""
+        ...
+
     def drain(self) -> None: ...
 
     @property
@@ -134,5 +146,16 @@ class Consensus(Protocol):
         """Returns when another member leads. After NotReady or TransferFailed, this node still leads."""
         ...
 
-    def plan_membership(self, change: Change) -> tuple[Membership, Membership, frozenset[str]]: ...
-    async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership: ...
+    def plan_membership(self, change: Change) -> tuple[Membership, Membership, frozenset[str]]:
+        """Returns the old and new membership, and who is reachable. Raises like `change_membership`."""
+        ...
+
+    async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
+        """Returns the new membership once it is committed. To remove itself, a leader transfers leadership
+        and then raises NotLeader, which names the new leader.
+
+        Raises NotLeader, NoLeader, NotReady, Draining, ChangeInFlight, QuorumAtRisk, NotCaughtUp,
+        TransferFailed, NoSuchMember, MemberExists, BadRequest (not applied); CommitTimeout, LeaderChanged
+        (unknown).
+        """
+        ...

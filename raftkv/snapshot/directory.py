@@ -39,10 +39,14 @@ class DirectoryStore:
     )
 
     def __init__(
-        self, disk: Volume, clock: Callable[[], float] = time.time, keys: DiskKeys = NOT_ENCRYPTED
+        self,
+        disk: Volume,
+        clock: Callable[[], float] = time.time,
+        keys: DiskKeys = NOT_ENCRYPTED,
+        make_room: Callable[[int], bool] = lambda size_bytes: False,
     ) -> None:
-        self.make_room: Callable[[int], bool] = lambda size_bytes: False  # see `Reserve`
-        self._disk = EncryptedDisk(DiskWithReserve(disk, lambda size: self.make_room(size)), keys)
+        """`make_room` is called when the disk is full: see `Reserve`."""
+        self._disk = EncryptedDisk(DiskWithReserve(disk, make_room), keys)
         self._clock = clock
         self._received: dict[str, set[int]] = {}
         self._held: tuple[str, ...] = ()  # replaced, never changed in place: another thread reads it

@@ -21,7 +21,6 @@ from raftkv.client import ClientError, SyncClient
 from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.errors import JournalFailed
 from raftkv.node.data_directory import DataDirectory
-from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.server.test_log_writer import fill
 from tests.waiting import HANG_S, wait_until
 
@@ -68,9 +67,7 @@ def test_a_deleted_snapshot_is_written_again_and_an_idle_node_notices_a_move(nod
 @pytest.mark.parametrize("part", ["", "journal", "identity.json"])
 def test_the_loss_of_any_part_of_the_data_directory_is_noticed(part: str, tmp_path: Path) -> None:
     data = tmp_path / "data"
-    disk = DataDirectory.open(
-        data, "n1", lambda path: DirectoryStore.open(path / "snapshots"), NOT_ENCRYPTED, None
-    )
+    disk = DataDirectory.open(data, "n1", NOT_ENCRYPTED, None)
     try:
         assert disk.verify(None)
         (data / part).rename(tmp_path / "moved")

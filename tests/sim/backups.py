@@ -208,7 +208,7 @@ class BackupProcess(NodeProcess):
         self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     def _tick(self) -> None:
-        """Mirrors `node/raft_node.py`."""
+        """Mirrors `node/store_duties.py`."""
         super()._tick()
         engine = self.engine
         leading = engine.core.leading

@@ -27,6 +27,8 @@ from raftkv.journal.recovery import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import raft_node, startup
+from raftkv.node.forming_member import FormingMember
+from raftkv.node.ports import LoopPorts
 from raftkv.node.raft_node import RaftNode
 from raftkv.peers.identity import load_or_create
 from raftkv.raft.messages import AppendReply, Message, RequestVote, SnapshotInstalled, VoteReply
@@ -142,7 +144,8 @@ class Node:
                 disk.kill()
         self.host.network.end_process(process, power_cut=power_cut)
         if self.raft is not None:
-            self.raft.engine = self.raft._member = None  # The garbage collector can't see its queued work.
+            # This frees the engine, whose queued work the garbage collector can't see.
+            self.raft._member = FormingMember(lambda: "killed")
             self.raft = None
 
     def lose_disk(self) -> None:
@@ -172,7 +175,7 @@ class Node:
 
     @property
     def formed(self) -> bool:
-        return self.raft is not None and self.raft.engine is not None
+        return self.raft is not None and self.raft.engine_if_formed() is not None
 
     @property
     def knows_leader(self) -> bool:
@@ -185,7 +188,7 @@ class Node:
 
     def on_formed(self) -> None:
         assert self.raft is not None
-        self.engine: Any = self.raft.engine
+        self.engine: Any = self.raft.engine_if_formed()
         self.core = self.engine.core
         self.wal: Wal = self.engine.wal
         self._world.node_formed(self)
@@ -237,7 +240,7 @@ class Clone(Node):
 
 
 class ObservedNode(RaftNode):
-    """The real RaftNode, which also reports its messages and fatal errors to the simulation."""
+    """The real RaftNode, which also reports its forming and its fatal errors to the simulation."""
 
     world: World
 
@@ -254,10 +257,16 @@ class ObservedNode(RaftNode):
         )
 
     def _start_engine(self, formed: Any) -> None:
-        before = self.engine
         super()._start_engine(formed)
-        if before is None:
-            self.node.on_formed()
+        self.node.on_formed()
+
+
+class ObservedPorts(LoopPorts):
+    """Checks that no message leaves before what it promises is durable."""
+
+    def __init__(self, world: World, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.world, self.node = world, world.running_node
 
     def send(self, peer: str, message: Message) -> None:
         invariants, disk = self.world.invariants, self.node.disk
@@ -301,6 +310,7 @@ def observed(world: World) -> Iterator[None]:
         world.shape.values.applied() if world.shape.values else contextlib.nullcontext(),
         mock.patch.object(ObservedNode, "world", world, create=True),
         mock.patch("raftkv.server.node.RaftNode", ObservedNode),
+        mock.patch("raftkv.node.running_member.LoopPorts", partial(ObservedPorts, world)),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),
         mock.patch.object(restoring, "open_bucket", lambda *_: world.store),
         mock.patch.object(server, "print_line", lambda *_: None),

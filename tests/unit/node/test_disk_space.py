@@ -48,12 +48,3 @@ async def test_only_a_low_disk_keeps_one_snapshot_and_takes_the_next_early(lack:
     node.write(3, size=100_000)
     await node.space.measure(room_bytes_min)
     assert node.snapshots.running == bool(lack)
-
-
-async def test_a_journal_that_has_used_its_part_can_still_record_the_next_snapshot() -> None:
-    node = OnVolume()
-    node.write()
-    await node.space.measure(0)
-    assert node.reserve.release_for_journal(JOURNAL_FILES * RESERVE_FILE_BYTES)
-    node.request()
-    assert node.reserve.release_for_journal(1)

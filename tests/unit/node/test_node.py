@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember
 from raftkv.journal.disk import OsDisk
+from raftkv.journal.reserve import JOURNAL_FILES, RESERVE_FILE_BYTES
 from raftkv.journal.wal import Wal
 from raftkv.model import Identity, Member, Membership
 from raftkv.node import startup
@@ -19,7 +22,6 @@ from raftkv.peers import identity
 from raftkv.peers.handshake import AdmissionState
 from raftkv.raft.membership import Remove, changed
 from raftkv.server.replace_lost import REPLACING, replace_lost_member
-from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
 from tests.unit.raft_port import SECRET, Node, instance_of, until
@@ -47,7 +49,6 @@ async def test_a_node_stops_once_a_majority_reports_its_removal(
         )
         n1 = RaftNode(
             NodeSettings("n1", tmp_path, members, (SECRET,), ("127.0.0.1", 0)),
-            open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),
             on_fatal=fatals.append,
         )
         try:
@@ -83,7 +84,6 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
         n2.admission_state = AdmissionState(Identity("n2", instance_of("n2"), "c" * 32), membership, members)
         n1 = RaftNode(
             NodeSettings("n1", tmp_path, members, (SECRET,), ("127.0.0.1", 0)),
-            open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),
             on_fatal=fatals.append,
         )
         try:
@@ -129,14 +129,12 @@ async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
     form(tmp_path, "n1", Membership("c" * 32, UNREACHABLE[:1], (("n1", instance_of("n1")),)))
     n1 = RaftNode(
         NodeSettings("n1", tmp_path, UNREACHABLE[:1], (SECRET,), ("127.0.0.1", 0)),
-        open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),
         on_fatal=lambda fatal: None,
     )
     try:
         await n1.start()
-        await until(lambda: n1.engine is not None)
-        assert n1.engine is not None
-        assert n1.engine.core.clock is now_s
+        await until(lambda: n1.engine_if_formed() is not None)
+        assert n1.engine_if_formed().core.clock is now_s
     finally:
         await n1.stop()
 
@@ -148,18 +146,38 @@ async def test_a_new_cluster_is_not_ready_before_it_can_serve_watches(
     monkeypatch.setattr("raftkv.raft.first_commands.FirstCommands.entries", lambda *_: ())
     n1 = RaftNode(
         NodeSettings("n1", tmp_path, UNREACHABLE[:1], (SECRET,), ("127.0.0.1", 0)),
-        open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),
         on_fatal=pytest.fail,
     )
     try:
         await n1.start()
         await until(lambda: "has yet to start the history" in n1.status().ready_reason)
         monkeypatch.undo()
-        n1.engine.wall_clock_stepped()  # logs the first commands again
+        n1.engine_if_formed().wall_clock_stepped()  # logs the first commands again
         await n1.wait_ready()
         assert n1.machine.history.window is not None
     finally:
         await n1.stop()
+
+
+async def test_a_journal_that_has_used_its_part_can_still_record_the_next_snapshot(tmp_path: Path) -> None:
+    async with started(tmp_path, UNREACHABLE[:1]) as n1:
+        await n1.wait_ready()
+        await n1.disk_space.measure(0)
+        reserve = n1._disk.reserve
+        assert reserve.release_for_journal(JOURNAL_FILES * RESERVE_FILE_BYTES)
+        assert not reserve.release_for_journal(1)
+        await n1.snapshots.create()
+        assert reserve.release_for_journal(1)
+
+
+@asynccontextmanager
+async def started(directory: Path, members: tuple[Member, ...]) -> AsyncIterator[RaftNode]:
+    node = RaftNode(NodeSettings("n1", directory, members, (SECRET,), ("127.0.0.1", 0)), on_fatal=pytest.fail)
+    try:
+        await node.start()
+        yield node
+    finally:
+        await node.stop()
 
 
 def form(directory: Path, name: str, founding: Membership) -> None:

@@ -194,9 +194,7 @@ def test_a_second_process_does_not_touch_the_files_of_the_first(tmp_path: Path) 
     """Opening the snapshot store removes unfinished snapshots, and the first process may be writing one."""
 
     def start() -> DataDirectory:
-        return DataDirectory.open(
-            tmp_path, "n1", lambda path: DirectoryStore.open(path / "snapshots"), NOT_ENCRYPTED, None
-        )
+        return DataDirectory.open(tmp_path, "n1", NOT_ENCRYPTED, None)
 
     running = start()
     name = "0000000000000009-00000001-r9-20260102T030405.678Z-cccccccc"

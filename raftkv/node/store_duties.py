@@ -1,0 +1,197 @@
+"""What a node does for the cluster's store, if it was started with one.
+
+Every node probes the store and its mirror, and follows how far the backup has come. The leader also writes
+the backup, and maintains the values there. `backup/` and `values/` do that work. This module connects them to
+the engine and the threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+
+from raftkv.backup.backup import Backup
+from raftkv.backup.log_shipper import WAITING_BYTES_MAX, Position
+from raftkv.backup.store import BackupStore
+from raftkv.kv.machine import Machine
+from raftkv.levels import FIRST_LEVEL
+from raftkv.model import Membership
+from raftkv.node.settings import NodeSettings
+from raftkv.node.store_probe import StoreProbe
+from raftkv.node.threads import Executors
+from raftkv.raft.engine import Engine
+from raftkv.raft.fitness import Condition
+from raftkv.raft.status import NodeStatus
+from raftkv.snapshot.directory import DirectoryStore
+from raftkv.system.supervisor import Supervisor
+from raftkv.values.maintenance import Maintenance
+from raftkv.values.store import ValueStore
+
+
+class StoreDuties:
+    """`engine` returns None until the cluster has formed. Call `start` then, and `advance` on every tick."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        remote: BackupStore,
+        executors: Executors,
+        engine: Callable[[], Engine | None],
+    ) -> None:
+        self._settings = settings
+        self._executors = executors
+        view = _EngineView(engine)
+        self.values = ValueStore(
+            remote,
+            executors.run,
+            view.committed_membership,
+            enabled=settings.values_in_store,
+            cache_bytes_max=settings.value_cache_bytes_max,
+            mirror=settings.maintenance.mirror,
+            open_bucket=settings.maintenance.open_bucket,
+            addresses=settings.maintenance.addresses,
+            keep=settings.archive.keep,
+        )
+        self.maintenance = Maintenance(
+            settings.maintenance, self.values, view, executors.run, name=settings.name
+        )
+        self._probes = {
+            role: StoreProbe(store, executors, self._is_recorded, view.leads, f"{role}-probe")
+            for role, store in (("store", remote), ("mirror", settings.maintenance.mirror))
+            if store is not None
+        }
+
+    def _is_recorded(self, store: BackupStore) -> bool:
+        """Whether this node expects the cluster's store there."""
+        recorded = self.values.recorded
+        return recorded is not None and self.values.stores.of(recorded) is store
+
+    def start(self, engine: Engine, local: DirectoryStore, supervisor: Supervisor) -> None:
+        """`local` has the node's own snapshots, which the backup uploads."""
+        self._current_backup(engine, local)
+        self.maintenance.start(supervisor)
+        for role, probe in self._probes.items():
+            supervisor.repeat(f"probe_{role}", probe.step)
+
+    def advance(self, engine: Engine, local: DirectoryStore) -> None:
+        """Tells the backup how far the log has come, and takes a snapshot if it needs one."""
+        core = engine.core
+        membership = core.committed_membership
+        backup = self._current_backup(engine, local)
+        if core.leading:
+            self.values.retention.update(engine.name, membership, engine.machine.objects)
+        position = Position(
+            core.term if core.leading else None,
+            engine.wal,
+            core.last_applied,
+            engine.machine.revision,
+            engine.proposals.log_time_ms if core.leading else 0,
+            engine.wal.index_with_behind(WAITING_BYTES_MAX),
+        )
+        wants_snapshot = backup.advance(
+            position,
+            engine.compaction.manifest,
+            membership.store,
+            level_1=membership.level == FIRST_LEVEL,
+            retired_index=engine.machine.objects.retired_index,
+            has_values=engine.machine.objects.live_bytes > 0,
+        )
+        if wants_snapshot and not engine.compaction.running:
+            engine.compaction.request(lambda _: None)
+
+    def _current_backup(self, engine: Engine, local: DirectoryStore) -> Backup:
+        """Returns the backup to the cluster's store. It begins anew when the cluster moves to another."""
+        settings, values = self._settings, self.values
+        before, store = values.backup, values.stores.of(engine.core.committed_membership.store)
+        if before is not None and before.store is store:
+            return before
+        values.backup = Backup(
+            store,
+            engine.membership.cluster,
+            local,
+            node=engine.name,
+            policy=settings.archive,
+            interval_s=settings.archive_interval_s,
+            lease_s=settings.timing.election_timeout_s_max,
+            keep=lambda: values.retention.agreed,
+            # Each store has its own threads, since the one that the cluster leaves may hang.
+            run=lambda thread, job, done: self._executors.run(
+                f"{thread} {values.stores.name_of(store)}", job, done
+            ),
+        )
+        if before is not None:
+            before.hand_over(values.backup)
+        return values.backup
+
+    def archived(self) -> int:
+        """Returns the last index that is backed up. The journal keeps the entries after it."""
+        return 0 if self.values.backup is None else self.values.backup.archived()
+
+    def observe(self, condition: Condition) -> Condition:
+        """Adds whether this node can reach the stores."""
+        store, mirror = self._probes["store"], self._probes.get("mirror")
+        if mirror is not None:
+            condition = replace(condition, mirror_silent_s=mirror.silent_s, mirror_error=mirror.error)
+        return replace(
+            condition,
+            stores=len(self._probes),
+            agreed_store=self.maintenance.other_agreed_store(),
+            store_silent_s=store.silent_s,
+            store_error=store.error,
+        )
+
+    def complete(self, status: NodeStatus) -> NodeStatus:
+        """Adds the status of the backup and of the maintenance jobs."""
+        backup, maintenance = self.values.backup, self.maintenance
+        return replace(
+            status,
+            archive=None if backup is None else maintenance.explained(backup.status()),
+            log_archive=None if backup is None else backup.log_status(),
+            scrub=maintenance.scrub_status(),
+            mirror=maintenance.mirror_status(),
+            store_move=maintenance.move_status(),
+        )
+
+    async def close(self) -> bool:
+        """Returns False if threads are still blocked on the store. Only process exit ends them."""
+        if self.values.backup is not None:
+            self.values.backup.stop()
+        if not await self._executors.leave_store():
+            return False
+        await asyncio.to_thread(self.values.stores.close)
+        return True
+
+
+class _EngineView:
+    """Implements `values.jobs.Member`. The jobs report their status even before there is an engine."""
+
+    def __init__(self, engine: Callable[[], Engine | None]) -> None:
+        self._engine = engine
+
+    @property
+    def machine(self) -> Machine:
+        engine = self._engine()
+        return Machine() if engine is None else engine.machine
+
+    def committed_membership(self) -> Membership | None:
+        engine = self._engine()
+        return None if engine is None else engine.core.committed_membership
+
+    def leading_term(self) -> int | None:
+        engine = self._engine()
+        return engine.core.term if engine is not None and engine.core.leading else None
+
+    def leads(self) -> bool:
+        return self.leading_term() is not None
+
+    def log_time_ms(self) -> int:
+        engine = self._engine()
+        return engine.proposals.log_time_ms if engine is not None and engine.core.leading else 0
+
+    def first_index(self) -> int:
+        engine = self._engine()
+        if engine is None:
+            return 0
+        _, index, _ = engine.wal.entries[0]
+        return index
