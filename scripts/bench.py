@@ -6,6 +6,7 @@
     scripts/bench.py --quick         the same, with three rounds of two seconds per case
     scripts/bench.py --matrix        both builds and etcd: rates, CPU time, failover, memory; about 8 minutes
     scripts/bench.py --jobs [KEYS]   heavy jobs on 500,000 keys, and how long others wait, against etcd
+    scripts/bench.py --release       the CPU time of small requests, against the latest release
     scripts/bench.py --watch         watches, against etcd: about 15 minutes
     scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
     scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph
@@ -35,11 +36,13 @@ from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import flat_cost, jobs, matrix, results, values_in_store, watching
+from loadtest.bench import flat_cost, jobs, matrix, regression, results, values_in_store, watching
+from loadtest.bench.builds import Compiled
 from loadtest.bench.campaign import run_round, sync_ms
 from loadtest.bench.probes import PROBES, probe
 from loadtest.bench.requests import Case
 from loadtest.bench.systems import SYSTEMS, System
+from scripts.wheel_build.environment import compiled_packages
 
 PACKAGES = ("wrk", "etcd-server", "golang-go", "golang-etcd-server-dev")
 CONNECTIONS = (1, 16, 64, 256)
@@ -82,6 +85,9 @@ def parse_options() -> argparse.Namespace:
         metavar="KEYS",
         help="run heavy jobs; writes jobs.json",
     )
+    parser.add_argument(
+        "--release", action="store_true", help="compare small requests with the latest release"
+    )
     parser.add_argument("--watch", action="store_true", help="compare watches with etcd's; writes watch.json")
     parser.add_argument(
         "--flat-cost",
@@ -112,7 +118,11 @@ def main() -> int:
     if options.probe:
         return probe(options.probe, options.rounds, options.seconds, options.directory)
     if options.matrix is not None:
-        return matrix.run(options.rounds, options.seconds, options.directory, options.matrix)
+        return matrix.run(
+            compiled(options), options.rounds, options.seconds, options.directory, options.matrix
+        )
+    if options.release:
+        return regression.run(options.rounds, options.directory)
     if options.jobs:
         return jobs.run(options.jobs, options.directory)
     if options.flat_cost is not None:
@@ -127,6 +137,10 @@ def main() -> int:
         return 2
     samples, metadata = run(options, plan)
     return report(samples, metadata)
+
+
+def compiled(options: argparse.Namespace) -> Compiled:
+    return Compiled(options.directory / "programs", compiled_packages())
 
 
 def install() -> None:

@@ -18,8 +18,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from loadtest.bench.builds import Cluster, Compiled, running
 from loadtest.bench.load import LoadFailed
-from loadtest.bench.matrix import PROGRAM, Cluster, Compiled, running
+from loadtest.bench.matrix import PROGRAM
 from loadtest.bench.processes import POLL_SECONDS, cpu_seconds, die_with_parent, memory_bytes
 from loadtest.bench.requests import encoded
 from loadtest.bench.results import markdown

@@ -1,9 +1,8 @@
 """Benchmarks realistic requests at the leader and at a follower: `scripts/bench.py --matrix`.
 
 Most cases go through etcd's Go client to the compiled build, the interpreted build and etcd, three nodes
-each. Others go through our own API to both builds, and one compares the interpreted build with the latest
-release. The clusters keep running and are loaded in turn, so that each ratio comes from the same few seconds.
-The last case, `failover`, kills the leaders of new clusters.
+each. Others go through our own API to both builds. The clusters keep running and are loaded in turn, so that
+each ratio comes from the same few seconds. The last case, `failover`, kills the leaders of new clusters.
 
 Here all nodes share the cores with the load, so the rates depend on the CPU time of all of them. With a
 machine for each node, the busiest node's CPU time sets the limit.
@@ -14,9 +13,7 @@ from __future__ import annotations
 import json
 import platform
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -24,15 +21,13 @@ from statistics import median
 from typing import Final, Literal
 
 from loadtest.bench import failover, load
+from loadtest.bench.builds import Cluster, Compiled, Interpreted, running
 from loadtest.bench.load import Load
 from loadtest.bench.processes import cpu_seconds, with_children
-from loadtest.bench.requests import Case, get, key, put, request, value
+from loadtest.bench.requests import Case, compare_and_put, get, put, value
 from loadtest.bench.systems import EtcdGateway, Raftkv, go_missing
-from scripts.wheel_build.environment import compiled_packages
-from tests.releases.history import RELEASES, checkout
 
 Node = Literal["leader", "follower", "all nodes"]
-Cluster = Raftkv | EtcdGateway
 
 PROGRAM: Final = "etcd-matrix"
 OUTAGE_TIMES_ETCD_MAX: Final = 0.2
@@ -100,44 +95,10 @@ class Side:
 Comparison = tuple[str, Sequence[Side]]
 
 
-class Build(Raftkv):
-    """Refuses to measure another build than the one in its `name`."""
-
-    def start(self, directory: Path) -> None:
-        super().start(directory)
-        build = json.loads(self._request("GET", "/v1/status"))["build"]
-        if build != self.name:
-            self.stop()
-            sys.exit(f"the {self.name} cluster runs the {build} build. Start this script with .venv's Python")
-
-
-class Interpreted(Build):
-    name = "interpreted"
-
-
-class Compiled(Build):
-    """The compiled wheel, on the same interpreter."""
-
-    name = "compiled"
-
-    def start(self, directory: Path) -> None:
-        self.environment = {"PYTHONPATH": str(compiled_packages())}
-        super().start(directory)
-
-
-class Release(Raftkv):
-    """The latest release, from git history."""
-
-    def start(self, directory: Path) -> None:
-        self.environment = {"PYTHONPATH": str(checkout(RELEASES[-1]).root)}
-        super().start(directory)
-
-
-def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
+def run(compiled: Compiled, rounds: int, seconds: int, directory: Path, only: str = "") -> int:
     """Runs the cases whose name contains `only`. Returns 1 if a request failed or a target was missed."""
     programs = directory / "programs"
-    compiled, interpreted = Compiled(programs), Interpreted(programs)
-    etcd, release = EtcdGateway(programs), Release(programs)
+    interpreted, etcd = Interpreted(programs), EtcdGateway(programs)
     missing = compiled.missing() or etcd.missing() or go_missing(PROGRAM, programs)
     if missing is not None:
         print(missing, file=sys.stderr)
@@ -152,7 +113,6 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
     for clusters, cases in (
         ((compiled, interpreted, etcd), _etcd_api(compiled, interpreted, etcd, seconds)),
         ((compiled, interpreted), _own_api(compiled, interpreted, seconds)),
-        ((interpreted, release), _against_release(interpreted, release, seconds)),
     ):
         selected = [(name, sides) for name, sides in cases if only in name]
         with running(clusters if selected else (), directory):
@@ -169,16 +129,6 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
     (directory / "matrix.json").write_text(json.dumps(document, indent=1) + "\n")
     print(f"\n{missed} of {len(document)} cases missed their target or had errors")
     return int(missed > 0)
-
-
-@contextmanager
-def running(clusters: Sequence[Cluster], directory: Path) -> Iterator[None]:
-    with ExitStack() as stack:
-        for cluster in clusters:
-            data = stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=directory))
-            cluster.start(Path(data))
-            stack.callback(cluster.stop)
-        yield
 
 
 def _fail_over(cluster: Cluster, directory: Path) -> failover.Failover:
@@ -201,7 +151,7 @@ def _etcd_api(compiled: Raftkv, interpreted: Raftkv, etcd: EtcdGateway, seconds:
 def _own_api(compiled: Raftkv, interpreted: Raftkv, seconds: int) -> Iterator[Comparison]:
     puts = _puts()
     gets = [get("raftkv", number, stale=False) for number in range(OWN_KEYS)]
-    transactions = list(map(_transaction, range(OWN_KEYS)))
+    transactions = [compare_and_put(number, "m", OWN_CASE.value_bytes) for number in range(OWN_KEYS)]
     cases: Sequence[tuple[str, list[bytes], Node, Ratios, Ratios | None]] = (
         ("PUT", puts, "leader", COMPILING, None),
         ("GET", gets, "leader", COMPILING, None),
@@ -221,26 +171,8 @@ def _own_api(compiled: Raftkv, interpreted: Raftkv, seconds: int) -> Iterator[Co
         yield f"own API: {operation}, {node}", sides
 
 
-def _against_release(interpreted: Raftkv, release: Release, seconds: int) -> Iterator[Comparison]:
-    measure = partial(_through_wrk, seconds=seconds, node="leader", requests=_puts())
-    sides = (
-        Side("interpreted", partial(measure, interpreted)),
-        Side("release", partial(measure, release), Ratios(rate=1)),
-    )
-    yield f"own API: PUT, leader, release {RELEASES[-1].commit}", sides
-
-
 def _puts() -> list[bytes]:
     return [put("raftkv", number, "m", OWN_CASE.value_bytes) for number in range(OWN_KEYS)]
-
-
-def _transaction(number: int) -> bytes:
-    """Compares one key and writes it. The comparison always holds, since wrk can't follow revisions."""
-    compare = {"key": key(number), "target": "mod_revision", "op": "<", "value": 1 << 62}
-    write = {"put": {"key": key(number), "value": value(number, "m", OWN_CASE.value_bytes)}}
-    return request(
-        "POST", "/v1/txn", json.dumps({"compare": [compare], "success": [write]}), "application/json"
-    )
 
 
 def _through_etcd_client(cluster: Cluster, node: Node, arguments: Sequence[str], seconds: int) -> Sample:

@@ -115,13 +115,14 @@ def with_children(pids: Sequence[int]) -> list[int]:
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """Returns the total user and system time of these processes."""
-    total = 0
+    """Returns the total user and system time of those processes that still exist. It reads their clocks,
+    because /proc counts only in steps of 10 ms."""
+    total, clock = 0.0, ctypes.c_int()
     for pid in pids:
         with contextlib.suppress(OSError):
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            total += int(fields[11]) + int(fields[12])
-    return total / TICKS_PER_SECOND
+            if libc.clock_getcpuclockid(pid, ctypes.byref(clock)) == 0:
+                total += time.clock_gettime(clock.value)
+    return total
 
 
 def memory_bytes(pids: Iterable[int]) -> list[int]:

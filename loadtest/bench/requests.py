@@ -87,6 +87,15 @@ def put(dialect: Dialect, number: int, tag: str, size: int) -> bytes:
     return request("PUT", f"/v1/kv/{key(number)}", content)
 
 
+def compare_and_put(number: int, tag: str, size: int) -> bytes:
+    """A transaction of raftkv's own API. Its comparison always holds, since wrk can't follow revisions."""
+    compare = {"key": key(number), "target": "mod_revision", "op": "<", "value": 1 << 62}
+    write = {"put": {"key": key(number), "value": value(number, tag, size)}}
+    return request(
+        "POST", "/v1/txn", json.dumps({"compare": [compare], "success": [write]}), "application/json"
+    )
+
+
 def get(dialect: Dialect, number: int, *, stale: bool) -> bytes:
     if dialect == "etcd":
         document = json.dumps({"key": encoded(key(number)), **({"serializable": True} if stale else {})})
