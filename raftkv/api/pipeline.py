@@ -1,7 +1,7 @@
 """The one path that every request takes, whatever its protocol.
 
     authenticate   finds the caller, and counts the request against its rate limit      `admission.py`
-    decode         the protocol turns the request into a plan: `Write` or `Lookup`      `request.py`
+    decode         the protocol turns the request into a plan, such as a `Write`        `request.py`
     authorize      the route, then each operation                                       `writes.py`
     admit          limits on what is in flight, quota, idempotency keys                 `service/`
     execute        proposes the write or forwards it, or waits for the read barrier     `service/`
@@ -33,6 +33,7 @@ from raftkv.api.relay.relay import Relay
 from raftkv.api.request import (
     Lookup,
     Plan,
+    Renewal,
     Request,
     RequestPipeline,
     Restarting,
@@ -136,11 +137,14 @@ class Pipeline(RequestPipeline):
         try:
             is_checked = guarded or admission.audit.writes
             if is_checked:
-                self._count_and_authorize(request, plan)  # type: ignore[arg-type]  # a Write or a Lookup
+                self._count_and_authorize(request, plan)
             if type(plan) is Write:
                 self._write(request, plan, is_checked=is_checked)
+            elif type(plan) is Lookup:
+                self._read_barrier(request, plan)
             else:
-                self._read_barrier(request, plan)  # type: ignore[arg-type]  # a Lookup
+                assert type(plan) is Renewal
+                self._renew(request, plan)
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
             self.fail(request, error)
         return True
@@ -159,7 +163,9 @@ class Pipeline(RequestPipeline):
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision
             return revision is None or revision <= self.service.machine.revision
-        return False
+        return (
+            type(plan) is Renewal and self.service.leases.are_logged and not self._consensus.leadership_moves
+        )
 
     def _awaits_history(self) -> bool:
         """Whether the cluster has a history, but this node has yet to apply the entry that begins it. That is
@@ -167,7 +173,7 @@ class Pipeline(RequestPipeline):
         consensus = self._consensus
         return consensus.machine.open_history.window is None and consensus.leadership.level >= WITH_HISTORY
 
-    def _count_and_authorize(self, request: Request, plan: Write | Lookup) -> None:
+    def _count_and_authorize(self, request: Request, plan: Plan) -> None:
         if request.caller is not request.connection.caller:
             request.connection.identified(request)
         self.admission.check_rate(request.caller)
@@ -197,6 +203,25 @@ class Pipeline(RequestPipeline):
         try:
             plan: Write = request.plan  # type: ignore[assignment]  # only writes come here
             response = plan.encode(request, writes.result_of(request, outcome[0]))
+        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+            response = self.refusal(request, error)
+        self._finish(request, response)
+
+    def _renew(self, request: Request, plan: Renewal) -> None:
+        writes.permit_renewal(request, (plan.lease,))
+        self.service.leases.renew_soon(
+            plan.lease, partial(self._renewed, request, plan), deadline=request.deadline
+        )
+
+    def _renewed(self, request: Request, plan: Renewal, outcome: int | RaftkvError) -> None:
+        if isinstance(outcome, NoLeader) and self._consensus.leadership_moves:  # Repeating it is safe.
+            self.spawn(self._finish_with(request, self._serve_or_relay(request)))
+            return
+        if isinstance(outcome, RaftkvError):
+            self.fail(request, outcome)
+            return
+        try:
+            response = plan.encode(request, plan.lease, outcome)
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
             response = self.refusal(request, error)
         self._finish(request, response)
@@ -367,7 +392,7 @@ class Pipeline(RequestPipeline):
         except NoLeader as error:
             if effect != "read" or not consensus.leadership_moves:
                 raise
-            no_leader = error.bare()
+            no_leader = error.bare()  # Compiled code must not await while it handles an exception.
         await consensus.wait_for_leader(deadline=request.deadline)
         if self.service.leadership.leader is None:
             raise no_leader
@@ -424,6 +449,10 @@ class Pipeline(RequestPipeline):
         """Executes a plan, and raises its errors."""
         if isinstance(plan, Write):
             return plan.encode(request, await writes.write(request, plan.command, size_bytes=plan.size_bytes))
+        if isinstance(plan, Renewal):
+            writes.permit_renewal(request, (plan.lease,))
+            (ttl_ms,) = await self.service.leases.renew_all((plan.lease,), deadline=request.deadline)
+            return plan.encode(request, plan.lease, ttl_ms)
         if not isinstance(plan, Lookup):
             return await plan()
         if plan.operation is not None:

@@ -111,7 +111,18 @@ class Lookup:
         self.prefetch: tuple[Record, Read] | None = None
 
 
-Plan = Write | Lookup | Steps
+class Renewal:
+    """The plan of a request that renews one lease. `encode` gets the lease and its time to live in
+    milliseconds, which is 0 if the lease does not exist."""
+
+    __slots__ = ("encode", "lease")
+
+    def __init__(self, lease: int, encode: Callable[[Request, int, int], Response]) -> None:
+        self.lease = lease
+        self.encode = encode
+
+
+Plan = Write | Lookup | Renewal | Steps
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     encoding.py      stored records as protobuf, for lists and watches; `responses.py`: whole responses
     errors.py        maps raftkv's errors to etcd's codes and strings
     gateway.py       the JSON gateway, with `json_requests.py`
-    grpc.py          the gRPC transport, with `grpc_streams.py`
+    grpc.py          the gRPC transport, with `grpc_streams.py` and `grpc_keepalive.py`
     messages.proto   the messages, from which `scripts/generate/messages` generates `messages_pb2.py`
 
 **Concepts.**

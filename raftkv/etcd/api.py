@@ -1,11 +1,14 @@
 """Assembles etcd's API, which a node serves alongside the native one."""
 
+from functools import partial
+
 from raftkv.api.request import OtherApi
 from raftkv.api.routes import ROUTES
 from raftkv.etcd import gateway, probes
 from raftkv.etcd.grpc import Server, UnaryCalls
+from raftkv.etcd.grpc_keepalive import open_keepalive
 from raftkv.etcd.grpc_streams import StreamingCalls
-from raftkv.etcd.methods import BLOCKING
+from raftkv.etcd.methods import BLOCKING, KEEP_ALIVE
 from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.wire.http2.streams import Grpc
 
@@ -16,6 +19,9 @@ def etcd_api() -> OtherApi:
 
     def grpc(server: Server) -> Grpc:
         calls = UnaryCalls(server, metrics)
-        return Grpc(calls.handlers(), StreamingCalls(calls, server.pipeline).serve, BLOCKING)
+        keepalive = partial(open_keepalive, calls, server.pipeline.router.by_path(KEEP_ALIVE))
+        return Grpc(
+            calls.handlers(), StreamingCalls(calls, server.pipeline).serve, BLOCKING, {KEEP_ALIVE: keepalive}
+        )
 
     return OtherApi(handlers, gateway.render_etcd_error, grpc, metrics.derive)

@@ -7,7 +7,7 @@ gzip; responses never are. The authority is not checked, since no web page can m
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from functools import partial
 from time import monotonic
 from typing import Final, Protocol, cast
@@ -35,7 +35,9 @@ from raftkv.wire.responses import Response
 
 HEADS_MAX: Final = 1024  # cached heads, one per token
 TOKEN_BYTES_MAX: Final = 4 << 10  # longer tokens are not cached
+STREAMED_BYTES_MAX: Final = 16 << 10  # of a message in a stream of requests: two keys, or a lease
 OK: Final = Status(Code.OK, "")
+CANCELLED: Final = Status(Code.CANCELLED, "")
 CONTENT: Final = GRPC_HEADERS[1:]
 _CODE_OK: Final = Code.OK  # looking up a member of an enum is slow
 
@@ -47,18 +49,18 @@ class Server(BodyServer, Protocol):
     new_request_id: Callable[[], str]
 
 
-class _Carrier:
+class Call:
     """Adapts a stream to `RequestConnection`. Its body has already arrived."""
 
-    __slots__ = ("api", "caller", "certificate", "server", "stream", "who")
+    __slots__ = ("caller", "calls", "certificate", "server", "stream", "who")
 
     is_idle: Final = False
 
-    def __init__(self, api: UnaryCalls, server: Server, stream: Stream) -> None:
-        self.api = api
+    def __init__(self, calls: UnaryCalls, stream: Stream) -> None:
+        self.calls = calls
         self.caller = ANYONE
         self.certificate = stream.link.certificate
-        self.server = server
+        self.server = calls.server
         self.stream = stream
         self.who = stream.who
 
@@ -71,9 +73,9 @@ class _Carrier:
         assert response is not None
         if response.status == 200:
             self.stream.respond(response.body, GRPC_OK, grpc.PREFIX.pack(0, len(response.body)))
-            self.api.metrics.handled[request.endpoint.label, _CODE_OK] += 1
+            self.calls.metrics.handled[request.endpoint.label, _CODE_OK] += 1
         else:
-            self.api.end(self.stream, response_status(request, response))
+            self.calls.end(self.stream, response_status(request, response))
         self.server.pipeline.measure(request, response, monotonic())
 
     def identified(self, request: Request) -> None:
@@ -98,7 +100,7 @@ class UnaryCalls:
 
     def __init__(self, server: Server, metrics: EtcdMetrics) -> None:
         self.metrics = metrics
-        self._server = server
+        self.server: Server = server
         self._pipeline = server.pipeline
         self._heads: dict[str | None, Head] = {}  # by their Authorization
 
@@ -117,16 +119,20 @@ class UnaryCalls:
         metadata = stream.received.headers
         self.metrics.start(endpoint.label, metadata)
         try:
-            if "hasleader" in metadata and wants_leader(metadata["hasleader"]):
-                self.check_leader()
+            if "hasleader" in metadata:
+                self.check_wanted_leader(stream)
             message, compressed = grpc.only_message(body)
-            request = self.request(endpoint, stream, message, stream.began)
+            request = self.request(endpoint, Call(self, stream), message, stream.began)
         except RaftkvError as error:
             self.end(stream, grpc_status(error.code, str(error)))
             return
         pipeline = self._pipeline
         if compressed or len(message) > LONG_BYTES or endpoint.decode is None or not pipeline.start(request):
             pipeline.spawn(self._respond(request, stream, compressed=compressed))
+
+    def check_wanted_leader(self, stream: Stream) -> None:
+        if wants_leader(stream.headers.get("hasleader")):
+            self.check_leader()
 
     def check_leader(self) -> None:
         if not self._pipeline.service.consensus.expects_leader:
@@ -154,7 +160,7 @@ class UnaryCalls:
         too_large = partial(body_too_large, limits, None)
         request.value = grpc.decompress(request.value, encoding_of(stream), limits.body_bytes_max, too_large)
         if not stream.hold(len(request.value)):
-            raise no_room(self._server)
+            raise no_room(self.server)
 
     async def _send_streamed(self, request: Request, stream: Stream, response: Streamed) -> None:
         """Sends one large message in chunks, or each chunk as a message, as fast as the client reads."""
@@ -180,9 +186,9 @@ class UnaryCalls:
             self._pipeline.measure(request, response.head, monotonic(), streamed=True)
         self.end(stream, status)
 
-    def request(self, endpoint: Endpoint, stream: Stream, message: bytes, began: float) -> Request:
+    def request(self, endpoint: Endpoint, call: Call, message: bytes, began: float) -> Request:
         """Raises BadRequest if the token is malformed."""
-        pipeline, received = self._pipeline, stream.received
+        pipeline, received = self._pipeline, call.stream.received
         limits, target = pipeline.limits, received.path
         timeout_s = float(limits.timeout_seconds)
         if received.timeout is None:
@@ -193,21 +199,20 @@ class UnaryCalls:
             target = b"%b?timeout=%dms" % (target, timeout_s * 1000)  # in case the call is relayed
         return Request(
             pipeline,
-            _Carrier(self, self._server, stream),
+            call,
             endpoint,
-            self._head(stream),
+            self._head(received.headers),
             target,
             pipeline.router.no_query,
-            self._server.new_request_id(),
+            self.server.new_request_id(),
             began,
             timeout_s,
             due,
             message,
         )
 
-    def _head(self, stream: Stream) -> Head:
+    def _head(self, metadata: Mapping[str, str]) -> Head:
         """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`."""
-        metadata = stream.received.headers
         token = metadata.get("token") or metadata.get("authorization")
         authorization = None if token is None else as_bearer(token)
         traced = "traceparent" in metadata

@@ -21,7 +21,16 @@ from raftkv.errors import BadRequest, NotLeader, RaftkvError
 from raftkv.etcd import leases, locks
 from raftkv.etcd.errors import Code, Status, grpc_status
 from raftkv.etcd.gateway import response_status
-from raftkv.etcd.grpc import CONTENT, OK, UnaryCalls, encoding_of, send_status
+from raftkv.etcd.grpc import (
+    CANCELLED,
+    CONTENT,
+    OK,
+    STREAMED_BYTES_MAX,
+    Call,
+    UnaryCalls,
+    encoding_of,
+    send_status,
+)
 from raftkv.etcd.leader_wait import wait_until_current, wants_leader
 from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from raftkv.etcd.methods import OBSERVE, WATCH
@@ -35,7 +44,6 @@ from raftkv.wire.responses import Response
 
 M = TypeVar("M", bound=Message)
 
-MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease
 RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
 
 
@@ -52,7 +60,7 @@ class StreamingCalls:
             return
         self._metrics.start(stream.path, stream.headers)
         serve = {WATCH: self._watch, OBSERVE: self._observe}.get(stream.path, self._keep_alive)
-        status = Status(Code.CANCELLED, "")
+        status = CANCELLED
         try:
             status = await serve(stream)
         except RaftkvError as error:
@@ -74,7 +82,7 @@ class StreamingCalls:
     async def _exchange(self, stream: Stream, message: bytes) -> tuple[Request, Response]:
         """Runs one message of the stream through the pipeline."""
         request = self._calls.request(
-            self._pipeline.router.by_path(stream.path), stream, message, monotonic()
+            self._pipeline.router.by_path(stream.path), Call(self._calls, stream), message, monotonic()
         )
         response = await self._pipeline.serve(request)
         assert isinstance(response, Response)
@@ -84,7 +92,6 @@ class StreamingCalls:
     async def _keep_alive(self, stream: Stream) -> Status:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
         pipeline, which authenticates the caller and measures the call."""
-        headers_sent = False
         needs_leader = wants_leader(stream.headers.get("hasleader"))
         read = partial(self._read_while_led, stream) if needs_leader else stream.read
         async for batch in _message_batches(stream, read):
@@ -92,9 +99,8 @@ class StreamingCalls:
                 request, response = await self._exchange(stream, batch.pop(0))
                 if response.status != 200:
                     return response_status(request, response)
-                if not headers_sent:  # as in etcd, the headers come with the first response
+                if not stream.has_begun:  # as in etcd, the headers come with the first response
                     stream.begin(200, CONTENT)
-                    headers_sent = True
                 await stream.write(grpc.framed(response.body))
                 if batch and not request.sent_on:
                     await stream.write(await _renew_batch(request, batch))
@@ -193,17 +199,17 @@ async def _message_batches(
     stream: Stream, read: Callable[[], Awaitable[bytes]]
 ) -> AsyncIterator[list[bytes]]:
     """Yields the messages that have arrived together. Raises BadRequest, NotImplementedHere, StreamEnded."""
-    too_large = partial(BadRequest, f"a message on this stream may have {MESSAGE_BYTES_MAX} bytes")
+    too_large = partial(BadRequest, f"a message on this stream may have {STREAMED_BYTES_MAX} bytes")
     rest = b""
     while data := await read():
-        messages, rest = grpc.split_messages(rest + data, MESSAGE_BYTES_MAX)
+        messages, rest = grpc.split_messages(rest + data, STREAMED_BYTES_MAX)
         batch: list[bytes] = []
         inflated = 0
         for message, compressed in messages:
             if not compressed:
                 batch.append(message)
                 continue
-            batch.append(grpc.decompress(message, encoding_of(stream), MESSAGE_BYTES_MAX, too_large))
+            batch.append(grpc.decompress(message, encoding_of(stream), STREAMED_BYTES_MAX, too_large))
             inflated += len(batch[-1])
             if inflated > LONG_BYTES:  # or one read could inflate to a hundred megabytes
                 yield batch

@@ -8,12 +8,14 @@ from typing import Final
 
 from raftkv.api import leases
 from raftkv.api.reads import leader_read
-from raftkv.api.request import Request
+from raftkv.api.request import Renewal, Request
 from raftkv.api.writes import permit_renewal
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, signed, unsigned
 from raftkv.etcd.errors import TTL_TOO_LARGE, Refused
+from raftkv.etcd.responses import MESSAGE, header_field
 from raftkv.kv.leases import LEASES_MAX
+from raftkv.wire.responses import Response
 
 TTL_NOT_FOUND: Final = -1  # the TTL of a lease that does not exist
 TTL_S_MAX: Final = 9_000_000_000
@@ -33,22 +35,27 @@ async def revoke(request: Request, message: pb.LeaseRevokeRequest) -> pb.LeaseRe
     return pb.LeaseRevokeResponse(header=header(request.service, result.revision))
 
 
-async def keep_alive(request: Request, message: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
-    (response,) = await keep_alive_batch(request, (message,))
-    return response
+def plan_keep_alive(request: Request, message: pb.LeaseKeepAliveRequest) -> Renewal:
+    return Renewal(unsigned(message.ID), _encode_keep_alive)
+
+
+def _encode_keep_alive(request: Request, lease: int, ttl_ms: int) -> Response:
+    service = request.service
+    fields = pb.LeaseKeepAliveResponse(ID=signed(lease), TTL=ttl_ms // 1000).SerializeToString()
+    return Response(200, header_field(service, service.machine.revision) + fields, MESSAGE)
 
 
 async def keep_alive_batch(
     request: Request, messages: Sequence[pb.LeaseKeepAliveRequest]
 ) -> list[pb.LeaseKeepAliveResponse]:
     """Renews the leases together. The response for a lease that does not exist has no TTL."""
-    ids = [unsigned(lock_request.ID) for lock_request in messages]
+    ids = [unsigned(message.ID) for message in messages]
     permit_renewal(request, ids)
     ttls_ms = await request.service.leases.renew_all(ids, deadline=request.deadline)
     response_header = header(request.service)
     return [
-        pb.LeaseKeepAliveResponse(header=response_header, ID=lock_request.ID, TTL=ttl_ms // 1000)
-        for lock_request, ttl_ms in zip(messages, ttls_ms, strict=True)
+        pb.LeaseKeepAliveResponse(header=response_header, ID=message.ID, TTL=ttl_ms // 1000)
+        for message, ttl_ms in zip(messages, ttls_ms, strict=True)
     ]
 
 

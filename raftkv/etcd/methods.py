@@ -30,6 +30,7 @@ HEALTH: Final = "grpc.health.v1.Health"
 
 PUT: Final = f"/{KV}/Put"
 RANGE: Final = f"/{KV}/Range"
+KEEP_ALIVE: Final = f"/{LEASE}/LeaseKeepAlive"
 # These two stream their responses: see `watching.py` and `locks.observe`.
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
@@ -44,7 +45,7 @@ Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 class Method:
     """`json` has the method's paths in the gateway, below `/v3`. `effect` and `access` are as for a `Route`.
 
-    `plan` decodes at least the requests that are a single write or lookup. If it returns None, they go to
+    `plan` decodes at least the requests that need no task. If it returns None, they go to
     `handler`, or to `responses` if the method has a stream of at least one response. With `streams`, the gRPC
     method takes a stream of requests, and responds to each.
     """
@@ -95,7 +96,7 @@ _ROWS: Final[dict[str, tuple[_Row, ...]]] = {
     LEASE: (
         ("LeaseGrant", "/lease/grant", leases.grant, "write", "operations"),
         ("LeaseRevoke", "/lease/revoke /kv/lease/revoke", leases.revoke, "write", "operations"),
-        ("LeaseKeepAlive", "/lease/keepalive", leases.keep_alive, "read", "operations"),
+        ("LeaseKeepAlive", "/lease/keepalive", None, "read", "operations"),
         ("LeaseTimeToLive", "/lease/timetolive /kv/lease/timetolive", leases.time_to_live, "read", "token"),
         ("LeaseLeases", "/lease/leases /kv/lease/leases", leases.list_leases, "read", "token"),
     ),
@@ -150,6 +151,7 @@ _PLANS: Final[dict[str, Planner]] = {
     "Put": keys.plan_put,
     "DeleteRange": keys.plan_delete,
     "Txn": transactions.plan,
+    "LeaseKeepAlive": leases.plan_keep_alive,
 }
 _STREAMED: Final[dict[str, Responses]] = {"RangeStream": ranges.range_stream, "Snapshot": snapshots.save}
 # The request messages that are not named after their method.

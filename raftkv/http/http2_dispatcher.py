@@ -35,6 +35,7 @@ from raftkv.wire.http2.streams import (
     GRPC_UNAVAILABLE,
     GRPC_UNIMPLEMENTED,
     Grpc,
+    LazyStream,
     Stream,
     UnaryStream,
 )
@@ -96,8 +97,17 @@ class Dispatcher:
             self._start(stream, work)
 
     def _open_streaming_call(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
-        self._session.streams[number] = stream = Stream(self._session, number, request)
-        stream.client_ended = ends
+        session, handler = self._session, self._server.grpc.lazy.get(request.path.decode("latin-1"))
+        if handler is None or ends:
+            session.streams[number] = stream = Stream(session, number, request)
+            stream.client_ended = ends
+            self._start_call(stream)
+        else:
+            session.streams[number] = lazy = LazyStream(session, number, request, self._start_call)
+            if self._take_slot(lazy) is not None:  # now, so that its task can't be refused later
+                handler(lazy)
+
+    def _start_call(self, stream: Stream) -> None:
         self._start(stream, self._serve(stream))
         if stream.task is not None:
             stream.on_lost = stream.task.cancel
@@ -129,7 +139,7 @@ class Dispatcher:
 
     def _start(self, stream: Stream, work: Coroutine[Any, Any, None]) -> None:
         """Runs `work` as the stream's task, if it gets a slot. Over HTTP/1.1 it would need one too."""
-        slot = self._take_slot(stream)
+        slot = stream.slot or self._take_slot(stream)
         if slot is None:
             work.close()
             return

@@ -10,7 +10,7 @@ Below level 5 only the leader renews, in its memory, and one read barrier confir
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -28,6 +28,8 @@ from raftkv.system.clock import Deadline
 RENEWALS_PER_COMMAND: Final = 1_000  # applying them takes 4 ms
 DEADLINE_STEP_S: Final = 0.1  # Renewals share a command only if their deadlines are this close.
 
+Renewed = Callable[[int | RaftkvError], None]
+
 
 @dataclass(slots=True)
 class _Batch:
@@ -37,6 +39,7 @@ class _Batch:
     ids: dict[int, None] = field(default_factory=dict)
     outcome: dict[int, int] | RaftkvError = field(default_factory=dict)
     done: asyncio.Event = field(default_factory=asyncio.Event)
+    callbacks: list[tuple[int, Renewed]] = field(default_factory=list)  # each with its lease
 
 
 class Leases:
@@ -47,6 +50,16 @@ class Leases:
         self._writes = writes
         self._reads = reads
         self._open: dict[int, _Batch] = {}  # by their deadline, in steps of `DEADLINE_STEP_S`
+
+    @property
+    def are_logged(self) -> bool:
+        """Whether renewals go through the log."""
+        return self._consensus.machine.level >= WITH_LOGGED_LEASES
+
+    def renew_soon(self, lease: int, done: Renewed, *, deadline: Deadline) -> None:
+        """Like `renew_all` for one lease, but only if renewals `are_logged`. `done` gets the result or the
+        error after this has returned, and must not raise."""
+        self._add(lease, deadline).callbacks.append((lease, done))
 
     async def renew(self, lease: int, *, deadline: Deadline) -> int:
         """Renews a lease and returns its TTL in ms. Raises NoSuchLease and the errors of `renew_all`."""
@@ -114,3 +127,5 @@ def _finish(batch: _Batch, outcome: Sequence[Applied] | RaftkvError) -> None:
     else:
         batch.outcome = outcome
     batch.done.set()
+    for lease, done in batch.callbacks:
+        done(batch.outcome if isinstance(batch.outcome, RaftkvError) else batch.outcome[lease])

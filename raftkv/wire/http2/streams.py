@@ -4,6 +4,8 @@ The server's `Grpc` gets every request whose content type begins with `applicati
 
     unary     has a function for each path, which is called with the stream and the whole body. It must not
               block, and it responds at once or later. No task is made for it.
+    lazy      has a function for each path, which is called with a new `LazyStream`. It may pass the stream on
+              to `serve` at any time.
     serve     handles all other paths in a task, which is cancelled if the client resets the stream or leaves.
               It uses `read`, `begin`, `write` and `end`. A slow reader holds up only its own stream.
 
@@ -70,6 +72,7 @@ class Grpc:
     unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
     serve: Callable[[Stream], Awaitable[None]] | None = None
     blocking: frozenset[str] = frozenset()  # the paths that wait for another client, as locks and watches do
+    lazy: Mapping[str, Callable[[LazyStream], None]] = field(default_factory=lambda: MappingProxyType({}))
 
 
 class Link(Protocol):
@@ -177,12 +180,21 @@ class Stream:
     def headers(self) -> Mapping[str, str]:
         return self.received.headers
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the response's head has been sent."""
+        return self._headers_sent
+
     async def read(self) -> bytes:
         """Waits for more of the body and returns it, or b"" at its end. Raises StreamEnded."""
         while not self._incoming and not self.client_ended and not self.ended:
             self._reader = asyncio.get_running_loop().create_future()
             await self._reader
         self._check_lost()
+        return self.take()
+
+    def take(self) -> bytes:
+        """Consumes the part of the body that has arrived."""
         data = b"".join(self._incoming)
         self._incoming.clear()
         if data:
@@ -384,6 +396,51 @@ class Stream:
     def _check_lost(self) -> None:
         if self.lost:
             raise StreamEnded("the stream was reset, or the client is gone")
+
+
+class LazyStream(Stream):
+    """A stream of gRPC requests that gets a task only if its handler asks for one.
+
+    Until then, `on_event` is called when something arrives, when the stream is lost, and once a second."""
+
+    __slots__ = ("_start_task", "on_event")
+
+    def __init__(
+        self, link: Link, number: int, received: RequestHeaders, start_task: Callable[[Stream], object]
+    ) -> None:
+        super().__init__(link, number, received)
+        self.on_event: Callable[[], None] | None = None
+        self._start_task = start_task
+
+    def peek(self) -> bytes:
+        """Returns what `take` would consume."""
+        return b"".join(self._incoming)
+
+    def continue_in_task(self) -> None:
+        """Leaves the rest of the stream, and its slot, to a task that runs `Grpc.serve`."""
+        self.on_event = None
+        self._start_task(self)
+
+    def receive(self, data: bytes, *, ends: bool) -> None:
+        super().receive(data, ends=ends)
+        self._notify()
+
+    def lose(self) -> None:
+        super().lose()
+        self._notify()
+
+    def check_timeouts(self, now: float, limits: Limits) -> None:
+        super().check_timeouts(now, limits)
+        self._notify()
+
+    def _notify(self) -> None:
+        if self.on_event is not None:
+            self.on_event()
+
+    def _on_end(self) -> None:
+        if self.task is None and self.slot is not None:
+            self.slot.release()
+        super()._on_end()
 
 
 class UnaryServer(BodyServer, Protocol):
