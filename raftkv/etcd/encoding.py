@@ -154,7 +154,7 @@ def watch_event(change: Change, *, previous: bool) -> bytes:
     return field(_EVENTS, b"".join(pieces))
 
 
-def split_events(events: bytes, bytes_max: int) -> Iterator[bytes]:
+def split_events(events: Piece, bytes_max: int) -> Iterator[Piece]:
     """Cuts concatenated events into runs of at most `bytes_max`. A larger event is a run of its own."""
     begin = at = 0
     while at < len(events):
@@ -165,7 +165,7 @@ def split_events(events: bytes, bytes_max: int) -> Iterator[bytes]:
             if byte < 0x80:
                 break
         if at > begin and end + length - begin > bytes_max:
-            yield events[begin:at]
+            yield memoryview(events)[begin:at]
             begin = at
         at = end + length
-    yield events[begin:]
+    yield memoryview(events)[begin:]

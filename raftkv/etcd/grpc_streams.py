@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from time import monotonic
 from typing import Final, TypeVar
@@ -38,6 +38,7 @@ from raftkv.etcd.watching import RECHECK_S, WatchStream
 from raftkv.kv.operations import GetRange
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
+from raftkv.wire.http2.frames import PAYLOAD_BYTES_MAX
 from raftkv.wire.http2.streams import Stream
 from raftkv.wire.problems import StreamEnded
 from raftkv.wire.responses import Response
@@ -154,8 +155,7 @@ class StreamingCalls:
 
         listening = self._pipeline.spawn(listen())
         try:
-            async for response in watching.responses():
-                await stream.write(grpc.framed(response))
+            await _send_responses(watching, stream)
         finally:
             listening.cancel()
         return OK
@@ -173,6 +173,17 @@ class StreamingCalls:
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
         return OK
+
+
+async def _send_responses(watching: WatchStream, stream: Stream) -> None:
+    """Responses that are ready together share a frame, which saves time here and in the client."""
+    unsent = b""
+    async with aclosing(watching.responses()) as responses:
+        async for response in responses:
+            unsent += grpc.framed(response)
+            if len(unsent) >= PAYLOAD_BYTES_MAX or not watching.has_more:
+                await stream.write(unsent)
+                unsent = b""
 
 
 async def _renew_batch(request: Request, batch: list[bytes]) -> bytes:

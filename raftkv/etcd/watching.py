@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -27,7 +27,7 @@ from raftkv.errors import (
     ValueNotInline,
 )
 from raftkv.etcd.conversions import compacted, header
-from raftkv.etcd.encoding import split_events, watch_event
+from raftkv.etcd.encoding import Piece, split_events, watch_event
 from raftkv.etcd.errors import (
     COMPACTED,
     CREDENTIALS_CHANGED,
@@ -39,6 +39,7 @@ from raftkv.etcd.errors import (
 )
 from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.etcd.ranges import bounds
+from raftkv.etcd.responses import header_field
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.operations import GetRange
 from raftkv.kv.record import Record
@@ -53,6 +54,7 @@ QUEUED_BYTES_MAX: Final = 64 << 10
 WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
 FRAGMENT_BYTES: Final = 1 << 20
 ALL_WATCHES: Final = -1  # the watch id of a response that is about the whole stream
+_IS_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,12 +85,22 @@ class Form:
 class Watch:
     """One watch of a stream. It implements `service.feeds.Watcher`."""
 
-    __slots__ = ("_stream", "feed", "fragment", "id", "position", "progress_notify", "start_revision")
+    __slots__ = (
+        "_stream",
+        "feed",
+        "fragment",
+        "id",
+        "id_field",
+        "position",
+        "progress_notify",
+        "start_revision",
+    )
 
     feed: Feed
 
     def __init__(self, stream: WatchStream, id: int, position: int, message: WatchCreateRequest) -> None:
         self.id = id
+        self.id_field = WatchResponse(watch_id=id).SerializeToString()
         self.position = position
         self.start_revision = message.start_revision
         self.progress_notify = message.progress_notify
@@ -135,7 +147,8 @@ class WatchStream:
         # Watches start only once `responses` runs, because nothing else would end them.
         self._unstarted: dict[Watch, tuple[Range, Form]] | None = {}
         self._next_id = 0
-        self._queue: deque[tuple[WatchResponse, bytes]] = deque()  # responses, with their encoded events
+        # Encoded responses, and their events. They are joined only when sent, since watches share events.
+        self._queue: deque[tuple[bytes, Piece]] = deque()
         self._queued_bytes = 0
         self._blocked: dict[Watch, None] = {}  # by the full queue
         self._drained = asyncio.Event()
@@ -267,9 +280,7 @@ class WatchStream:
             return Taken.NOT_READING
         watch.position = batch.position
         if batch.message:
-            fragment = watch.fragment and len(batch.message) > FRAGMENT_BYTES
-            at = header(self._service, batch.position)
-            self._send(WatchResponse(header=at, watch_id=watch.id, fragment=fragment), batch.message)
+            self._send_events(watch, batch.message)
         return Taken.CAUGHT_UP if watch.feed.is_caught_up(batch.position) else Taken.MORE
 
     def cancel(self, watch: Watch, error: RaftkvError) -> None:
@@ -292,6 +303,16 @@ class WatchStream:
         Raises if the node is about to stop or is cut off, a request is malformed, or the caller's token is no
         longer valid."""
         unstarted, self._unstarted = self._unstarted, None
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def recheck() -> None:
+            """A timeout for each wait would cost more than sending a response."""
+            nonlocal timer
+            timer = loop.call_later(RECHECK_S, recheck)
+            self._woken.set()
+
+        timer = loop.call_later(RECHECK_S, recheck)
         try:
             for watch, (keys, form) in (unstarted or {}).items():
                 self._start(watch, keys, form)
@@ -300,9 +321,8 @@ class WatchStream:
                 self._recheck_token()
                 while self._queue:
                     response, events = self._queue[0]
-                    for message in _encoded(response, events):
-                        yield message
-                        self._recheck_token()
+                    yield response + events
+                    self._recheck_token()
                     self._queue.popleft()
                     self._queued_bytes -= len(events)
                     del events  # it may be large
@@ -315,9 +335,7 @@ class WatchStream:
                 self._unblock()
                 if self._progress_requested:
                     self._report_progress()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(RECHECK_S):
-                        await self._woken.wait()
+                await self._woken.wait()
         except Superseded as error:
             # After UNAVAILABLE, clients sign in again and resume. After UNAUTHENTICATED, they give up.
             with suppress(Forbidden):
@@ -326,11 +344,29 @@ class WatchStream:
                 raise Refused(CREDENTIALS_CHANGED) from error
             raise
         finally:
+            timer.cancel()
             self._ended = True
             for watch in list(self._watches.values()):
                 self._leave(watch)
 
-    def _send(self, response: WatchResponse, events: bytes = b"") -> None:
+    @property
+    def has_more(self) -> bool:
+        """Whether another response follows at once the one that `responses` has just yielded."""
+        return len(self._queue) > 1
+
+    def _send(self, response: WatchResponse) -> None:
+        self._enqueue(response.SerializeToString(), b"")
+
+    def _send_events(self, watch: Watch, events: Piece) -> None:
+        """Sends one message, or several if the watch wants fragments. The last is not marked as one."""
+        response = header_field(self._service, watch.position) + watch.id_field
+        if watch.fragment and len(events) > FRAGMENT_BYTES:
+            *fragments, events = split_events(events, FRAGMENT_BYTES)
+            for fragment in fragments:
+                self._enqueue(response + _IS_FRAGMENT, fragment)
+        self._enqueue(response, events)
+
+    def _enqueue(self, response: bytes, events: Piece) -> None:
         self._queue.append((response, events))
         self._queued_bytes += len(events)
         self._woken.set()
@@ -372,15 +408,3 @@ class WatchStream:
 
     def _has_caught_up(self) -> bool:
         return all(watch in watch.feed.waiting for watch in self._watches.values())
-
-
-def _encoded(response: WatchResponse, events: bytes) -> Iterator[bytes]:
-    """Yields one message, or several if the response is to be fragmented. The last is not marked."""
-    if response.fragment:
-        fragments = split_events(events, FRAGMENT_BYTES)
-        events = next(fragments)
-        for following in fragments:
-            yield response.SerializeToString() + events
-            events = following
-        response.fragment = False
-    yield response.SerializeToString() + events

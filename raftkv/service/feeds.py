@@ -256,14 +256,15 @@ class FeedIndex:
     Each range is filed under the common prefix of its two ends, because every key in it has that prefix."""
 
     def __init__(self) -> None:
-        self._feeds: dict[bytes, dict[Feed, None]] = {}  # exactly those that are BLOCKED, by position
+        self._feeds: dict[bytes, dict[Feed, None]] = {}  # by such a prefix
         self._lengths: dict[int, int] = {}  # the lengths of those prefixes, ascending, with their counts
 
     def add(self, feed: Feed) -> None:
         for prefix in {beginning(*bounds) for bounds in feed.ranges}:
             if prefix not in self._feeds:
                 self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
-                self._lengths = dict(sorted(self._lengths.items()))
+                if self._lengths[len(prefix)] == 1:
+                    self._lengths = dict(sorted(self._lengths.items()))
             self._feeds.setdefault(prefix, {})[feed] = None
 
     def remove(self, feed: Feed) -> None:

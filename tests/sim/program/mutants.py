@@ -143,7 +143,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(
                 watching.WatchStream,
-                "_send",
+                "_enqueue",
                 "self._queue.append((response, events))",
                 "self._queue += [(response, part) for part in split_events(events, 100)] if events "
                 "else [(response, events)]",
