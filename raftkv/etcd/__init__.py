@@ -13,7 +13,8 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     api.py           assembles the API for the HTTP server
     methods.py       the table of methods: path, handler and required access; `calls.py`: runs one
     ranges.py        reads of one key or a range
-    keys.py          gets, puts, deletes, compaction; `transactions.py`: transactions
+    keys.py          gets, puts, deletes, compaction
+    transactions.py  transactions, with `duplicate_keys.py` and `transaction_responses.py`
     watching.py      all watches of one stream; `leader_wait.py`: streams that open between two leaders
     leases.py        leases; `locks.py`: locks and elections
     members.py       membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)

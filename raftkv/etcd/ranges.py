@@ -183,14 +183,15 @@ async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse,
     return RangeResponse(header=began, more=more, count=count), parts, selection.memory_bytes
 
 
-def range_response(header: ResponseHeader, message: RangeRequest, result: GotRange) -> RangeResponse:
-    """Returns the response to a range within a transaction."""
+def range_response(header: ResponseHeader, message: RangeRequest, result: GotRange) -> list[bytes]:
+    """Returns the pieces of the encoded response to a range within a transaction."""
     items = result.items[: message.limit] if message.limit > 0 else result.items
     more = len(items) < len(result.items)
     if not isinstance(items, Items):
-        return RangeResponse(header=header, kvs=map(key_value, items), more=more, count=result.count)
-    response = RangeResponse(header=header, more=more, count=result.count)
-    for at in range(0, len(items), scans.KEYS_PER_STEP):
+        whole = RangeResponse(header=header, kvs=map(key_value, items), more=more, count=result.count)
+        return [whole.SerializeToString()]
+    pieces = [RangeResponse(header=header, more=more, count=result.count).SerializeToString()]
+    for at in range(0, len(items), scans.KEYS_PER_STEP):  # A thread lets the event loop run between steps.
         part = items[at : at + scans.KEYS_PER_STEP]
-        response.MergeFromString(b"".join(key_values(part.keys, part.records, keys_only=part.keys_only)))
-    return response
+        pieces.append(b"".join(key_values(part.keys, part.records, keys_only=part.keys_only)))
+    return pieces

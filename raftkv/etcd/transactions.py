@@ -1,9 +1,8 @@
-"""`Txn`: translates the request into one of our transactions, and encodes its result."""
+"""`Txn`: translates the request into one of our transactions, and runs it."""
 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -14,25 +13,21 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.etcd import keys
 from raftkv.etcd.conversions import check_readable, unsigned
-from raftkv.etcd.encoding import field, varint
-from raftkv.etcd.errors import DUPLICATE_KEY, KEY_NOT_FOUND, TOO_MANY_OPERATIONS, Refused
-from raftkv.etcd.messages_pb2 import Compare, RangeRequest, RequestOp, ResponseHeader, TxnRequest
-from raftkv.etcd.ranges import bounds, get_range, range_response, select
+from raftkv.etcd.duplicate_keys import refuse_duplicates
+from raftkv.etcd.errors import KEY_NOT_FOUND, TOO_MANY_OPERATIONS, Refused
+from raftkv.etcd.messages_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
+from raftkv.etcd.ranges import bounds, get_range, select
 from raftkv.etcd.responses import MESSAGE, header_field
+from raftkv.etcd.transaction_responses import Past, transaction_response
 from raftkv.kv import operations
 from raftkv.kv.operations import Get, GetRange, RangeCompare, RangeTransaction, Step
-from raftkv.kv.operations.delete import Deleted, RangeDeleted
-from raftkv.kv.operations.get import Got, GotRange
-from raftkv.kv.operations.put import Written
+from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.transaction import CompareOperator, RangeTarget, TransactionDone
-from raftkv.kv.record import Key
-from raftkv.model import Item, Result
+from raftkv.model import Item
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.scans import KEYS_PER_STEP
 from raftkv.service.writes import response_too_large
 from raftkv.wire.responses import Response
-
-Past = dict[bytes, GotRange]  # what was read at an earlier revision, by its encoded request
 
 # etcd limits only each path through nested transactions, so a few levels could hold a million operations.
 # This many leave room for 64 nested transactions, each with 64 compares and 64 operations.
@@ -52,12 +47,6 @@ OPERATORS: Final[dict[int, CompareOperator]] = {
     Compare.LESS: "<",
     Compare.NOT_EQUAL: "!=",
 }
-
-# Tags of TxnResponse and ResponseOp; see `encoding.py`.
-_SUCCEEDED: Final = b"\x10\x01"
-_RESPONSES: Final = b"\x1a"
-_RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
-_HEADER, _REVISION = b"\x0a", b"\x18"  # the first field of every response, and a field of that header
 
 
 def operations_total_max(limits: Limits) -> int:
@@ -80,9 +69,8 @@ def plan(request: Request, message: TxnRequest) -> Plan:
 
 
 def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> Response:
-    return Response(
-        200, _response(header_field(request.service, result.revision), message, result, {}), MESSAGE
-    )
+    header = header_field(request.pipeline.service, result.revision)
+    return Response(200, transaction_response(header, message, result, {}), MESSAGE)
 
 
 async def _transact(request: Request, message: TxnRequest, translation: _Translation) -> Response:
@@ -109,7 +97,9 @@ async def _transact(request: Request, message: TxnRequest, translation: _Transla
     assert isinstance(result, TransactionDone)
     if result.succeeded in errors:
         raise errors[result.succeeded]
-    encode = partial(_response, header_field(request.service, result.revision), message, result, past)
+    encode = partial(
+        transaction_response, header_field(request.service, result.revision), message, result, past
+    )
     count = keys.items_in(result) + sum(map(keys.items_in, past.values()))
     return Response(200, await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode(), MESSAGE)
 
@@ -183,8 +173,8 @@ class _Translation:
         self._by_key = "Idempotency-Key" not in request.head.headers
         self.command = self._transaction(message, self._limits.transaction_operations_max)
         if self._longest_branch > 1:  # It takes two operations to write a key twice.
-            _branch_writes(message.success)
-            _branch_writes(message.failure)
+            refuse_duplicates(message.success, self.command.success)
+            refuse_duplicates(message.failure, self.command.failure)
 
     def _transaction(self, message: TxnRequest, length_max: int) -> RangeTransaction:
         """`length_max` is the length that each list may have. Nested transactions get what the longest
@@ -258,106 +248,3 @@ class _Translation:
         if read.create_revisions == read.mod_revisions == (0, 0):
             return read
         return RangeTransaction((), (read, count), ())
-
-
-class _Written:
-    """What a branch writes. `deleted` has the start and the end of each deleted range in turn. It is sorted
-    and the ranges are disjoint, so a key is deleted if an odd number of these bounds is at or below it."""
-
-    __slots__ = ("deleted", "puts")
-
-    def __init__(self) -> None:
-        self.puts: set[Key] = set()
-        self.deleted: list[Key] = []
-
-    def add_delete(self, start: Key, end: Key | None) -> None:
-        """Like etcd, this ignores a delete that has no end."""
-        if end is not None and start < end:
-            first, last = bisect_left(self.deleted, start), bisect_right(self.deleted, end)
-            self.deleted[first:last] = ([] if first % 2 else [start]) + ([] if last % 2 else [end])
-
-    def add_put(self, key: Key) -> None:
-        if key in self.puts or bisect_right(self.deleted, key) % 2:
-            raise Refused(DUPLICATE_KEY)
-        self.puts.add(key)
-
-
-def _branch_writes(branch: Sequence[RequestOp]) -> _Written:
-    """Raises Refused if a key is put twice, or both put and deleted."""
-    written = _Written()
-    for step in branch:
-        if step.HasField("request_delete_range"):
-            written.add_delete(*bounds(step.request_delete_range.key, step.request_delete_range.range_end))
-    for step in branch:
-        if step.HasField("request_txn"):
-            on_success = _branch_writes(step.request_txn.success)
-            on_failure = _branch_writes(step.request_txn.failure)
-            for key in on_success.puts | on_failure.puts:  # only one of the two branches runs
-                written.add_put(key)
-            deleted = on_success.deleted + on_failure.deleted
-            for at in range(0, len(deleted), 2):
-                written.add_delete(deleted[at], deleted[at + 1])
-    for step in branch:
-        if step.HasField("request_put"):
-            written.add_put(step.request_put.key)
-    return written
-
-
-def _response(header: bytes, message: TxnRequest, done: TransactionDone, past: Past) -> bytes:
-    before = done.revision - 1 if _changes(done) else done.revision
-    return header + _Encoder(before, done.revision, past).body(message, done)
-
-
-class _Encoder:
-    """Each operation's response has a header with the revision at that moment, which Kubernetes reads. It is
-    `before` until the first change, and `after` from then on."""
-
-    __slots__ = ("_after", "_past", "_revision")
-
-    def __init__(self, before: int, after: int, past: Past) -> None:
-        self._revision = before
-        self._after = after
-        self._past = past
-
-    def body(self, message: TxnRequest, done: TransactionDone) -> bytes:
-        """Returns a `TxnResponse` without its header."""
-        parts = [_SUCCEEDED] if done.succeeded else []
-        for at, result in enumerate(done.responses):
-            if type(result) is Written:
-                self._revision = self._after
-                header = field(_HEADER, _REVISION + varint(self._after))
-                response = field(_PUT, keys.put_response(header, result))
-            else:
-                response = self._other((message.success if done.succeeded else message.failure)[at], result)
-            parts.append(field(_RESPONSES, response))
-        return b"".join(parts)
-
-    def _other(self, step: RequestOp, result: Result) -> bytes:
-        if step.HasField("request_txn"):
-            assert isinstance(result, TransactionDone)
-            return field(_TXN, field(_HEADER, b"") + self.body(step.request_txn, result))
-        if _changes(result):
-            self._revision = self._after
-        header = ResponseHeader(revision=self._revision)
-        if step.HasField("request_delete_range"):
-            return field(_DELETE, keys.delete_response(header, result).SerializeToString())
-        read = step.request_range
-        selected = self._past[read.SerializeToString()] if read.revision > 0 else _as_range(result)
-        return field(_RANGE, range_response(header, read, selected).SerializeToString())
-
-
-def _as_range(result: Result) -> GotRange:
-    match result:
-        case Got(item=item):
-            return GotRange((), 0) if item is None else GotRange((item,), 1)
-        case TransactionDone(responses=(GotRange(items=items), GotRange(count=count))):
-            return GotRange(items, count)
-        case _:
-            assert isinstance(result, GotRange)
-            return result
-
-
-def _changes(result: Result) -> bool:
-    if isinstance(result, TransactionDone):
-        return any(map(_changes, result.responses))
-    return isinstance(result, Written) or (isinstance(result, Deleted | RangeDeleted) and result.deleted > 0)
