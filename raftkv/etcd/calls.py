@@ -24,7 +24,7 @@ def decode(method: Method, request: Request) -> Plan:
 
 def plan_call(method: Method, request: Request, message: Message) -> Plan:
     if method.keeps_history:
-        request.service.make_history_last()
+        request.pipeline.service.make_history_last()
     plan = None if method.plan is None else method.plan(request, message)
     return plan or partial(_respond, method, request, message)
 

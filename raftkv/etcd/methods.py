@@ -60,6 +60,7 @@ class Method:
     streams: bool = False
     plan: Planner | None = None
     responses: Responses | None = None
+    keeps_history: bool = False  # Its callers expect the history to last until they compact it.
 
     @property
     def response(self) -> type[Message]:
@@ -70,11 +71,6 @@ class Method:
     def takes_key(self) -> bool:
         """Whether it is a write that can be retried under an idempotency key."""
         return self.effect == "write" and self.service not in (AUTH, CLUSTER, MAINTENANCE)
-
-    @property
-    def keeps_history(self) -> bool:
-        """Whether its callers expect the history to last until they compact it."""
-        return self.effect == "write" and self.service == KV
 
     @property
     def path(self) -> str:
@@ -178,4 +174,5 @@ def _method(service: str, row: _Row) -> Method:
         streams=name == "LeaseKeepAlive",
         plan=_PLANS.get(name),
         responses=_STREAMED.get(name),
+        keeps_history=effect == "write" and service == KV,
     )

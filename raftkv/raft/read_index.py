@@ -168,7 +168,8 @@ class ReadIndex:
         if self._core.is_leader:
             self._confirm_round()
             self._start_round()
-            self._confirm_round()
+            if len(self._core.voters) == 1:  # Otherwise the new round needs an echo first.
+                self._confirm_round()
         elif self._core.leader is not None:
             self._request_index()
         self._complete_applied()

@@ -211,7 +211,7 @@ class KVService:
 
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
-        history = self.machine.open_history
+        history = self.consensus.machine.open_history
         if history.lasts or history.level < WITH_LASTING_HISTORY or self._extends_history:
             return
 

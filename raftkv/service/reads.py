@@ -57,12 +57,13 @@ class Reads:
 
         Raises NoLeader, NotReady, TooStale or Overloaded, and then `done` is never called.
         """
-        self._consensus.check_formed()
         if freshness.consistency == "stale":
+            self._consensus.check_formed()
             self._check_staleness(freshness)
             done(None)
             return
         if self._consensus.holds_read_lease():
+            self._consensus.check_formed()
             done(None)
             return
         if self.in_flight >= self._in_flight_max:

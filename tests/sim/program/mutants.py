@@ -91,8 +91,8 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 reads.Reads,
                 "read_barrier_soon",
-                "holds_read_lease():\n        done(None)",
-                "holds_read_lease():",
+                "check_formed()\n        done(None)",
+                "check_formed()",
             ),
         ),
         exposed_by=lambda shape: shape.read_lease,
