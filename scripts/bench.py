@@ -11,6 +11,7 @@
     scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
     scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph
     scripts/bench.py --probe NAME    raftkv alone: knee, follower, hop, growth, instruments, history
+    scripts/bench.py --write-docs    copies the latest results of --matrix and --jobs into README and docs/
 
 The script starts and stops every system itself, on loopback, with fresh data on the same disk. It skips a
 system that is not installed; --install installs the missing packages and needs root. Results are written to
@@ -36,7 +37,7 @@ from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import flat_cost, jobs, matrix, regression, results, values_in_store, watching
+from loadtest.bench import flat_cost, jobs, matrix, pages, regression, results, values_in_store, watching
 from loadtest.bench.builds import Compiled
 from loadtest.bench.campaign import run_round, sync_ms
 from loadtest.bench.probes import PROBES, probe
@@ -83,7 +84,7 @@ def parse_options() -> argparse.Namespace:
         type=int,
         const=jobs.KEYS,
         metavar="KEYS",
-        help="run heavy jobs; writes jobs.json",
+        help="run heavy jobs, without etcd if --systems is raftkv; writes jobs-KEYS.json",
     )
     parser.add_argument(
         "--release", action="store_true", help="compare small requests with the latest release"
@@ -97,6 +98,7 @@ def parse_options() -> argparse.Namespace:
         help=f"measure cost and memory as data grows; the parts are {', '.join(flat_cost.PARTS)}",
     )
     parser.add_argument("--values-in-store", type=float, metavar="GIB", help="store values in a real Ceph")
+    parser.add_argument("--write-docs", action="store_true", help="copy the latest results into the manual")
     parser.add_argument("--install", action="store_true", help=f"first apt-get install {' '.join(PACKAGES)}")
     options = parser.parse_args()
     if options.jobs is not None and (options.jobs <= 0 or options.jobs % 100):
@@ -115,6 +117,10 @@ def main() -> int:
     if options.install:
         install()
     options.directory.mkdir(parents=True, exist_ok=True)
+    if options.write_docs:
+        written = pages.write(options.directory, ROOT)
+        print(f"wrote {', '.join(written)}" if written else f"{options.directory} has no results")
+        return 0 if written else 2
     if options.probe:
         return probe(options.probe, options.rounds, options.seconds, options.directory)
     if options.matrix is not None:
@@ -124,7 +130,8 @@ def main() -> int:
     if options.release:
         return regression.run(options.rounds, options.directory)
     if options.jobs:
-        return jobs.run(options.jobs, options.directory)
+        with_etcd = any(name.startswith("etcd") for name in options.systems)
+        return jobs.run(compiled(options), options.jobs, options.directory, with_etcd=with_etcd)
     if options.flat_cost is not None:
         return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS, quick=options.quick)
     if options.values_in_store:

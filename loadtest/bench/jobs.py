@@ -15,8 +15,11 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
+from math import inf
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from loadtest.bench.builds import Cluster, Compiled, running
 from loadtest.bench.load import LoadFailed
@@ -30,6 +33,7 @@ KEYS: Final = 500_000
 VALUE_BYTES: Final = 200
 AFTERMATH_S: Final = 0.5  # The small requests go on for this long, since a job may leave work behind.
 RESTART_S_MAX: Final = 600.0
+GROWTH_MAX: Final = 1.2  # With more keys than `KEYS`, a job may take this many times as long for each key.
 UNNOTICED_S: Final = 0.1  # A job or a wait that is this short meets its target, whatever etcd's is.
 
 
@@ -81,20 +85,44 @@ class LargeEtcd(EtcdGateway):
     extra_args = ("--quota-backend-bytes", str(8 << 30))
 
 
-def run(keys: int, directory: Path) -> int:
+@dataclass(frozen=True, slots=True)
+class Run:
+    """The outcomes, by job. `etcd` is empty if raftkv ran alone."""
+
+    keys: int
+    raftkv: dict[str, Outcome]
+    etcd: dict[str, Outcome]
+
+
+def run(compiled: Compiled, keys: int, directory: Path, *, with_etcd: bool) -> int:
     """Returns 1 if a target was missed, and 2 if nothing could be measured."""
-    programs = directory / "programs"
-    compiled, etcd = Compiled(programs), LargeEtcd(programs)
-    missing = etcd.missing() or go_missing(PROGRAM, programs)
+    etcd = LargeEtcd(compiled.programs)
+    missing = (etcd.missing() if with_etcd else None) or go_missing(PROGRAM, compiled.programs)
     if missing is not None:
         print(missing, file=sys.stderr)
         return 2
-    print(f"{keys:,} keys of {VALUE_BYTES} B; raftkv {compiled.version()}, {etcd.version()}")
-    ours, theirs = measure_all(compiled, keys, directory), measure_all(etcd, keys, directory)
-    document = {name: {"raftkv": asdict(ours[name]), "etcd": asdict(theirs[name])} for name in JOBS}
-    (directory / "jobs.json").write_text(json.dumps({"keys": keys, "jobs": document}, indent=1) + "\n")
-    print(table(ours, theirs))
-    return int(any(misses(job, ours[name], theirs[name]) for name, job in JOBS.items()))
+    other = etcd.version() if with_etcd else "alone"
+    print(f"{keys:,} keys of {VALUE_BYTES} B; raftkv {compiled.version()}, {other}")
+    ours = measure_all(compiled, keys, directory)
+    result = Run(keys, ours, measure_all(etcd, keys, directory) if with_etcd else {})
+    save(directory, result)
+    smaller = saved(directory, KEYS) if keys > KEYS else None
+    missed = {name: misses(job, ours[name], result.etcd.get(name)) for name, job in JOBS.items()}
+    for name in JOBS:
+        if smaller is not None and grows_too_fast(ours[name], smaller.raftkv[name], keys / KEYS):
+            missed[name].append("growth")
+    print(table(result, missed))
+    return int(any(missed.values()))
+
+
+def save(directory: Path, result: Run) -> None:
+    (directory / f"jobs-{result.keys}.json").write_text(json.dumps(asdict(result), indent=1) + "\n")
+
+
+def saved(directory: Path, keys: int) -> Run | None:
+    """Returns the latest run with this many keys."""
+    path = directory / f"jobs-{keys}.json"
+    return msgspec.json.decode(path.read_bytes(), type=Run) if path.exists() else None
 
 
 def measure_all(cluster: Cluster, keys: int, directory: Path) -> dict[str, Outcome]:
@@ -102,7 +130,7 @@ def measure_all(cluster: Cluster, keys: int, directory: Path) -> dict[str, Outco
     with running([cluster], directory):
         for name in JOBS:
             outcomes[name] = measure(cluster, name, keys)
-            print(f"{cluster.name} {name}: {_seconds(outcomes[name].seconds)}", file=sys.stderr)
+            print(f"{cluster.name} {name}: {', '.join(_figures(outcomes[name]))}", file=sys.stderr)
     return outcomes
 
 
@@ -127,38 +155,42 @@ def measure(cluster: Cluster, name: str, keys: int) -> Outcome:
     return Outcome(seconds, cpu, memory, small["max_us"] / 1e6, small["errors"], _term(cluster) - term)
 
 
-def misses(job: Job, ours: Outcome, theirs: Outcome) -> list[str]:
-    """Returns the targets that raftkv has missed."""
-    allowed_s = (
-        float("inf") if theirs.seconds is None else max(theirs.seconds * job.duration_max, UNNOTICED_S)
-    )
+def misses(job: Job, ours: Outcome, theirs: Outcome | None) -> list[str]:
+    """Returns the targets that raftkv has missed. `theirs` is None if it ran alone."""
+    duration_s_max = inf if theirs is None or theirs.seconds is None else theirs.seconds * job.duration_max
+    wait_s_max = inf if theirs is None else theirs.longest_wait_s * job.wait_max
     missed = {
-        "duration": ours.seconds is None or ours.seconds > allowed_s,
-        "wait": ours.longest_wait_s > max(theirs.longest_wait_s * job.wait_max, UNNOTICED_S),
+        "duration": ours.seconds is None or ours.seconds > max(duration_s_max, UNNOTICED_S),
+        "wait": ours.longest_wait_s > max(wait_s_max, UNNOTICED_S),
         "failed requests": ours.failed_requests > 0,
         "election": ours.elections > 0,
     }
     return [target for target, is_missed in missed.items() if is_missed]
 
 
-def table(ours: Mapping[str, Outcome], theirs: Mapping[str, Outcome]) -> str:
-    headings = ["job", "duration", "etcd", "others' longest wait", "etcd", "MiB", "etcd", "missed"]
+def grows_too_fast(large: Outcome, small: Outcome, times_the_keys: float) -> bool:
+    if large.seconds is None or small.seconds is None:
+        return False
+    return large.seconds > max(small.seconds * times_the_keys * GROWTH_MAX, UNNOTICED_S)
+
+
+def table(result: Run, missed: Mapping[str, list[str]]) -> str:
+    """Each cell has raftkv's figure, and then etcd's."""
+    headings = ["job", "duration", "CPU time", "others' longest wait", "MiB", "failed requests", "elections"]
     rows = []
-    for name, job in JOBS.items():
-        both = ours[name], theirs[name]
-        rows.append(
-            [
-                job.about,
-                *(_seconds(each.seconds) for each in both),
-                *(_seconds(each.longest_wait_s) for each in both),
-                *(str(each.memory_bytes >> 20) for each in both),
-                ", ".join(misses(job, *both)),
-            ]
-        )
-    return markdown(headings, rows)
+    for name in JOBS:
+        figures = [_figures(system[name]) for system in (result.raftkv, result.etcd) if system]
+        rows.append([name, *map(" / ".join, zip(*figures, strict=True)), ", ".join(missed[name])])
+    return markdown([*headings, "missed"], rows)
 
 
-def _seconds(seconds: float | None) -> str:
+def _figures(outcome: Outcome) -> list[str]:
+    times = outcome.seconds, outcome.cpu_seconds, outcome.longest_wait_s
+    counts = outcome.memory_bytes >> 20, outcome.failed_requests, outcome.elections
+    return [*map(duration, times), *map(str, counts)]
+
+
+def duration(seconds: float | None) -> str:
     return "failed" if seconds is None else f"{seconds:.2f} s"
 
 
@@ -174,8 +206,9 @@ def _started(cluster: Cluster, name: str, keys: int) -> Iterator[subprocess.Pope
     ) as process:
         try:
             assert process.stdout is not None
-            if not process.stdout.readline():
-                raise LoadFailed(f"the job {name} could not be prepared on {cluster.name}")
+            # A job that could not be prepared counts as failed, and the later ones still run.
+            if not process.stdout.readline() and name == "probe":
+                raise LoadFailed(f"{cluster.name} serves no small request")
             yield process
         finally:
             process.kill()

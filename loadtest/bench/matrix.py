@@ -31,6 +31,8 @@ Node = Literal["leader", "follower", "all nodes"]
 
 PROGRAM: Final = "etcd-matrix"
 OUTAGE_TIMES_ETCD_MAX: Final = 0.2
+RESULTS: Final = "matrix.json"  # of the latest run of all cases
+OWN_API: Final = "own API: "  # begins the names of its cases
 OWN_CASE: Final = Case("put", 128, 64)
 OWN_KEYS: Final = 1000
 
@@ -126,7 +128,7 @@ def run(compiled: Compiled, rounds: int, seconds: int, directory: Path, only: st
         failovers = [(_fail_over(compiled, directory), _fail_over(etcd, directory)) for _ in range(rounds)]
         document["failover"] = [[asdict(each) for each in pair] for pair in failovers]
         missed += not report_failover(failovers)
-    (directory / "matrix.json").write_text(json.dumps(document, indent=1) + "\n")
+    (directory / ("matrix-part.json" if only else RESULTS)).write_text(json.dumps(document, indent=1) + "\n")
     print(f"\n{missed} of {len(document)} cases missed their target or had errors")
     return int(missed > 0)
 
@@ -145,7 +147,11 @@ def _etcd_api(compiled: Raftkv, interpreted: Raftkv, etcd: EtcdGateway, seconds:
             Side("interpreted", partial(measure, interpreted), against_interpreted),
             Side("etcd", partial(measure, etcd), against_etcd),
         )
-        yield f"etcd API: {operation} {size} B x{clients}, {node}", sides
+        yield etcd_case_name(operation, size, clients, node), sides
+
+
+def etcd_case_name(operation: str, value_bytes: int, clients: int, node: Node) -> str:
+    return f"etcd API: {operation} {value_bytes} B x{clients}, {node}"
 
 
 def _own_api(compiled: Raftkv, interpreted: Raftkv, seconds: int) -> Iterator[Comparison]:
@@ -168,7 +174,7 @@ def _own_api(compiled: Raftkv, interpreted: Raftkv, seconds: int) -> Iterator[Co
         if against_put is not None:
             plain_put = partial(_through_wrk, compiled, seconds, "leader", puts)
             sides.append(Side("PUT at the leader", plain_put, against_put))
-        yield f"own API: {operation}, {node}", sides
+        yield f"{OWN_API}{operation}, {node}", sides
 
 
 def _puts() -> list[bytes]:

@@ -4,8 +4,8 @@ A full collection walks through every tracked object. Most of a node's data is u
 blocks are dicts of bytes (`kv.table`), and the first young collection drops the journal's tuples of bytes and
 integers. What remains is the program itself (about 100,000 functions, classes and constants, 20 ms for each
 walk) and the connections. So the program's objects are frozen once it has started, and full collections walk
-only through the connections. `loadtest/bench/pauses.py` measures it. Python 3.14 tracks every dict, so a
-full collection also walks through the blocks there.
+only through the connections. Python 3.14 tracks every dict, so a full collection also walks through the
+blocks there.
 
 Why not turn the collector off? Exceptions with tracebacks and closed connections form cycles, and a node runs
 for months. Why not freeze repeatedly? Frozen objects that later die in a cycle are never freed.

@@ -1,6 +1,6 @@
 """Snapshots and garbage collection do a bounded amount of work per step, so they don't block the loop.
 
-`loadtest/bench/pauses.py` measures the durations, on an idle machine.
+`scripts/bench.py --jobs` measures how long clients wait, on an idle machine.
 """
 
 from __future__ import annotations
@@ -8,8 +8,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import random
-import subprocess
-import sys
 import tracemalloc
 from types import SimpleNamespace
 from typing import cast
@@ -99,18 +97,6 @@ def test_keys_use_little_memory_and_add_no_gc_work() -> None:
         tracemalloc.stop()
     assert used < MEMORY_FACTOR_MAX * machine.bytes
     assert len(gc.get_objects()) - objects < KEYS / 100
-
-
-def test_the_pause_benchmark_runs() -> None:
-    """The timings depend on the machine, so the script's verdict is ignored."""
-    result = subprocess.run(
-        [sys.executable, "-m", "loadtest.bench.pauses", "--keys", "12000"],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert "snapshot of 12,000 keys" in result.stdout, result.stderr
-    assert "longest step" in result.stdout, result.stderr
 
 
 def test_settling_hides_existing_objects_from_the_gc() -> None:

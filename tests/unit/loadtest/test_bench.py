@@ -8,10 +8,11 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 
-from loadtest.bench import campaign, jobs, results, watching
+from loadtest.bench import campaign, jobs, pages, results, watching
 from loadtest.bench.load import Load, parse
 from loadtest.bench.loadtest import DURATIONS
 from loadtest.bench.probes import LOADS, PROBES, Bound, Measurement, bounds_table, holds, in_flight, knee_of
@@ -286,3 +287,31 @@ def test_correct_responses_pass() -> None:
 def test_a_heavy_job_is_judged_against_etcd(name: str, ours: dict[str, Any], expected: list[str]) -> None:
     theirs = jobs.Outcome(2.0, 1.0, 1 << 20, longest_wait_s=0.5, failed_requests=0, elections=0)
     assert jobs.misses(jobs.JOBS[name], dataclasses.replace(theirs, **ours), theirs) == expected
+
+
+def test_a_job_without_etcd_is_judged_by_its_failures_and_its_growth() -> None:
+    small = jobs.Outcome(2.0, 1.0, 1 << 20, longest_wait_s=9.0, failed_requests=0, elections=0)
+    assert jobs.misses(jobs.JOBS["keys"], small, None) == []
+    failing = dataclasses.replace(small, seconds=None, failed_requests=1, elections=1)
+    assert jobs.misses(jobs.JOBS["keys"], failing, None) == ["duration", "failed requests", "election"]
+    assert not jobs.grows_too_fast(dataclasses.replace(small, seconds=23.0), small, 10)
+    assert jobs.grows_too_fast(dataclasses.replace(small, seconds=25.0), small, 10)
+
+
+def test_results_replace_only_their_own_place_in_the_manual(tmp_path: Path) -> None:
+    (tmp_path / "docs/images").mkdir(parents=True)
+    other = "<!-- measured: rates -->\nkept\n<!-- end -->\n"
+    for page in pages.PAGES:
+        (tmp_path / page).write_text(f"{other}<!-- measured: jobs -->\noutdated\n<!-- end -->\n{other}")
+    ours = jobs.Outcome(2.0, 1.0, 1 << 20, longest_wait_s=0.05, failed_requests=0, elections=0)
+    theirs = dataclasses.replace(ours, seconds=None, elections=1)
+    jobs.save(tmp_path, jobs.Run(jobs.KEYS, dict.fromkeys(jobs.JOBS, ours), dict.fromkeys(jobs.JOBS, theirs)))
+
+    assert pages.write(tmp_path, tmp_path) == ["jobs"]
+
+    text = (tmp_path / "docs/benchmarks.md").read_text()
+    assert (text.count(other), text.count("outdated")) == (2, 0)
+    assert "| list all keys | 2.00 s (50 ms) | failed (50 ms) |" in text
+    assert f"| elections in all jobs | 0 | {len(jobs.JOBS)} |" in text
+    chart = list(ElementTree.parse(tmp_path / "docs" / pages.CHART).getroot().itertext())
+    assert chart.count("2.00 s") == chart.count("failed") == len(jobs.JOBS)
