@@ -82,6 +82,7 @@ class Caller:
         self.origin: Caller | None = None  # whose epoch counts, see `until`
         self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
         self.is_sign_in = False  # if so, its expiry ends no request that has already begun
+        # The prefixes for each role are tuples, so that one `startswith` checks all of them.
         self.admins = _prefixes(self.grants, ("admin",))
         self.reads = _prefixes(self.grants, ("read", "admin"))
         self.writes = _prefixes(self.grants, ("write", "admin"))
@@ -107,8 +108,6 @@ class Caller:
         caller.expires_s = expires_s
         caller.origin = self.origin or self
         return caller
-
-    # --- keys --------------------------------------------------------------------------------------
 
     def check_key(self, role: KeyRole, key: bytes) -> None:
         """Raises Forbidden."""
@@ -142,8 +141,6 @@ class Caller:
         """Raises Forbidden if the token can't write any key."""
         if not (self.writes or self.ranges.spans["write"]):
             self._deny("write", "any key")
-
-    # --- beyond keys -------------------------------------------------------------------------------
 
     def check_admin(self) -> None:
         """Raises Forbidden."""

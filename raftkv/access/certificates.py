@@ -19,11 +19,12 @@ from __future__ import annotations
 import hmac
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.access.caller import Caller
+from raftkv.access.signing_keys import SigningKeys
 from raftkv.kv.tokens import CERTIFICATE
 
 NOTE: Final = re.compile(r"(rkc_([0-9a-f]{1,16})_((?:[0-9a-f]{2})+)_)((?:[0-9a-f]{64})+)", re.ASCII)
@@ -51,35 +52,24 @@ class Certificate:
 
 
 class Notes:
-    """Signs and verifies notes. `on_removed` is called when valid notes may have become invalid. That ends
-    the requests and watches that used one, so merely adding a secret must not call it."""
+    """Signs and verifies notes."""
 
     def __init__(self, secrets: Sequence[bytes]) -> None:
-        self.on_removed: Callable[[], None] = lambda: None
-        self._keys: list[bytes] = []
-        self.set_secrets(secrets)
-
-    def set_secrets(self, secrets: Sequence[bytes]) -> None:
-        before = self._keys
-        self._keys = [hmac.digest(secret, _PURPOSE, "sha256") for secret in secrets]
-        if not set(before) <= set(self._keys):
-            self.on_removed()
+        self.keys = SigningKeys(_PURPOSE, secrets)
 
     def write(self, certificate: Certificate) -> str:
         names = json.dumps(certificate.names[:NAMES_MAX]).encode().hex()
         text = f"rkc_{int(certificate.expires_s):x}_{names}_"
-        return text + "".join(self._macs(text))
+        return text + "".join(self.keys.macs(text.encode()))
 
     def read(self, text: str) -> Certificate | None:
         """Returns the note's certificate, or None unless a member of this cluster signed it."""
         match = NOTE.fullmatch(text)
         if match is None:
             return None
-        expected = self._macs(match[1])
-        presented = [match[4][at : at + 64] for at in range(0, len(match[4]), 64)]
+        signed, expires_s, names, macs = match.groups()
+        expected = self.keys.macs(signed.encode())
+        presented = [macs[at : at + 64] for at in range(0, len(macs), 64)]
         if not any(hmac.compare_digest(mac, valid) for mac in presented for valid in expected):
             return None
-        return Certificate(tuple(json.loads(bytes.fromhex(match[3]))), int(match[2], 16))
-
-    def _macs(self, text: str) -> list[str]:
-        return [hmac.digest(key, text.encode(), "sha256").hex() for key in self._keys]
+        return Certificate(tuple(json.loads(bytes.fromhex(names))), int(expires_s, 16))

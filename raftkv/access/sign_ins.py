@@ -20,9 +20,10 @@ from __future__ import annotations
 import hmac
 import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
+from raftkv.access.signing_keys import SigningKeys
 from raftkv.kv.tokens import User
 
 SIGN_IN_SECRET: Final = re.compile(rb"(([0-9a-f]{1,16})-[0-9a-f]{16}-)((?:[0-9a-f]{32})+)")
@@ -32,20 +33,11 @@ _PURPOSE: Final = b"raftkv sign-in 1"
 
 
 class SignIns:
-    """With a `ttl_s` of 0, this node issues none of these tokens, but accepts those of other nodes.
-    `on_removed` is called when valid tokens may have become invalid."""
+    """With a `ttl_s` of 0, this node issues none of these tokens, but accepts those of other nodes."""
 
     def __init__(self, cluster_secrets: Sequence[bytes], ttl_s: float) -> None:
         self.ttl_s = ttl_s
-        self.on_removed: Callable[[], None] = lambda: None
-        self._keys: list[bytes] = []
-        self.set_secrets(cluster_secrets)
-
-    def set_secrets(self, cluster_secrets: Sequence[bytes]) -> None:
-        before = self._keys
-        self._keys = [hmac.digest(secret, _PURPOSE, "sha256") for secret in cluster_secrets]
-        if not set(before) <= set(self._keys):
-            self.on_removed()
+        self.keys = SigningKeys(_PURPOSE, cluster_secrets)
 
     def issue(self, user: User, now_s: float) -> str:
         signed = b"%x-%b-" % (int((now_s + self.ttl_s) * 1000), secrets.token_hex(8).encode())
@@ -65,4 +57,4 @@ class SignIns:
 
     def _macs(self, user: User, signed: bytes) -> list[bytes]:
         message = b"%b_%b%b" % (user.id.encode(), signed, user.hash)
-        return [hmac.digest(key, message, "sha256").hex()[:_MAC_DIGITS].encode() for key in self._keys]
+        return [mac[:_MAC_DIGITS].encode() for mac in self.keys.macs(message)]

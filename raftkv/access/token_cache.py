@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -19,6 +19,39 @@ from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTabl
 T = TypeVar("T")
 
 REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can't have this many tokens
+
+
+class TokenCache:
+    """`tokens` returns the table of the applied state. Call `current` before reading either field."""
+
+    def __init__(self, tokens: Callable[[], TokenTable]) -> None:
+        self._tokens = tokens
+        self.callers = Callers()
+        self.verdicts = Verdicts()  # Each valid one leads to one of `callers`, or to a copy that expires.
+
+    def current(self) -> object:
+        """Catches up with the table. Returns the epoch, which changes whenever the tokens do."""
+        table, callers = self._tokens(), self.callers
+        if table is not callers.table or table.version != callers.version:
+            callers.load(table)
+            self.verdicts.keep_unchanged(callers.by_id)
+        return callers.epoch
+
+    def by_id(self, name: str) -> Caller | None:
+        self.current()
+        return self.callers.by_id.get(name)
+
+    def of_identity(self, names: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
+        self.current()
+        return self.callers.of_identity(names, user_name)
+
+    def forget_certificates(self) -> None:
+        ids = self.callers.ids_for_certificates()
+        self.verdicts.forget(ids)
+        self.callers.forget(ids)
+
+    def forget_sign_ins(self) -> None:
+        self.callers.forget(self.callers.signed_in)  # Their verdicts don't outlast the next `load`.
 
 
 class Callers:

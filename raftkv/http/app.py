@@ -79,6 +79,7 @@ class ApiServer:
         "connections_accepted",
         "download_memory",
         "grpc",
+        "guard",
         "hasher",
         "heads",
         "keeps_alive",
@@ -162,9 +163,8 @@ class ApiServer:
         self.hasher = Hasher()
         required = self.security.auth == "tokens"
         sites = AllowedSites(hosts, origins, any_host=required or self.security.api is not None)
-        self.admission = Admission(
-            self._guard(issuers, notes, sign_ins), service, sites, audit, notes, required=required
-        )
+        self.guard = self._make_guard(issuers, notes, sign_ins)
+        self.admission = Admission(self.guard, service, sites, audit, notes, required=required)
         self.heads = Heads(limits, sites)
         self._operations = Operations()
         self.pipeline = self._make_pipeline(route, other)
@@ -327,7 +327,7 @@ class ApiServer:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _guard(self, issuers: Issuers | None, notes: Notes | None, sign_ins: SignIns | None) -> Guard:
+    def _make_guard(self, issuers: Issuers | None, notes: Notes | None, sign_ins: SignIns | None) -> Guard:
         return Guard(
             lambda: self.service.machine.tokens,
             self.hasher,

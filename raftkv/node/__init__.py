@@ -23,6 +23,7 @@ its result to the loop as a callback. No code here needs a lock.
     store_probe.py     checks that the backup store can be reached from here
     status.py          the member's status; `measures.py` has its metrics
     restore.py         creates the data directories of a new cluster from a backup
+    older_data.py      finds the protocol level of data that an earlier release wrote
     salvage.py         recovers the state from a surviving disk after a majority was lost
 
 **Concepts.**

@@ -31,13 +31,13 @@ from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.kv.history import LONG_REVISION
-from raftkv.kv.machine import Machine
-from raftkv.kv.operations import CreateToken
-from raftkv.kv.operations.users import AuthCommand
-from raftkv.kv.tokens import AuthState, IdentityToken
-from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HISTORY, WITH_OWNED_KEYS, WITH_ROLES, WITH_SHORT_REVISIONS
+from raftkv.levels import (
+    FIRST_LEVEL,
+    WITH_SHORT_REVISIONS,
+)
 from raftkv.model import Member, Membership
 from raftkv.node import startup
+from raftkv.node.older_data import level_of
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
 from raftkv.raft.entries import NO_OP
 from raftkv.snapshot.codec import Manifest
@@ -82,19 +82,10 @@ def restore(
         claimants = {
             name: begin_restore(directory, all_directories) for name, directory in directories.items()
         }
-        manifest: Manifest | None = None
-        first: DirectoryStore | None = None
+        manifest = _write_snapshots(recovered, membership, directories, disk_keys, progress)
         for name, directory in directories.items():
-            store = DirectoryStore.open(directory / "snapshots", disk_keys)
-            if first is None or manifest is None:
-                on_progress = partial(progress, f"writing {name}")
-                first = store
-                manifest = write_snapshot(store, recovered.machine, recovered.term, membership, on_progress)
-            else:
-                _copy_snapshot(first, store, manifest)
             _write_journal(directory / "journal", manifest, disk_keys)
             adopt(directory, name, membership)
-        assert manifest is not None
         for name, claimant in claimants.items():
             claim(name, claimant)
         for directory in directories.values():
@@ -124,7 +115,7 @@ def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted
         )
 
 
-def membership_of(cluster: str, members: Sequence[Member], level: int = 1) -> Membership:
+def membership_of(cluster: str, members: Sequence[Member], level: int = FIRST_LEVEL) -> Membership:
     """Builds a membership whose instance ids derive from the cluster id and the members' names."""
     ordered = tuple(sorted(members, key=lambda member: member.name))
     instances = tuple(
@@ -153,6 +144,23 @@ def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:
         )
 
 
+def _write_snapshots(
+    recovered: Recovered,
+    membership: Membership,
+    directories: dict[str, Path],
+    keys: DiskKeys,
+    progress: Progress,
+) -> Manifest:
+    """Encoding the state is slow, so only the first directory gets it that way. The others get copies."""
+    name, *others = directories
+    first = DirectoryStore.open(directories[name] / "snapshots", keys)
+    on_progress = partial(progress, f"writing {name}")
+    manifest = write_snapshot(first, recovered.machine, recovered.term, membership, on_progress)
+    for other in others:
+        _copy_snapshot(first, DirectoryStore.open(directories[other] / "snapshots", keys), manifest)
+    return manifest
+
+
 def _copy_snapshot(source: DirectoryStore, store: DirectoryStore, manifest: Manifest) -> None:
     receiver = store.receive(manifest)
     for number in receiver.missing():
@@ -169,19 +177,3 @@ def _write_journal(directory: Path, manifest: Manifest, keys: DiskKeys) -> None:
         startup.sync(wal)
     finally:
         wal.close()
-
-
-def level_of(machine: Machine) -> int:
-    """Returns the lowest protocol level that can read this state."""
-    if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
-        return max(machine.level, AuthCommand.since)
-    if machine.history.window is None:
-        return 1
-    if machine.level >= WITH_ANNOUNCEMENTS:
-        return machine.level
-    tokens = machine.tokens
-    if tokens.roles or any(
-        isinstance(token, IdentityToken) or CreateToken(token).level >= WITH_ROLES for token in tokens
-    ):
-        return WITH_ROLES
-    return WITH_OWNED_KEYS if tokens.count else WITH_HISTORY

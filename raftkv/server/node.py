@@ -131,9 +131,7 @@ class NodeServer:
             self._watch_files(self.security, stack)
             stack.push_async_callback(raft.stop)
             await raft.start()
-            for keys in self.security.keys:
-                raft.set_secrets(keys.current)
-                keys.on_change.append(raft.set_secrets)
+            self._follow_secrets(raft.set_secrets)
             self._service = service = make_service(config, raft)
             audit = self._open_audit(stack)
             self._capacity = capacity = CapacityCheck(service, raft, config)
@@ -188,6 +186,12 @@ class NodeServer:
             stack.callback(watcher.stop)
             self._on_reload.append(watcher.poll_now)
 
+    def _follow_secrets(self, set_secrets: Callable[[tuple[bytes, ...]], None]) -> None:
+        """Passes on each change of the secret file, including any since the settings were read."""
+        for keys in self.security.keys:
+            set_secrets(keys.current)
+            keys.on_change.append(set_secrets)
+
     def _open_audit(self, stack: AsyncExitStack) -> Audit:
         config, file = self.config, None
         if config.audit_file is not None:
@@ -198,11 +202,6 @@ class NodeServer:
 
     async def _open_api(self, service: KVService, audit: Audit, stack: AsyncExitStack) -> ApiServer:
         config = self.config
-        notes, sign_ins = notes_of(config), SignIns(config.secrets, config.sign_in_ttl)
-        for signer in (sign_ins,) if notes is None else (sign_ins, notes):
-            for keys in self.security.keys:
-                signer.set_secrets(keys.current)
-                keys.on_change.append(signer.set_secrets)
         spans = spans_of(config, lambda: (service.leadership.role, service.machine.applied_index))
         if spans is not None:
             stack.callback(spans.close)
@@ -215,8 +214,8 @@ class NodeServer:
             node_samples=self.raft.samples,
             security=self.security,
             issuers=issuers,
-            notes=notes,
-            sign_ins=sign_ins,
+            notes=notes_of(config),
+            sign_ins=SignIns(config.secrets, config.sign_in_ttl),
             requests=request_log(config, spans),
             other=etcd_api(),
             hosts=host_names(config),
@@ -224,6 +223,7 @@ class NodeServer:
             audit=audit,
         )
         stack.push_async_callback(api.close)
+        self._follow_secrets(api.guard.set_secrets)
         await api.open(*config.api, extra=config.extra_api, ops=config.ops_listen)
         return api
 

@@ -35,7 +35,6 @@ class Deployment:
     follower: Node
     certificates: Certificates
     admin: SampleToken
-    notes: Notes  # the leader's
     pairs: dict[str, tuple[Path, Path]] = field(default_factory=dict)
 
     def client(self, node: Node, name: str) -> Http:
@@ -60,7 +59,7 @@ class Deployment:
 @pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
 async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Deployment]:
     """Provides a leader, and a follower with a new secret that the leader does not have yet."""
-    certificates, leader_notes = Certificates(tmp_path), Notes([OLD])
+    certificates = Certificates(tmp_path)
     leader, follower = [
         await start_node(
             Limits(),
@@ -69,7 +68,7 @@ async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIte
             notes=notes,
             tasks_only=request.param,
         )
-        for name, notes in (("n1", leader_notes), ("n2", Notes([NEW, OLD])))
+        for name, notes in (("n1", Notes([OLD])), ("n2", Notes([NEW, OLD])))
     ]
     leader.consensus.keep_history()
     leader.consensus.leadership = replace(leader.consensus.leadership, level=PROTOCOL)
@@ -79,7 +78,6 @@ async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIte
         follower,
         certificates,
         install_token(make_token(("admin", b"")), leader, follower),
-        leader_notes,
     )
     await follower.api.close()
     await leader.api.close()
@@ -181,9 +179,9 @@ async def test_only_members_vouch_for_a_certificate(deployment: Deployment) -> N
         headers = {"Authorization": f"Bearer {note}"}
         assert (await bob("GET", "/v1/kv/app/x", headers=headers)).status == status, note
     caller = deployment.leader.api.admission.guard.caller(f"Bearer {valid}")  # type: ignore[union-attr]  # tokens are on
-    deployment.notes.set_secrets([NEW, OLD])
+    deployment.leader.api.guard.set_secrets([NEW, OLD])
     deployment.leader.api.admission.recheck_token(caller)  # as for a watch, which survives a rotation
-    deployment.notes.set_secrets([NEW])
+    deployment.leader.api.guard.set_secrets([NEW])
     assert (await bob("GET", "/v1/kv/app/x", headers={"Authorization": f"Bearer {valid}"})).status == 401
     with pytest.raises(Unauthenticated):
         deployment.leader.api.admission.recheck_token(caller)

@@ -28,7 +28,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import DeletePrefix, DeleteRange, Get, GetRange, Put, users
 from raftkv.kv.tokens import Permission, User
 from raftkv.net.tls.credentials import Security
-from raftkv.node.restore import level_of
+from raftkv.node.older_data import level_of
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 from tests.contract.tokens import install_token, make_token
@@ -620,11 +620,11 @@ async def with_expiring_sign_ins(level=6):
         await root.add_users()
         await root.do("AuthEnable")
         await root.sign_in("root")
-        yield node, root, client, sign_ins
+        yield node, root, client
 
 
 async def test_a_sign_in_expires_and_its_watch_continues(monkeypatch):
-    async with with_expiring_sign_ins() as (node, root, client, _):
+    async with with_expiring_sign_ins() as (node, root, client):
         assert await client.sign_in("alice") != await client.sign_in("alice")
         stream = await client.watch(b"b")
         assert await client.status("PUT", "/v1/kv/c") == 201
@@ -643,7 +643,7 @@ async def test_a_sign_in_expires_and_its_watch_continues(monkeypatch):
 
 
 async def test_an_expiring_token_cannot_be_changed_or_extended():
-    async with with_expiring_sign_ins() as (node, root, client, _):
+    async with with_expiring_sign_ins() as (node, root, client):
         _, user_id, secret = (token := await client.sign_in("alice")).split("_")
         root_id = node.consensus.machine.tokens.users["root"].id
         assert await client.sign_in(user_id, secret) == token
@@ -661,12 +661,12 @@ async def test_an_expiring_token_cannot_be_changed_or_extended():
 
 
 async def test_an_expiring_token_ends_with_the_secret_that_signed_it():
-    async with with_expiring_sign_ins() as (_, _, client, sign_ins):
+    async with with_expiring_sign_ins() as (node, _, client):
         await client.sign_in("alice")
         stream = await client.watch(b"b")
-        sign_ins.set_secrets([b"second secret", b"first secret"])
+        node.api.guard.set_secrets([b"second secret", b"first secret"])
         assert await client.put(b"c") is None
-        sign_ins.set_secrets([b"second secret"])
+        node.api.guard.set_secrets([b"second secret"])
         assert await client.put(b"c") == INVALID_TOKEN
         await client.sign_in("alice")
         await client.put(b"b")
@@ -674,5 +674,5 @@ async def test_an_expiring_token_ends_with_the_secret_that_signed_it():
 
 
 async def test_sign_ins_do_not_expire_while_an_older_release_is_a_member():
-    async with with_expiring_sign_ins(level=5) as (_, _, client, _):
+    async with with_expiring_sign_ins(level=5) as (_, _, client):
         assert await client.sign_in("alice") == await client.sign_in("alice")

@@ -487,7 +487,7 @@ async def test_waiters_and_caches_are_bounded(harness: Harness, monkeypatch: pyt
     for n in range(30):
         with pytest.raises(Unauthenticated):
             await harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:040d}", deadline=deadline_in(60))
-    assert len(harness.guard._verdicts.invalid) == 10
+    assert len(harness.guard._cache.verdicts.invalid) == 10
     assert harness.guard.caller(bearer(token))
 
     harness.hasher._slots.capacity = 5
