@@ -64,6 +64,9 @@ class ConstantService:
         done((self._applied,))
         return 1
 
+    def on_forwarded(self, accept: object) -> None:
+        """No other member forwards writes."""
+
     def on_tunnel(self, accept: object) -> None:
         """No other member connects."""
 

@@ -63,6 +63,7 @@ from raftkv.kv.record import Record, is_reference
 from raftkv.levels import WITH_HISTORY
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
+from raftkv.service.forwarded_writes import ForwardedIntake
 from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import seconds_until
@@ -112,7 +113,8 @@ class Pipeline(RequestPipeline):
         self.spawn = spawn
         self.causes = Causes()
         self.relay = Relay(service, limits, credentials)
-        service.writes.forwarded_check = partial(writes.forwarded_check, service, admission)
+        authorizer = partial(writes.forwarded_check, service, admission)
+        service.consensus.on_forwarded(ForwardedIntake(service.consensus, service.writes, authorizer).accept)
 
     # The steps up to `serve` run as callbacks, so each must complete the request on an error.
 

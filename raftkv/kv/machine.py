@@ -439,7 +439,7 @@ class Machine:
         if known == lock and revision == self.revision:  # as when several rejected writes follow each other
             return holder
         _, records, _ = self.items.read(lock, prefix_end(lock), LOCK_KEYS_MAX + 1)
-        revisions = (record.revisions(row)[0] for row in records if record.lease(row))
+        revisions = (record.create_revision(row) for row in records if record.lease(row))
         holder = 0 if len(records) > LOCK_KEYS_MAX else min(revisions, default=0)
         self._holder_cache = lock, self.revision, holder
         return holder

@@ -26,13 +26,13 @@ Value = bytes
 HEAD_BYTES = 28
 REFERENCE_BYTES = 57
 _HEAD = struct.Struct("<QQQI")
-_MOD = struct.Struct("<Q")
+_REVISION = struct.Struct("<Q")
 _REFERENCE = struct.Struct("<QQQ32s?")
 _LEASED = 1 << 31
 _IN_STORE = 1 << 30
 _pack_head = _HEAD.pack
 unpack_head = _HEAD.unpack_from  # the first four fields, for hot paths
-_unpack_mod = _MOD.unpack_from
+_unpack_revision = _REVISION.unpack_from
 assert _HEAD.size == HEAD_BYTES
 assert _REFERENCE.size == REFERENCE_BYTES
 
@@ -47,7 +47,7 @@ def pack(
     if not lease:
         return _pack_head(create_revision, mod_revision, version, len(encoded)) + encoded + value
     head = _pack_head(create_revision, mod_revision, version, len(encoded) | _LEASED)
-    return b"".join((head, _MOD.pack(lease), encoded, value))
+    return b"".join((head, _REVISION.pack(lease), encoded, value))
 
 
 def revisions(record: Record) -> tuple[int, int, int]:
@@ -64,14 +64,19 @@ def fields(record: Record) -> tuple[int, int, int, int, int]:
     return create_revision, mod_revision, version, lease(record), _value_at(length)
 
 
+def create_revision(record: Record) -> int:
+    revision: int = _unpack_revision(record, 0)[0]
+    return revision
+
+
 def mod_revision(record: Record) -> int:
-    revision: int = _unpack_mod(record, 8)[0]
+    revision: int = _unpack_revision(record, 8)[0]
     return revision
 
 
 def lease(record: Record) -> int:
     """Returns the lease id, or 0 for none."""
-    lease_id: int = _unpack_mod(record, HEAD_BYTES)[0] if record[HEAD_BYTES - 1] & 0x80 else 0
+    lease_id: int = _unpack_revision(record, HEAD_BYTES)[0] if record[HEAD_BYTES - 1] & 0x80 else 0
     return lease_id
 
 
@@ -87,7 +92,7 @@ def _type_at(length: int) -> tuple[int, int]:
     """Returns the offsets of the content type and of the value."""
     if length < _IN_STORE:
         return HEAD_BYTES, HEAD_BYTES + length
-    start = HEAD_BYTES + _MOD.size if length & _LEASED else HEAD_BYTES
+    start = HEAD_BYTES + _REVISION.size if length & _LEASED else HEAD_BYTES
     return start, start + length % _IN_STORE
 
 

@@ -79,10 +79,10 @@ class Links:
         self._on_members = on_members
         self._on_fatal = on_fatal
         self._on_removed = on_removed
-        self._waits_for: tuple[str, ...] = ()
+        self._waits_for: tuple[str, ...] = ()  # as last logged
         self._witness: Witness | None = None  # once the engine runs
         self._addresses: dict[str, str] = {}  # that the transport dials, by member
-        self._dial_by = math.inf  # while it waits to be told new ones
+        self._dial_by = math.inf  # when `_dial` stops postponing new addresses; infinite if it has none
         self._limits = limits
         self._duplicate_since = math.inf  # since when it is a proven duplicate that no member admits
         self._forming = Forming(
@@ -148,8 +148,6 @@ class Links:
             self._waits_for = waits_for
             log.info("node_waits node=%s for=%s", self._name, "; ".join(waits_for))
 
-    # --- becoming part of a cluster -----------------------------------------------------------------------
-
     def _act(self, actions: Sequence[Action]) -> None:
         for action in actions:
             match action:
@@ -178,8 +176,6 @@ class Links:
                 self._act(self._forming.persisted())
 
         self._workers.run("journal", lambda: self._disk.join_cluster(action), persisted)
-
-    # --- membership ----------------------------------------------------------------------------------------
 
     def _admission_state(self) -> AdmissionState:
         return self.known.admission_state(self._forming.identity)
@@ -214,8 +210,6 @@ class Links:
         if moved.isdisjoint(relaying) or now_s() >= self._dial_by:
             self._dial_by, self._addresses = math.inf, {member.name: member.peer for member in dialed}
             self.transport.set_members(dialed)
-
-    # --- transport callbacks -------------------------------------------------------------------------------
 
     def _on_message(self, peer: Hello, message: Message) -> None:
         engine = self._engine()
@@ -282,28 +276,32 @@ class Links:
         waiting = self._joining and self.engine is None  # rejections are expected until it is added
         before = self.known.refusals.get(peer)
         if before is None or before.refusal != refusal:
-            member = self.known.member(peer)
-            is_suspicion = refusal.code == DUPLICATE and not refusal.proven
-            is_expected = waiting or (member is not None and member.is_placeholder)
-            log.log(
-                logging.INFO if is_expected else logging.WARNING if is_suspicion else logging.ERROR,
-                "refused_by_peer node=%s peer=%s code=%s reason=%s",
-                self._name,
-                peer,
-                refusal.code,
-                refusal.reason,
-            )
+            self._log_refusal(peer, refusal, waiting=waiting)
         self.known.refused(peer, refused)
         if waiting:
             return
         if refusal.code == DUPLICATE:
             self._stop_if_duplicate(peer, refusal)
-            return
-        if self._forming.membership is None:
-            if refusal.code in IDENTITY_REFUSALS:
-                kind = EMPTY_DISK_REFUSED.get(refusal.code, IdentityRefused)
-                self._on_fatal(kind(f"{peer} refuses this node: {refusal.reason}"))
-            return
+        elif self._forming.membership is not None:
+            self._stop_if_refused_by_majority(refusal)
+        elif refusal.code in IDENTITY_REFUSALS:
+            kind = EMPTY_DISK_REFUSED.get(refusal.code, IdentityRefused)
+            self._on_fatal(kind(f"{peer} refuses this node: {refusal.reason}"))
+
+    def _log_refusal(self, peer: str, refusal: Refusal, *, waiting: bool) -> None:
+        member = self.known.member(peer)
+        is_suspicion = refusal.code == DUPLICATE and not refusal.proven
+        is_expected = waiting or (member is not None and member.is_placeholder)
+        log.log(
+            logging.INFO if is_expected else logging.WARNING if is_suspicion else logging.ERROR,
+            "refused_by_peer node=%s peer=%s code=%s reason=%s",
+            self._name,
+            peer,
+            refusal.code,
+            refusal.reason,
+        )
+
+    def _stop_if_refused_by_majority(self, refusal: Refusal) -> None:
         agreed = self.known.refused_by_majority(self._forming.identity)
         has_leader = self.engine is not None and self.engine.core.leader in self.known.reached
         if agreed is not None and not has_leader:  # The leader lets a removed member finish its requests.

@@ -20,6 +20,7 @@ from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
+from raftkv.levels import FIRST_LEVEL
 from raftkv.node.startup import reconcile_log
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
@@ -97,11 +98,12 @@ def _final_state(
     if manifest is not None:
         cluster = manifest.cluster
     elif entries:
-        cluster = decode_membership(entries[0][0]).cluster
+        founding, _, _ = entries[0]
+        cluster = decode_membership(founding).cluster
     else:
         raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
     last = (term, machine.applied_index)
-    level = 1 if membership is None else membership.level
+    level = FIRST_LEVEL if membership is None else membership.level
     recovered = Recovered(
         machine, max(term, journal_term), cluster, manifest, replayed, 0, 0, Target(), level
     )

@@ -59,9 +59,9 @@ class Witness:
         self._directory = directory
         self._executors = executors
         self._send = send
-        self._saved = self._marks
-        self._is_saving = False
-        self._share_at = 0.0
+        self._saved = self._marks  # the last ones that were handed to the thread
+        self._is_saving = False  # One write runs at a time, so that none queue up on a slow disk.
+        self._share_at = 0.0  # the earliest time for the leader's next message
 
     def tick(self) -> None:
         core = self._core

@@ -178,10 +178,10 @@ class _EarlierAttempt:
     def replay(self, command: PutReference, conditions: WriteConditions) -> Result:
         assert self._outcome is not None
         request = self._request
-        keyed = writes.prepare(
+        prepared = writes.prepare(
             request, command, parse_idempotency_key(request.headers), extra=conditions.fingerprint
         )
-        is_same = keyed.idempotency == self._key
+        is_same = prepared.idempotency == self._key
         return writes.result_of(request, self._outcome if is_same else Applied(0, IdempotencyMismatch()))
 
 

@@ -7,23 +7,26 @@ read the state machine directly once `reads.py` has found it fresh enough.
 
 **Where to start.**
 
-    kv_service.py     `KVService` connects the parts; `consensus.py` is what it needs from the node
-    reads.py          waits until this node's data is fresh enough for a read
-    writes.py         admits a write, proposes or forwards it, and reports its outcome
-    idempotency.py    tracks the idempotency keys of writes in flight
-    cold_writes.py    proposes a write again with the values that it needs from the store
-    reservations.py   reserves objects in the store for uploads
-    stored_values.py  turns values in the store on and off, and runs the leader's work on them
-    scans.py          a range of any size at one revision, read in steps
-    exports.py        limits the number of concurrent exports
-    past.py           reads at an earlier revision
-    watches.py        schedules watchers and reports their progress; `feeds.py` encodes their messages
-    leases.py         renews leases in batches
-    locks.py          waits for locks and elections; `coordination.py` defines their keys
-    lock_claims.py    writes and removes a request's key in the queue of a lock
-    capacity.py       rejects writes that add data when space is short; `resources.py` measures that space
-    history_cut.py    shortens the history while the disk is low
-    outcome_expiry.py expires the outcomes of keyed writes while no other writes do
+    kv_service.py        `KVService` connects the parts; `consensus.py` is what it needs from the node
+    reads.py             waits until this node's data is fresh enough for a read
+    writes.py            admits a write, proposes or forwards it, and reports its outcome
+    forwarded_writes.py  authorizes and admits the writes that followers send to the leader
+    idempotency.py       tracks the idempotency keys of writes in flight
+    cold_writes.py       proposes a write again with the values that it needs from the store
+    reservations.py      reserves objects in the store for uploads
+    stored_values.py     turns values in the store on and off, and runs the leader's work on them
+    scans.py             a range of any size at one revision, read in steps
+    exports.py           limits the number of concurrent exports
+    past.py              reads at an earlier revision
+    watches.py           schedules watchers and reports their progress; `feeds.py` encodes their messages
+    first_change.py      the watcher of a caller that only waits for a change
+    leases.py            renews leases in batches
+    locks.py             waits for locks and elections; `coordination.py` defines their keys
+    lock_claims.py       writes and removes a request's key in the queue of a lock
+    capacity.py          rejects writes that add data when space is short; `resources.py` measures that space
+    history_cut.py       shortens the history while the disk is low
+    outcome_expiry.py    expires the outcomes of keyed writes while no other writes do
+    older/               what differs while the cluster has members of an earlier release
 
 **Concepts.**
 

@@ -98,6 +98,20 @@ class _Onset(NamedTuple):
     data_bytes: int
 
 
+class _ReusableMemory:
+    """Estimates the memory that was freed since the data was largest, but is still resident."""
+
+    def __init__(self) -> None:
+        self._peak_data_bytes = 0
+        self._resident_at_peak = 0
+
+    def update(self, data_bytes: int, resident: int) -> int:
+        if data_bytes >= self._peak_data_bytes:
+            self._peak_data_bytes, self._resident_at_peak = data_bytes, resident
+        returned = max(0, self._resident_at_peak - resident)
+        return max(0, self._peak_data_bytes - data_bytes - returned)
+
+
 class Capacity:
     """A quota or a minimum of 0 disables that check, except for the last `ROOM_BYTES_MIN` of the disk.
 
@@ -116,16 +130,25 @@ class Capacity:
         self.quota_bytes = quota_bytes
         self.disk_free_bytes_min = disk_free_bytes_min
         self.memory_available_bytes_min = memory_available_bytes_min
+        self.refused = 0  # the writes that got a NoRoom error, for the metrics
+        # While it is False, no limit can be reached before the next reading, so writes skip `fits`.
+        self.bounded = quota_bytes > 0
+
+        # The arguments of the last `read`.
         self.reading = Reading()
-        self.refused = 0
+        self._data_bytes = 0
+
+        # The disk's stage follows each reading. A burst of writes can also worsen it between two.
         self._own_stage = Stage.AMPLE
         self._onset = _Onset(0.0, 0)
-        self._memory_shortage = ""  # the message for clients, while memory is low
-        self._over_quota = False
+
+        # The message for clients while memory is low, and otherwise "".
+        self._memory_shortage = ""
+        self._reusable = _ReusableMemory()
+
+        # The quota itself needs no state. These serve only the log and the alarm.
+        self._over_quota = False  # as last logged
         self._rejected_at_bytes: int | None = None  # the size of the state when the quota rejected a write
-        self._peak_data_bytes = self._resident_at_peak = 0
-        self.bounded = quota_bytes > 0  # also set while disk or memory is low, or the disk could soon be
-        self._data_bytes = 0
 
     def read(self, reading: Reading, data_bytes: int = 0) -> None:
         """Records the current free disk space and memory. `data_bytes` is the state's `memory_of`."""
@@ -224,18 +247,11 @@ class Capacity:
         available = self.reading.memory_available
         return available is not None and available < TIGHT_FACTOR * self.memory_available_bytes_min
 
-    def _reusable_bytes(self, data_bytes: int) -> int:
-        """Estimates the memory that was freed since the data was largest, but is still resident."""
-        resident = self.reading.memory_resident or 0
-        if data_bytes >= self._peak_data_bytes:
-            self._peak_data_bytes, self._resident_at_peak = data_bytes, resident
-        returned = max(0, self._resident_at_peak - resident)
-        return max(0, self._peak_data_bytes - data_bytes - returned)
-
     def _check_memory(self) -> None:
         reading, minimum = self.reading, self.memory_available_bytes_min
         available = max(0, (reading.memory_available or 0) - reading.memory_reserved)
-        left = available + min(self._reusable_bytes(self._data_bytes), int(minimum * REUSABLE_SHARE_MAX))
+        reusable = self._reusable.update(self._data_bytes, reading.memory_resident or 0)
+        left = available + min(reusable, int(minimum * REUSABLE_SHARE_MAX))
         was_low = bool(self._memory_shortage)
         is_low = reading.memory_available is not None and left < (
             clear_level(minimum) if was_low else minimum
@@ -302,7 +318,7 @@ class Capacity:
             self._check_disk()
         only_deletes, is_low = not self._holds(in_flight_bytes + size_bytes), self._stops_growth
         if enough and not is_low and not only_deletes:
-            return len(commands)
+            return len(commands)  # They fit even if each adds a key, so none has to be looked up.
         for number, command in enumerate(commands):
             sizes = Sizes(machine)
             growth = command.growth(sizes)

@@ -51,6 +51,7 @@ def may_be_overtaken(command: Command, machine: Machine) -> bool:
     stored = machine.lookup(command.key)
     if stored is None or record.value_length(stored) < mover.VALUE_BYTES_MIN:
         return False
+    # The value was written before the middle of the history.
     is_old = 2 * record.mod_revision(stored) <= machine.open_history.floor + machine.revision
     return is_old or record.is_reference(stored)
 
@@ -75,7 +76,7 @@ class ColdWrites:
         self._keys = keys
         self._resolver = resolver
         self._bytes_max = bytes_max
-        self._bytes = 0
+        self._bytes = 0  # of the commands that are waiting, with the values that they need
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def attach(self, command: Command, deadline: Deadline) -> Command:

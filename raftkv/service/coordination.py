@@ -48,14 +48,19 @@ def claims(machine: Machine, prefix: bytes) -> list[Claim]:
 def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> Claim | None:
     """Returns the claim with `token`, or the holder's by default. It costs a seventh of `claims`."""
     queue = claim_records(machine, prefix)
-    if not (matching := [claim for claim in queue if token in (None, claim[0])]):
+    matching = (
+        queue if token is None else [(token, key, data) for created, key, data in queue if created == token]
+    )
+    if not matching:
         return None
     token, key, stored = min(matching)
     return Claim(token, record.item(key, stored))
 
 
 def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Record]]:
-    """Returns `(token, key, record)` of each claim, in key order. Raises as `claims` does."""
+    """Returns `(token, key, record)` of each claim, in key order. Raises as `claims` does.
+
+    They are plain tuples, because each waiter reads the whole queue."""
     page = machine.scan_page(prefix, prefix_end(prefix), LOCK_KEYS_MAX + 1)
     if len(page) > LOCK_KEYS_MAX:
         name = prefix.decode(errors="backslashreplace")
@@ -63,7 +68,7 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
             f"more than {LOCK_KEYS_MAX} keys begin with {name!r}; use a lock name with fewer keys below it"
         )
     pairs = zip(page.keys, page.records, strict=True)
-    return [(record.revisions(data)[0], key, data) for key, data in pairs if record.lease(data)]
+    return [(record.create_revision(data), key, data) for key, data in pairs if record.lease(data)]
 
 
 async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:

@@ -105,8 +105,8 @@ class Feed:
         self.blocked: dict[int, dict[Watcher, None]] = {}  # exactly those that are BLOCKED, by position
         self.work = 0.0  # spent on encoding and sending, since the start
         self._machine = machine
-        self._batches: dict[int, EventBatch] = {}
-        self._unfinished: dict[int, Steps] = {}
+        self._batches: dict[int, EventBatch] = {}  # by the position that they follow, for other watchers
+        self._unfinished: dict[int, Steps] = {}  # Every position in `needs` has one.
         self._fetched: dict[int, Values] = {}  # for the unfinished batch at a position
         self._read_ahead: Values = {}  # the values that were fetched last
 
@@ -182,7 +182,9 @@ class Feed:
             raise Compacted(position, oldest_revision=history.floor)
         revisions: list[Revision] = []
         size, scanned, work_max = 0, position, self.work + STEP_WORK
-        overdue = False
+        overdue = False  # It has taken more than one step, so it ends as soon as its revision does.
+        latest = 0  # the last one in `revisions`
+        parts: list[bytes] = []  # of that revision
         for segment in segments:
             if self.work >= work_max or overdue:
                 if segment.revisions[0] != scanned:
@@ -191,9 +193,9 @@ class Feed:
                     yield None
                     overdue, work_max = True, self.work + STEP_WORK
             for revision, group in groupby(self._matching(segment), lambda change: change.revision):
-                continues = bool(revisions) and revisions[-1][0] == revision
+                continues = revision == latest
                 if size >= PIECE_BYTES and not continues:
-                    return self._make_batch(revisions[-1][0], revisions)
+                    return self._make_batch(latest, revisions)
                 changes = list(group)
                 if machine.objects.count and (cold := self._cold(changes)):
                     _check_size(revision, size + sum(reference.length for reference in cold))
@@ -205,9 +207,10 @@ class Feed:
                 part = self._encode(changes)
                 size += len(part)
                 if part and continues:
-                    revisions[-1][1].append(part)
+                    parts.append(part)
                 elif part:
-                    revisions.append((revision, [part]))
+                    latest, parts = revision, [part]
+                    revisions.append((latest, parts))
             scanned = segment.revisions[-1]
         return self._make_batch(max(newest, position), revisions)
 

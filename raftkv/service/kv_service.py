@@ -75,12 +75,12 @@ class KVService:
         self.consensus = consensus
         self.values = values  # None if the node has no store
         self.resolver = Resolver(None if values is None else values.cache)
-        self.retiring = False
+        self.retiring = False  # Once set, the node reports that it is not ready, but still serves.
         self.has_peer_tls = has_peer_tls
         self.list_bytes_max = list_bytes_max
         self._long_read = asyncio.Lock()
         self._requires_token = requires_token
-        self._extends_history = False
+        self._extends_history = False  # whether a `MakeHistoryLast` is in flight
         self.capacity = capacity or Capacity()
         self.writes = Writes(
             consensus,
@@ -94,8 +94,9 @@ class KVService:
             response_bytes_max=response_bytes_max,
             resolver=self.resolver,
             stall_bytes=marks.stall,
+            expects_room=lambda: self.stored_values.makes_room(),
         )
-        self.stored_values = StoredValues(
+        self.stored_values: StoredValues = StoredValues(
             consensus, self.writes, self.capacity, values, name=name, marks=marks
         )
         self.holds = self.stored_values.holds

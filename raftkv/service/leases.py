@@ -3,8 +3,6 @@
 All renewals that reach a node in one iteration of its loop share one command, so ten thousand keepalives cost
 a few log entries and no round trip of their own. Any node can renew, since it forwards the command like any
 other write. `raft/lease_deadlines.py` explains why a renewed lease never ends early.
-
-Below level 5 only the leader renews, in its memory, and one read barrier confirms the whole batch.
 """
 
 from __future__ import annotations
@@ -15,13 +13,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from raftkv.errors import NoLeader, NoSuchLease, NotReady, RaftkvError
+from raftkv.errors import NoSuchLease, NotReady, RaftkvError
 from raftkv.kv.operations import RenewLeases
 from raftkv.kv.operations.leases import LeasesRenewed
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied
 from raftkv.service.consensus import Consensus
-from raftkv.service.reads import LINEARIZABLE, Reads
+from raftkv.service.older.leases import renew_in_memory
+from raftkv.service.reads import Reads
 from raftkv.service.writes import Writes
 from raftkv.system.clock import Deadline
 
@@ -76,7 +75,9 @@ class Leases:
         Raises NotLeader if this node can neither renew nor forward, and NoLeader, NotReady, Draining or
         Overloaded."""
         if self._consensus.machine.level < WITH_LOGGED_LEASES:
-            return await self._renew_in_memory(ids, deadline)
+            renewed = await renew_in_memory(self._consensus, self._writes, self._reads, ids, deadline)
+            if renewed is not None:
+                return renewed
         batches = [self._add(lease, deadline) for lease in ids]
         ttls_ms = []
         for lease, batch in zip(ids, batches, strict=True):
@@ -99,22 +100,6 @@ class Leases:
         if self._open.get(step) is batch:
             del self._open[step]
         self._writes.write_own(RenewLeases(tuple(batch.ids)), partial(_finish, batch), batch.deadline)
-
-    async def _renew_in_memory(self, ids: Sequence[int], deadline: Deadline) -> list[int]:
-        """Renews before the barrier, so that no lease ends during it, and again after it, because only then
-        is it certain that this node still led when the request arrived."""
-        consensus = self._consensus
-        self._writes.check_leads()
-        term = consensus.leadership.term
-        for lease in ids:
-            consensus.keep_lease(lease)
-        await self._reads.read_barrier(LINEARIZABLE, deadline=deadline)
-        if consensus.machine.level >= WITH_LOGGED_LEASES:
-            return await self.renew_all(ids, deadline=deadline)
-        self._writes.check_leads()
-        if consensus.leadership.term != term:
-            raise NoLeader("the leader changed while the lease was renewed; try again")
-        return [consensus.keep_lease(lease) or 0 for lease in ids]
 
 
 def _finish(batch: _Batch, outcome: Sequence[Applied] | RaftkvError) -> None:

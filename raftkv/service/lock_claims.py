@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import partial
 from typing import Final
 
 from raftkv.errors import (
@@ -27,19 +26,12 @@ from raftkv.kv.operations import (
     AbandonLock,
     ClaimLock,
     Command,
-    Compare,
-    Condition,
-    Delete,
     EndLease,
-    GrantLease,
-    LeasedPut,
     RepeatableClaim,
-    Transaction,
 )
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
-from raftkv.levels import WITH_LOCK_CLAIMS
 from raftkv.model import Applied, Result
 from raftkv.service.kv_service import KVService
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
@@ -87,37 +79,42 @@ class ClaimState(Enum):
 
 
 class Claim:
-    """One request's claim. Every write can be repeated, on another node too."""
+    """One request's claim. Every write can be repeated, on another node too.
+
+    `older/lock_claims.py` overrides some steps while the cluster has members of an earlier release.
+    """
 
     def __init__(self, service: KVService, request: LockRequest) -> None:
         self.state = ClaimState.ABSENT
         self.token = 0  # The key's `create_revision`, which orders the queue. It is 0 until QUEUED.
         self._service = service
         self._request = request
-        self._waiter_id = b""  # Tells this request from others for the same key. Older members have none.
+        self._waiter_id = secrets.token_bytes(8)  # It tells this request from others for the same key.
 
     @property
     def renews_lease(self) -> bool:
         """Whether `write` has also renewed the lease, and brought this node's state up to date."""
-        return bool(self._waiter_id)
+        return True
+
+    @property
+    def _retries_removal(self) -> bool:
+        """Whether a late removal is harmless. It is, because it names this request."""
+        return True
 
     async def write(self) -> int:
         """Joins the queue, and returns the store's revision at that point. Raises NoSuchLease."""
-        machine = self._service.machine
-        revision = machine.revision
-        result = await (
-            self._send(self._command())
-            if machine.level >= WITH_LOCK_CLAIMS
-            else self._write_for_older_members()
-        )
-        self.token = create_revision(self.stored())
+        revision = self._service.machine.revision
+        result = await self._write()
+        self.token = record.create_revision(self.stored())
         self.state = ClaimState.QUEUED
         return result.revision if isinstance(result, Written) else revision
 
     def stored(self) -> Record:
         """Returns the claim's record. Raises NoSuchLease if it is gone, even if a newer claim has its key."""
         stored = self._service.machine.lookup(self._request.key)
-        if stored is None or (self.state is ClaimState.QUEUED and create_revision(stored) != self.token):
+        if stored is None or (
+            self.state is ClaimState.QUEUED and record.create_revision(stored) != self.token
+        ):
             raise self._lease_ended()
         return stored
 
@@ -130,15 +127,15 @@ class Claim:
 
     async def remove(self) -> None:
         if self.state is not ClaimState.ABSENT:
-            service = self._service
             await _Removal(
-                service, self._request, self._removal(), retries=service.machine.level >= WITH_LOCK_CLAIMS
+                self._service, self._request, self._removal(), retries=self._retries_removal
             ).wait()
 
-    def _command(self) -> Command:
+    async def _write(self) -> Result | None:
+        return await self._send(self._command(RepeatableClaim))
+
+    def _command(self, kind: type[ClaimLock]) -> Command:
         request = self._request
-        self._waiter_id = self._waiter_id or secrets.token_bytes(8)
-        kind = RepeatableClaim if self._service.leadership.level >= RepeatableClaim.since else ClaimLock
         return kind(
             request.key,
             request.value,
@@ -150,10 +147,7 @@ class Claim:
 
     def _removal(self) -> Command:
         request = self._request
-        if not self._waiter_id:
-            return self._removal_for_older_members()
-        # Nobody else knows the lease of a client that won't come back. Below level 6, `AbandonLock` would
-        # spare it if this request had sent its claim twice.
+        # Nobody else knows the lease of a client that won't come back, so it can end unconditionally.
         if request.ttl_ms and request.comeback is Comeback.NEVER:
             return EndLease(request.lease)
         return AbandonLock(request.key, request.lease, self._waiter_id, revokes=bool(request.ttl_ms))
@@ -182,40 +176,9 @@ class Claim:
             f"lease {self._request.lease:x} does not exist, or ended while it waited for the lock"
         )
 
-    # Members below level 5 have no commands for locks, so the rest builds a claim from ordinary ones.
-
-    async def _write_for_older_members(self) -> Result | None:
-        """Grants the lease and writes the key, unless an earlier request has. Returns None if it has."""
-        request, machine = self._request, self._service.machine
-        self._service.check_leads()  # only the leader can renew
-        if request.ttl_ms and machine.leases.get(request.lease) is None:
-            await self._send(GrantLease(request.ttl_ms, request.lease))
-        put = partial(LeasedPut, request.key, request.value, lease=request.lease)
-        old = machine.lookup(request.key)
-        if old is None:
-            return await self._send(put(condition=Condition(exists=False)))
-        self.state = ClaimState.IN_DOUBT
-        if request.replaces_value and not record.has_value(old, request.value):
-            await self._send(put())
-        return None
-
-    def _removal_for_older_members(self) -> Command:
-        request = self._request
-        if request.ttl_ms:
-            return EndLease(request.lease)
-        same = (Compare(request.key, "create_revision", "==", self.token),) if self.token else ()
-        return Transaction(same, (Delete(request.key),), ())
-
-
-def create_revision(stored: Record) -> int:
-    created, _, _ = record.revisions(stored)
-    return created
-
 
 class _Removal:
-    """Removes a claim. It runs on callbacks, so it outlives a request that is cancelled.
-
-    Below level 5 there are no `retries`, because a late removal could hit the claim of a newer request."""
+    """Removes a claim. It runs on callbacks, so it outlives a request that is cancelled."""
 
     def __init__(self, service: KVService, request: LockRequest, command: Command, *, retries: bool) -> None:
         self._retries = retries

@@ -35,7 +35,8 @@ from raftkv.kv.record import Key
 from raftkv.model import Item
 from raftkv.service.coordination import claim_records
 from raftkv.service.kv_service import KVService
-from raftkv.service.lock_claims import RETRY_S, Claim, ClaimState, Comeback, LockRequest, create_revision
+from raftkv.service.lock_claims import RETRY_S, Claim, ClaimState, Comeback, LockRequest
+from raftkv.service.older.lock_claims import claim_for
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import Deadline
 
@@ -72,7 +73,7 @@ async def acquire(service: KVService, request: LockRequest, client: Client) -> A
     gone. Raises NotLeader if this node can neither write nor forward; the claim then stays, so that the
     request can continue at the leader. After other errors it stays only if the client comes back for it.
     """
-    claim = Claim(service, request)
+    claim = claim_for(service, request)
     try:
         return await _Waiter(service, request, client, claim).run()
     except BaseException as error:  # A cancelled request must not leave its claim behind either.
@@ -146,7 +147,7 @@ class _Waiter:
         """Returns the claim just ahead of ours. Reads the whole queue only if the `previous` one has gone."""
         machine = self._service.machine
         stored = None if previous is None else machine.lookup(previous)
-        if stored is not None and record.lease(stored) and create_revision(stored) < self._claim.token:
+        if stored is not None and record.lease(stored) and record.create_revision(stored) < self._claim.token:
             return previous
         queue = claim_records(machine, self._request.prefix)
         earlier = {token: key for token, key, _ in queue if token < self._claim.token}
@@ -157,26 +158,28 @@ class _Waiter:
         service, began = self._service, monotonic()
         if began >= self._wait_ends:
             raise await self._lock_held()
-        is_closing = service.watches.closing
-        if is_closing:
+        if service.watches.closing:
             self._sent_away_at = min(self._sent_away_at, began + CLOSING_GRACE_S)
         if began >= self._sent_away_at:
             raise Draining("this node is shutting down; try another node")
         if began >= self._renew_at:
             await self._confirm()
         else:
-            keys = tuple((key, key + b"\0") for key in (predecessor, self._request.key))
-            deadline = Deadline(min(self._wait_ends, self._renew_at, self._sent_away_at, began + RECHECK_S))
-            try:
-                await service.watches.changed(
-                    keys, service.machine.revision, deadline=deadline, outlasts_close=is_closing
-                )
-            except Compacted:
-                pass  # the caller reads the state, and needs no history
-            except NoLeader:
-                if self._request.comeback is not Comeback.NEVER:
-                    raise
+            next_duty_at = min(self._wait_ends, self._renew_at, self._sent_away_at, began + RECHECK_S)
+            await self._watch(predecessor, Deadline(next_duty_at))
         self._client.waited(monotonic() - began)
+
+    async def _watch(self, predecessor: Key, deadline: Deadline) -> None:
+        watches, revision = self._service.watches, self._service.machine.revision
+        keys = tuple((key, key + b"\0") for key in (predecessor, self._request.key))
+        try:
+            # The start of a shutdown wakes the waiter once. After that, it waits out its grace period.
+            await watches.changed(keys, revision, deadline=deadline, outlasts_close=watches.closing)
+        except Compacted:
+            pass  # The caller reads the state, and needs no history.
+        except NoLeader:  # This node is cut off. Only a client that keeps its position is sent elsewhere.
+            if self._request.comeback is not Comeback.NEVER:
+                raise
 
     async def _confirm(self) -> bool:
         """Brings this node's state up to date, and renews the lease if that is our job. Returns False if the
@@ -223,8 +226,9 @@ class _Waiter:
         holder = record.item(key, stored)
         with suppress(StoreUnavailable, ValueLost):  # locks work without the store; the holder is only a hint
             holder = await self._service.resolver.items(holder, self._request.step_deadline(HOLDER_FETCH_S))
+        others = len(queue) - 2  # without the holder and this request
         return LockHeld(
-            f"the lock is held with token {token}, and {len(queue) - 2} others are waiting for it",
+            f"the lock is held with token {token}, and {others} others are waiting for it",
             token=token,
             holder=holder.value.decode(errors="replace"),
         )

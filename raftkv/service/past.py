@@ -94,6 +94,8 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
     """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
     original = machine()
     check_revision(original, revision)
+    # It is the current count, less the growth since. Writes go on meanwhile, so this repeats until it has
+    # caught up with them.
     at, growth = revision, 0
     while segments := list(original.history.after(at)):
         for number, segment in enumerate(segments, 1):

@@ -136,7 +136,8 @@ async def scan(
             start = following
             if bytes_max is not None:
                 bytes_max -= sum(selection.sizes(slice(-len(more_keys), None)))
-        return replace(selection, following=start) if view.read(1)[0] else selection
+        further_keys, _ = view.read(1)
+        return replace(selection, following=start) if further_keys else selection
 
 
 async def select(
@@ -198,6 +199,7 @@ async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[l
         or not await run(lambda: any(references(list(block.values())) for block in matching))
     ):
         return await run(partial(query.first, matching))
+    # Only the store can order cold values, so all matches are ranked before the limit is applied.
     by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)
     keys, records = await run(partial(by_key.first, matching))
     positions = await run(partial(query.positions, await rank(records)))

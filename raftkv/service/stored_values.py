@@ -59,6 +59,7 @@ class StoredValues:
         self._store = store
         self._name = name
         self._marks = marks
+        self._mover: Mover | None = None  # once the jobs run
         self._failures: dict[str, str] = {}  # the code of the last error of each job that is failing
 
     def propose(self, command: Command, deadline: Deadline | None = None) -> asyncio.Future[Result]:
@@ -122,7 +123,7 @@ class StoredValues:
         store, consensus = self._store, self._consensus
         if store is None:
             return
-        mover = Mover(
+        self._mover = mover = Mover(
             store,
             lambda: consensus.machine,
             self.propose,
@@ -132,7 +133,6 @@ class StoredValues:
         collector = Collector(
             store, lambda: consensus.machine, self.propose, restorable=restorable, log_time_ms=log_time_ms
         )
-        self._writes.expects_room = lambda: self._makes_room(mover)
 
         async def start_once_configured() -> float | None:
             if not consensus.machine.objects.is_configured:
@@ -154,23 +154,21 @@ class StoredValues:
         machine, recorded, wanted = self._consensus.machine, store.recorded, store.stores.own.url
         if recorded is None or store.level < NominateStore.since or machine.level < WITH_STORED_VALUES:
             return NOMINATE_S
+        # A member that has announced nothing counts as having named and found the recorded store.
         is_named = (machine.objects.nominee(self._name) or recorded.url) == wanted
         found = machine.objects.found_store(self._name)
         is_found = found == store.own_store_id or (
             not found and store.stores.of(recorded) is store.stores.own
         )
         if not (is_named and is_found):
-            with suppress(RaftkvError):
-                await self.propose(NominateStore(self._name, wanted, store.own_store_id))
+            await self._announce(NominateStore(self._name, wanted, store.own_store_id))
         mirror = "" if store.stores.mirror is None else store.stores.mirror.url
         if machine.objects.mirror(self._name) != mirror:
-            with suppress(RaftkvError):
-                await self.propose(NameMirror(self._name, mirror))
+            await self._announce(NameMirror(self._name, mirror))
         if store.level >= NameRetention.since and (
             named := store.retention.announcement(self._name, machine.objects)
         ):
-            with suppress(RaftkvError):
-                await self.propose(named)
+            await self._announce(named)
         return NOMINATE_S
 
     async def _share_marks(self, store: ValueStore, mover: Mover) -> float:
@@ -180,11 +178,18 @@ class StoredValues:
         mover.marks = Marks(*min([own, *published]))
         self._writes.throttle.stall_bytes = mover.marks.stall
         if objects.mode == "on" and objects.marks(self._name) != own:
-            with suppress(RaftkvError):
-                await self.propose(SetMarks(self._name, *own))
+            await self._announce(SetMarks(self._name, *own))
         return RETRY_S
 
-    def _makes_room(self, mover: Mover) -> bool:
+    async def _announce(self, command: Command) -> None:
+        """Ignores a failure, because the job's next round finds the same difference and tries again."""
+        with suppress(RaftkvError):
+            await self.propose(command)
+
+    def makes_room(self) -> bool:
+        """Whether values are leaving memory, so that a write that does not fit now will fit soon."""
+        if (mover := self._mover) is None:
+            return False
         works = self._is_responsible() and self._consensus.machine.objects.mode == "on"
         will_move = mover.is_pressed or self._writes.bytes_in_flight > 0
         return works and will_move and not mover.is_exhausted and "move" not in self._failures

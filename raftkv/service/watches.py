@@ -27,14 +27,15 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Final
 
-from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
-from raftkv.kv.history import Change, History
+from raftkv.errors import InternalError, NoLeader, RaftkvError
+from raftkv.kv.history import History, Segment
 from raftkv.kv.machine import Machine
-from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Revision, Taken, Watcher, WatcherState
+from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Taken, Watcher, WatcherState
+from raftkv.service.first_change import AnyChange, FirstChange
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.values.resolver import Resolver
 
@@ -71,27 +72,24 @@ class Watches:
         resolver: Resolver | None = None,
         progress_s: float = math.inf,
     ) -> None:
-        self.closing = False
-        self.count = 0
+        self.closing = False  # set for good by `close`
+        self.count = 0  # of the watchers in all feeds
         self._machine = machine
-        self._soon = soon
-        self._later = later
         self._read_barrier = read_barrier
         self._resolver = resolver or Resolver()
         self._fetches: set[asyncio.Task[None]] = set()  # each ends within `STALE_S`
+
         self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}  # each has at least one watcher
-        self._index = FeedIndex()
+        self._index = FeedIndex()  # of the same feeds
         self._announced = 0  # feeds have been woken for all changes up to this revision
         self._gaps: tuple[tuple[int, int], ...] = ()  # the history's, as of `_announced`
         self._due: deque[tuple[Feed, Watcher]] = deque()  # all that are DUE, and some that have left since
         self._read: dict[Feed, None] = {}  # feeds that were read since the queue was last empty
-        self._turn_is_scheduled = False
+        self._next_turn = _Scheduled(soon, self._turn)  # pending whenever a watcher or its progress is due
+
         self._tick_s = min(TICK_S, progress_s)
-        # One group of watchers for each tick between two progress messages. The first group is next.
-        ticks = int(min(PROGRESS_S, progress_s) / self._tick_s)
-        self._groups: deque[dict[Watcher, Feed]] = deque({} for _ in range(ticks))
-        self._progress_due: deque[tuple[Watcher, Feed]] = deque()
-        self._tick_is_scheduled = False
+        self._next_tick = _Scheduled(partial(later, self._tick_s), self._tick)  # An idle node does not tick.
+        self._progress = _ProgressQueue(int(min(PROGRESS_S, progress_s) / self._tick_s))
         self._unconfirmed_ticks = 0  # since a barrier last succeeded; 1 is normal while the next one runs
         self._overflow_ticks = 0  # in a row at which the history had an overflow
 
@@ -104,10 +102,10 @@ class Watches:
             feed = self._feeds[ranges, form] = Feed(self._machine, ranges, form)
             self._index.add(feed)
         self.count += 1
-        self._groups[-1][watcher] = feed
-        self._tick_later()
+        self._progress.add(watcher, feed)
+        self._next_tick.request()
         self._queue(feed, watcher)
-        self._turn_soon()
+        self._next_turn.request()
         return feed
 
     def leave(self, feed: Feed, watcher: Watcher) -> None:
@@ -117,8 +115,7 @@ class Watches:
         feed.waiting.pop(watcher, None)
         for blocked in feed.blocked.values():
             blocked.pop(watcher, None)
-        for group in self._groups:
-            group.pop(watcher, None)
+        self._progress.remove(watcher)
         if not feed.watchers:
             del self._feeds[feed.ranges, feed.form]
             self._index.remove(feed)
@@ -127,7 +124,7 @@ class Watches:
         """Queues a watcher whose client is reading again."""
         if feed.watchers.get(watcher) is WatcherState.PAUSED:
             self._queue(feed, watcher)
-            self._turn_soon()
+            self._next_turn.request()
 
     def reached(self, feed: Feed, watcher: Watcher) -> int | None:
         """Returns the revision that the watcher may report as its progress. Returns None while it has changes
@@ -142,8 +139,8 @@ class Watches:
         """Returns True as soon as a key in the ranges has changed after that revision, and False when the
         time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
         if the node is cut off."""
-        waiter = _Waiter(after, outlasts_close=outlasts_close)
-        waiter.feed = self.follow(waiter, ranges, _AnyChange())
+        waiter = FirstChange(after, outlasts_close=outlasts_close)
+        waiter.feed = self.follow(waiter, ranges, AnyChange())
         try:
             async with asyncio.timeout(max(seconds_until(deadline), WAIT_S_MIN)):
                 return await waiter.changed
@@ -158,7 +155,7 @@ class Watches:
         self.closing = True
         for feed in self._feeds.values():
             self._wake(feed, self._announced)
-        self._turn_soon()
+        self._next_turn.request()
 
     def applied(self) -> None:
         """Wakes the feeds whose keys have changed. Call it whenever entries or a snapshot were applied."""
@@ -167,7 +164,7 @@ class Watches:
         before, self._announced = self._announced, machine.revision
         history.announced = machine.revision
         if history.overflow:
-            self._tick_later()
+            self._next_tick.request()
         if self._feeds and machine.revision > before:
             self._wake_changed(history, before)
             self._serve(FIRST_WORK)
@@ -182,13 +179,19 @@ class Watches:
             return
         segments = list(retained)
         if sum(len(segment.keys) for segment in segments) > LOOKUPS_MAX:
-            keys = sorted(chain.from_iterable(segment.keys for segment in segments if not segment.is_run))
-            # Deleted ranges may have millions of keys, so only their ends count. A needless wake is harmless.
-            ends = sorted(segment.keys[at] for segment in segments if segment.is_run for at in (0, -1))
-            for feed in self._feeds.values():
-                if feed.has_any(keys) or (ends and feed.overlaps(ends[0], ends[-1])):
-                    self._wake(feed, before)
-            return
+            self._wake_by_search(segments, before)
+        else:
+            self._wake_by_lookup(segments)
+
+    def _wake_by_search(self, segments: Sequence[Segment], before: int) -> None:
+        keys = sorted(chain.from_iterable(segment.keys for segment in segments if not segment.is_run))
+        # Deleted ranges may have millions of keys, so only their ends count. A needless wake is harmless.
+        ends = sorted(segment.keys[at] for segment in segments if segment.is_run for at in (0, -1))
+        for feed in self._feeds.values():
+            if feed.has_any(keys) or (ends and feed.overlaps(ends[0], ends[-1])):
+                self._wake(feed, before)
+
+    def _wake_by_lookup(self, segments: Sequence[Segment]) -> None:
         feeds_at = self._index.at
         for segment in segments:
             for revision, key in zip(segment.revisions, segment.keys, strict=True):
@@ -197,6 +200,7 @@ class Watches:
                         self._wake(feed, revision - 1)
 
     def _wake(self, feed: Feed, position: int) -> None:
+        """Queues the feed's waiting watchers. None of their keys has changed up to `position`."""
         waiting, feed.waiting = feed.waiting, {}
         for watcher in waiting:
             watcher.position = max(watcher.position, position)
@@ -206,19 +210,13 @@ class Watches:
         feed.watchers[watcher] = WatcherState.DUE
         self._due.append((feed, watcher))
 
-    def _tick_later(self) -> None:
-        if not self._tick_is_scheduled:
-            self._tick_is_scheduled = True
-            self._later(self._tick_s, self._tick)
-
     def _tick(self) -> None:
-        self._tick_is_scheduled = False
         history = self._machine().history
         self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
         if self._overflow_ticks * self._tick_s >= OVERFLOW_S:
             history.drop_overflow()
         if self.count or history.overflow:
-            self._tick_later()
+            self._next_tick.request()
         if self.count:
             self.check_freshness()
         else:
@@ -237,9 +235,8 @@ class Watches:
     def _barrier_ended(self, error: RaftkvError | None) -> None:
         if error is None:
             self._unconfirmed_ticks = 0
-            self._progress_due += self._groups[0].items()
-            self._groups.rotate(-1)
-            self._turn_soon()
+            self._progress.advance()
+            self._next_turn.request()
         elif self._unconfirmed_ticks * self._tick_s >= STALE_S:
             stale = NoLeader(
                 f"this node has not been in step with a leader for {STALE_S} s and may be missing changes; "
@@ -248,20 +245,14 @@ class Watches:
             for watcher in [parked for feed in self._feeds.values() for parked in feed.waiting]:
                 watcher.fail(stale)
 
-    def _turn_soon(self) -> None:
-        if not self._turn_is_scheduled:
-            self._turn_is_scheduled = True
-            self._soon(self._turn)
-
     def _turn(self) -> None:
-        self._turn_is_scheduled = False
-        for _ in range(min(len(self._progress_due), TURN_WORK)):
-            watcher, feed = self._progress_due.popleft()
+        for _ in range(min(len(self._progress.due), TURN_WORK)):
+            watcher, feed = self._progress.due.popleft()
             revision = self.reached(feed, watcher)
             if revision is not None:
                 watcher.progress(revision)
-        if self._progress_due:
-            self._turn_soon()
+        if self._progress.due:
+            self._next_turn.request()
         self._serve(TURN_WORK)
 
     def _serve(self, work_max: int) -> None:
@@ -276,7 +267,7 @@ class Watches:
             work += 1 + feed.work - before
             read[feed] = None
         if due:
-            self._turn_soon()
+            self._next_turn.request()
             return
         for feed in read:
             feed.forget()
@@ -321,53 +312,44 @@ class Watches:
         else:
             feed.supply(position, values)
             self._read[feed] = None  # so that it drops the values even if no watcher is left at the position
-            self._turn_soon()
+            self._next_turn.request()
             for watcher in feed.blocked.pop(position):
                 self._queue(feed, watcher)
 
 
-@dataclass(frozen=True, slots=True)
-class _AnyChange:
-    """The form of callers that only need to know that something has changed."""
+class _Scheduled:
+    """A callback that is pending at most once, however often it is requested."""
 
-    def encode(self, changes: Sequence[Change]) -> bytes:
-        return b"x"
+    def __init__(self, schedule: Callable[[Callback], object], callback: Callback) -> None:
+        self._schedule = schedule
+        self._callback = callback
+        self._is_pending = False
 
-    def records(self, change: Change) -> tuple[()]:
-        return ()
+    def request(self) -> None:
+        if not self._is_pending:
+            self._is_pending = True
+            self._schedule(self._run)
 
-    def changes(self, revisions: Sequence[Revision]) -> bytes:
-        return b"x"
+    def _run(self) -> None:
+        self._is_pending = False
+        self._callback()
 
 
-class _Waiter:
-    """A watcher that ends with the first change."""
+class _ProgressQueue:
+    """Spreads the progress messages over `ticks` ticks, so that many watchers don't cause one long burst."""
 
-    feed: Feed
+    def __init__(self, ticks: int) -> None:
+        # Each watcher is in exactly one group. The first group is next.
+        self._groups: deque[dict[Watcher, Feed]] = deque({} for _ in range(ticks))
+        self.due: deque[tuple[Watcher, Feed]] = deque()  # Some may have left since.
 
-    def __init__(self, after: int, *, outlasts_close: bool) -> None:
-        self.position = after
-        self._outlasts_close = outlasts_close
-        self.changed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+    def add(self, watcher: Watcher, feed: Feed) -> None:
+        self._groups[-1][watcher] = feed
 
-    def take(self, *, last: bool) -> Taken:
-        if self.changed.done():
-            return Taken.NOT_READING
-        try:
-            batch = self.feed.after(self.position)
-        except Compacted as error:
-            self.fail(error)
-            return Taken.NOT_READING
-        self.position = batch.position
-        caught_up = self.feed.is_caught_up(batch.position)
-        if batch.message or (last and caught_up and not self._outlasts_close):
-            self.changed.set_result(bool(batch.message))
-            return Taken.NOT_READING
-        return Taken.CAUGHT_UP if caught_up else Taken.MORE
+    def remove(self, watcher: Watcher) -> None:
+        for group in self._groups:
+            group.pop(watcher, None)
 
-    def progress(self, revision: int) -> None:
-        pass
-
-    def fail(self, error: RaftkvError) -> None:
-        if not self.changed.done():
-            self.changed.set_exception(error)
+    def advance(self) -> None:
+        self.due += self._groups[0].items()
+        self._groups.rotate(-1)

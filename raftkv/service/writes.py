@@ -15,11 +15,8 @@ from itertools import accumulate, takewhile
 
 from raftkv.errors import (
     BadRequest,
-    CommitTimeout,
     Draining,
-    InFlight,
     InternalErrorOnWrite,
-    LeaderChanged,
     NoLeader,
     NotLeader,
     Overloaded,
@@ -28,10 +25,8 @@ from raftkv.errors import (
 from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RangeTransaction, RenewLeases
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
-from raftkv.kv.operations.values import WithValues
 from raftkv.levels import WITH_UNLIMITED_KEYS
 from raftkv.model import Applied
-from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
@@ -70,11 +65,12 @@ class Writes:
         response_bytes_max: int,
         resolver: Resolver,
         stall_bytes: int,
+        expects_room: Callable[[], bool],
     ) -> None:
         self.in_flight = 0
         self.bytes_in_flight = 0
         self.response_bytes_in_flight = 0
-        self.draining = False
+        self.draining = False  # Once set, this node proposes nothing new. It still forwards.
         self.keys = keys
         self._consensus = consensus
         self._capacity = capacity
@@ -83,14 +79,10 @@ class Writes:
         self._bytes_in_flight_max = bytes_in_flight_max
         self._response_bytes_max = response_bytes_max
         self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
-        # Returns the check of forwarded writes against this node's tokens, which may be newer than the
-        # follower's, or None if they need no token.
-        self.forwarded_check: Callable[[], Callable[[str, Command], None] | None] = lambda: None
         self.cold = ColdWrites(lambda: consensus.machine, keys, resolver, bytes_max=bytes_in_flight_max)
-        self.expects_room: Callable[[], bool] = lambda: False  # whether values are leaving memory
+        self._expects_room = expects_room  # whether values are leaving memory
         self.throttle = Throttle(lambda: consensus.machine, stall_bytes)
         consensus.on_applied(self.throttle.applied)
-        consensus.on_forwarded(self._accept_forwarded)
 
     def check_leads(self, *, keyed: bool = False) -> None:
         """Checks a write before its body is read. Raises NotLeader with the leader's URL, NoLeader or
@@ -128,13 +120,8 @@ class Writes:
         Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
         if origin is None and self._consensus.machine.objects.mode != "off":  # see `cold_writes.py`
             if not pipelined and any(map(may_need_values, commands)):
-                # Such a command may have to be proposed again, so it goes alone, after those before it.
-                before = list(takewhile(lambda command: not may_need_values(command), commands))
-                commands = before or commands[:1]
+                commands, done = self._isolate_cold(commands, done, deadline, owner, forward)
                 size_bytes = sum(command.size_bytes for command in commands)
-                if not before:
-                    submit = partial(self._retry_write, owner, forward)
-                    done = partial(self.cold.ended, Attempt(commands[0], done, deadline, submit))
             if self.throttle.applies(commands[0]):
                 done = partial(self.throttle.hold, done, deadline)
         if forward and self._consensus.forwards_writes:
@@ -145,16 +132,8 @@ class Writes:
         if len(commands) == 1 and commands[0].idempotency is None:  # the common case
             return self._propose(commands, (), done, deadline, size_bytes, owner, origin)
         new = self.keys.count_new(commands)
-        if not new:  # The first command's key has an outcome, is in flight, or is in doubt.
-            keyed = commands[0].idempotency
-            assert keyed is not None
-            outcome = self.keys.known_outcome(keyed)
-            if outcome is not None:
-                if origin is None:
-                    done((outcome,))
-                else:  # The follower reads results from the log, where the outcome is replayed.
-                    self._consensus.propose_soon(_marked(commands[:1], origin), done, deadline=deadline)
-                return 1
+        if not new and self._replay(commands[0], done, deadline, origin):
+            return 1
         if new < len(commands):
             commands = commands[: new or 1]  # A key in doubt is proposed again, and the log decides.
             size_bytes = sum(command.size_bytes for command in commands)
@@ -200,7 +179,7 @@ class Writes:
                     size_bytes=commands[start].size_bytes if alone else size_bytes,
                     owner=owner,
                     forward=forward,
-                    origin=origin and (origin[0], origin[1] + start),
+                    origin=_advanced(origin, start) if origin and start else origin,
                     pipelined=pipelined,
                 )
             except RaftkvError as error:
@@ -213,6 +192,30 @@ class Writes:
                 size_bytes -= sum([command.size_bytes for command in commands[start:end]])
             start = end
 
+    def _replay(self, command: Command, done: Done, deadline: Deadline, origin: Origin | None) -> bool:
+        """Completes a command whose idempotency key is known. Returns False if the key's outcome is still in
+        doubt. Raises InFlight."""
+        assert command.idempotency is not None
+        outcome = self.keys.known_outcome(command.idempotency)
+        if outcome is None:
+            return False
+        if origin is None:
+            done((outcome,))
+        else:  # The follower reads results from the log, where the outcome is replayed.
+            self._consensus.propose_soon(_marked((command,), origin), done, deadline=deadline)
+        return True
+
+    def _isolate_cold(
+        self, commands: Sequence[Command], done: Done, deadline: Deadline, owner: str, forward: bool
+    ) -> tuple[Sequence[Command], Done]:
+        """Returns the commands to propose now, and their callback. A command that needs cold values has to be
+        proposed again, so any that may need some goes alone, after those before it."""
+        before = list(takewhile(lambda command: not may_need_values(command), commands))
+        if before:
+            return before, done
+        submit = partial(self._retry_write, owner, forward)
+        return commands[:1], partial(self.cold.ended, Attempt(commands[0], done, deadline, submit))
+
     def _retry_write(
         self, owner: str, forward: bool, command: Command, done: Done, deadline: Deadline
     ) -> None:
@@ -220,12 +223,12 @@ class Writes:
         self.write_soon((command,), done, deadline=deadline, size_bytes=size, owner=owner, forward=forward)
 
     def _forward(self, command: Command, done: Done, deadline: Deadline, size_bytes: int, owner: str) -> None:
-        keyed = command.idempotency
-        outcome = None if keyed is None else self._consensus.machine.outcome(keyed)
+        idempotency = command.idempotency
+        outcome = None if idempotency is None else self._consensus.machine.outcome(idempotency)
         if outcome is not None:
             done((outcome,))
             return
-        if type(command) is not RenewLeases:
+        if type(command) is not RenewLeases:  # as in `_admit`
             self._free_slots(size_bytes)
         pending = _Pending(self, (), 1, size_bytes, 0, done)
         pending.begin()
@@ -234,52 +237,6 @@ class Writes:
         except BaseException:
             pending.end()
             raise
-
-    def _accept_forwarded(self, writes: ForwardedWrites) -> None:
-        start = 0
-        authorize = self.forwarded_check()
-        if authorize is not None and writes.owner != NODE_OWNER:
-            for at, command in enumerate(writes.commands):
-                try:
-                    authorize(writes.owner, command)
-                except RaftkvError as error:
-                    self._write_forwarded(writes, start, at)
-                    writes.reject(writes.first + at, 1, error)
-                    start = at + 1
-        self._write_forwarded(writes, start, len(writes.commands))
-
-    def _write_forwarded(self, writes: ForwardedWrites, start: int, end: int) -> None:
-        first = writes.first + start
-
-        def done(offset: int, count: int, outcome: Outcome) -> None:
-            """Commands that may be in the log are not rejected: the follower learns their fate from there."""
-            if not isinstance(outcome, RaftkvError) or isinstance(outcome, CommitTimeout | LeaderChanged):
-                return
-            if count == 1 and isinstance(outcome, InFlight) and self._defer_retry(writes, start + offset):
-                return
-            writes.reject(first + offset, count, outcome)
-
-        self.write_all(
-            writes.commands[start:end],
-            done,
-            deadline=deadline_in(writes.timeout_s),
-            size_bytes=sum(writes.sizes[start:end]),
-            owner=writes.owner,
-            origin=(writes.session, first),
-        )
-
-    def _defer_retry(self, writes: ForwardedWrites, at: int) -> bool:
-        """Defers the retry of a `Cold` command while its key is in flight, and returns whether it did.
-
-        A follower can apply the first attempt before the leader does, so its retry is not a duplicate."""
-        command, term = writes.commands[at], self._consensus.leadership.term
-
-        def resume() -> None:
-            if self._consensus.leadership.term == term:  # Otherwise the follower sends it again.
-                self._write_forwarded(writes, at, at + 1)
-
-        keyed = command.idempotency
-        return type(command) is WithValues and keyed is not None and self.keys.wait(keyed, resume)
 
     def _propose(
         self,
@@ -340,7 +297,7 @@ class Writes:
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
             size = command.response_bytes(Incoming(self._consensus.machine))
-            if size > limit and not number:
+            if size > limit and not number:  # If it may be that large at all, it goes alone.
                 self.check_response_size(command, size)
                 total = size
                 commands = commands[:1]
@@ -376,12 +333,14 @@ class Writes:
         count = capacity.fits(admitted, machine, self.bytes_in_flight, size_bytes)
         if not count:
             raise capacity.refusal(
-                admitted[0], machine, self.bytes_in_flight, values_leave=self.expects_room()
+                admitted[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
             )
         return count
 
     def _free_slots(self, size_bytes: int) -> int:
-        """Returns how many more writes may be in flight. Raises Overloaded if none may."""
+        """Returns how many more writes may be in flight. Raises Overloaded if none may.
+
+        A lone write always passes, or one above the limit on bytes would be told to retry for ever."""
         free = self._in_flight_max - self.in_flight
         if free <= 0:
             raise Overloaded(
@@ -400,7 +359,13 @@ def _draining() -> Draining:
     return Draining("this node is shutting down and accepts no more writes; try another node")
 
 
+def _advanced(origin: Origin, count: int) -> Origin:
+    session, first = origin
+    return session, first + count
+
+
 def _marked(commands: Sequence[Command], origin: Origin) -> Sequence[Command]:
+    """Prepends the marker by which a follower recognizes its own commands in the log."""
     return [Forwarded(*origin, len(commands)), *commands]
 
 

@@ -170,7 +170,7 @@ class LocalConsensus:
         raise NotImplementedError
 
     def on_forwarded(self, accept: Callable[[Any], None]) -> None:
-        """Does nothing, because no member forwards operations to this node."""
+        self.accept_forwarded = accept
 
     async def open_tunnel(self, member: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         return await self.tunnel.open(member, protocol)

@@ -13,9 +13,10 @@ from raftkv.errors import Forbidden, Unauthenticated
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import PUT
-from raftkv.kv.operations import EndLease, GrantLease, LeasedPut, Put, Transaction
+from raftkv.kv.operations import Command, EndLease, GrantLease, LeasedPut, Put, Transaction
 from raftkv.levels import WITH_FORWARDING
 from raftkv.net.tls.credentials import Security
+from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.service.writes import TOGETHER_BYTES_MAX
 from raftkv.system.clock import Deadline, deadline_in
 from tests.contract.conftest import Node, start_node
@@ -141,7 +142,14 @@ async def test_the_leader_checks_a_forwarded_write_against_its_own_tokens_and_le
     node.consensus.keep_history()
     install_token(make_token(("admin", b"")), node)
     token = install_token(make_token(("write", b"mine/")), node)
-    machine, authorize = node.consensus.machine, node.service.writes.forwarded_check()
+    machine = node.consensus.machine
+
+    def reject(first: int, count: int, error: Exception) -> None:
+        raise error
+
+    def authorize(owner: str, command: Command) -> None:
+        node.consensus.accept_forwarded(ForwardedWrites([command], [0], owner, 60.0, 1, 0, reject))
+
     for command in (GrantLease(60_000, 7), LeasedPut(b"theirs", b"", lease=7)):
         machine.apply(machine.applied_index + 1, 0, command)
     authorize(token.record.id, Put(b"mine/a", b""))

@@ -451,7 +451,7 @@ MUTANTS = tuple(
             "an idle watcher skips the change that woke it",
             (
                 watches.Watches,
-                "_wake_changed",
+                "_wake_by_lookup",
                 "self._wake(feed, revision - 1)",
                 "self._wake(feed, revision)",
             ),
@@ -460,7 +460,7 @@ MUTANTS = tuple(
             "half-a-revision",
             "a message ends in the middle of a revision",
             (feeds.Feed, "_build", "if size >= PIECE_BYTES and not continues:", "if size:"),
-            (feeds.Feed, "_build", "self._make_batch(revisions[-1][0], ", "self._make_batch(revision, "),
+            (feeds.Feed, "_build", "self._make_batch(latest, ", "self._make_batch(revision, "),
         ),
     )
 )

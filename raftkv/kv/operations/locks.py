@@ -47,7 +47,7 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
         if machine.leases.waiter(self.lease, self.key) is not None:
             # An earlier request may have told the client that it holds the lock. Then no request abandons it.
             prefix = self.key[: self.key.rfind(b"/") + 1]
-            holds = old is not None and machine.holder(prefix) == record.revisions(old)[0]
+            holds = old is not None and machine.holder(prefix) == record.create_revision(old)
             machine.leases.set_waiter(self.lease, self.key, b"" if holds else self.waiter)
         return result
 
@@ -82,7 +82,7 @@ class ReleaseLock(Operation, frozen=True, tag="L-"):
 
     def apply(self, machine: Machine, revision: int) -> LeaseEnded | LeaseRefused:
         stored = machine.lookup(self.key)
-        if stored is None or record.revisions(stored)[0] != self.token:
+        if stored is None or record.create_revision(stored) != self.token:
             return LeaseEnded(machine.revision, 0)
         if has_own_lease(machine, self.key, record.lease(stored)):
             return EndLease(record.lease(stored)).apply(machine, revision)

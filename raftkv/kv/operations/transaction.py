@@ -337,7 +337,7 @@ def _compares(compare: Compare | RangeCompare, stored: Record | None, machine: M
         case "exists":
             actual = stored is not None
         case "create_revision":
-            actual = 0 if stored is None else record.revisions(stored)[0]
+            actual = 0 if stored is None else record.create_revision(stored)
         case "mod_revision":
             actual = 0 if stored is None else record.mod_revision(stored)
         case "version":

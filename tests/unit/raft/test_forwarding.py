@@ -22,6 +22,7 @@ from raftkv.raft.messages import Forward, ForwardRejected
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
+from raftkv.service.forwarded_writes import ForwardedIntake
 from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
 from raftkv.system.clock import deadline_in, seconds_until
@@ -57,12 +58,19 @@ class EngineConsensus:
         return lambda *arguments: None  # hooks that the rest of the service registers
 
 
+def accept_forwarded(service: KVService, authorize: Any = None) -> KVService:
+    service.consensus.on_forwarded(
+        ForwardedIntake(service.consensus, service.writes, lambda: authorize).accept
+    )
+    return service
+
+
 class Cluster(Trio):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self.capacity = Capacity()
         self.services = {
-            node: KVService(EngineConsensus(node.engine), name=name, capacity=self.capacity)
+            node: accept_forwarded(KVService(EngineConsensus(node.engine), name=name, capacity=self.capacity))
             for name, node in self.nodes.items()
         }
         self.leader = self.elect()
@@ -236,7 +244,7 @@ def test_the_leader_applies_its_own_limits_and_tokens(cluster: Cluster) -> None:
         if command.key == b"secret":
             raise Forbidden(f"{owner} may not")
 
-    cluster.services[cluster.leader].writes.forwarded_check = lambda: authorize
+    accept_forwarded(cluster.services[cluster.leader], authorize)
     cluster.capacity.quota_bytes, cluster.capacity.bounded = 100, True
     commands = [
         Put(b"a", b""),
