@@ -18,10 +18,8 @@ from __future__ import annotations
 
 import mmap
 import struct
-from bisect import bisect_right
-from collections.abc import Generator, Iterable, Iterator, Sequence
-from itertools import accumulate, count, islice, repeat
-from operator import add, sub
+from collections.abc import Generator, Iterable, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 PAGE_BYTES: Final = 4096
@@ -37,6 +35,7 @@ _CHECKSUM = struct.Struct("<Q")
 _BRANCH_ELEMENT = struct.Struct("<IIQ")
 _LEAF_ELEMENT = struct.Struct("<IIII")
 _BUCKET = struct.Struct("<QQ")
+_HEADER_BYTES: Final = _HEADER.size
 _ELEMENT_BYTES: Final = 16
 _PAIRS_PER_STEP: Final = 1_000
 
@@ -91,7 +90,7 @@ class Reader:
         return self._pairs(_BUCKET.size, value)
 
     def _meta_at(self, offset: int) -> Meta | None:
-        start = offset + _HEADER.size
+        start = offset + _HEADER_BYTES
         end = start + _META_FIELDS.size
         fields, checksum = self._data[start:end], self._data[end : end + _CHECKSUM.size]
         if checksum != _CHECKSUM.pack(_fnv1a(fields)):
@@ -104,11 +103,11 @@ class Reader:
         pending, visited = [root_offset], set[int]()
         while pending:
             page = pending.pop()
-            if page in visited or page + _HEADER.size > len(data):
+            if page in visited or page + _HEADER_BYTES > len(data):
                 raise ValueError(f"its tree refers to an invalid page at byte {page}")
             visited.add(page)
             _, flags, elements, _ = _HEADER.unpack_from(data, page)
-            first = page + _HEADER.size
+            first = page + _HEADER_BYTES
             offsets = range(first, first + elements * _ELEMENT_BYTES, _ELEMENT_BYTES)
             if flags not in (_BRANCH, _LEAF) or offsets.stop > len(data):
                 raise ValueError(f"the page at byte {page} is damaged")
@@ -151,22 +150,24 @@ class Writer:
             pages.append(_page(page, _META, 0, fields + _CHECKSUM.pack(_fnv1a(fields))))
         return b"".join((*pages, _page(_FREELIST_PAGE, _FREELIST, 0, b"")))
 
-    def add(self, keys: Sequence[bytes], values: Sequence[bytes], flags: int = 0) -> bytes:
+    def add(self, keys: list[bytes], values: list[bytes], flags: int = 0) -> bytes:
         """Returns the leaves for the next pairs of the current bucket, which must come in key order."""
-        key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
-        # From one element to the next, the distance to the key grows by a pair and shrinks by an element.
-        drift = list(accumulate(map(add, key_sizes, value_sizes), initial=0))
-        drift = list(map(sub, drift, count(0, _ELEMENT_BYTES)))
-        pairs = list(map(add, keys, values))
+        pack = _LEAF_ELEMENT.pack
         pages = []
-        for page, rows in self._allocate(keys, value_sizes):
-            elements = rows.stop - rows.start
-            offsets = map(add, drift[rows], repeat(elements * _ELEMENT_BYTES - drift[rows.start]))
-            heads = map(_LEAF_ELEMENT.pack, repeat(flags), offsets, key_sizes[rows], value_sizes[rows])
-            pages.append(_page(page, _LEAF, elements, b"".join((*heads, *pairs[rows]))))
+        for page, begin, end in self._allocate(keys, [len(value) for value in values]):
+            elements: list[bytes] = []
+            pairs: list[bytes] = []
+            offset = (end - begin) * _ELEMENT_BYTES
+            for at in range(begin, end):
+                key, value = keys[at], values[at]
+                elements.append(pack(flags, offset, len(key), len(value)))
+                pairs.append(key)
+                pairs.append(value)
+                offset += len(key) + len(value) - _ELEMENT_BYTES
+            pages.append(_page(page, _LEAF, end - begin, b"".join(elements + pairs)))
         return b"".join(pages)
 
-    def skip(self, keys: Sequence[bytes], value_sizes: Sequence[int]) -> None:
+    def skip(self, keys: list[bytes], value_sizes: list[int]) -> None:
         """Counts the pages that `add` would return."""
         self._allocate(keys, value_sizes)
 
@@ -196,25 +197,25 @@ class Writer:
             return self._next_page - 1
         while len(self._children) > 1:
             children, self._children = self._children, []
-            for page, rows in self._allocate([key for key, _ in children], repeat(0)):
-                yield _page(page, _BRANCH, rows.stop - rows.start, _branch_body(children[rows]))
+            for page, begin, end in self._allocate([key for key, _ in children], [0] * len(children)):
+                yield _page(page, _BRANCH, end - begin, _branch_body(children[begin:end]))
         _, root = self._children.pop()
         return root
 
-    def _allocate(self, keys: Sequence[bytes], value_sizes: Iterable[int]) -> list[tuple[int, slice]]:
-        """Returns the id of each page, and which of the pairs it takes. bbolt requires two pairs in a branch,
-        so a page has only one if there is no other."""
-        sizes = map(add, map(len, keys), value_sizes)
-        starts = list(map(add, accumulate(sizes, initial=0), count(0, _ELEMENT_BYTES)))
-        pages, begin = [], 0
-        while begin < len(keys):
-            end = max(bisect_right(starts, starts[begin] + PAGE_BYTES - _HEADER.size, begin) - 1, begin + 2)
-            if end >= len(keys) - 1:
-                end = len(keys)
-            pages.append((self._next_page, slice(begin, end)))
+    def _allocate(self, keys: list[bytes], value_sizes: list[int]) -> list[tuple[int, int, int]]:
+        """Returns the id of each page, and where its pairs begin and end. bbolt requires two pairs in a
+        branch, so a page overflows rather than take a single one, or leave one for the last page."""
+        pages, end, count = [], 0, len(keys)
+        while end < count:
+            begin, body_bytes = end, 0
+            while end < count:
+                grown = body_bytes + _ELEMENT_BYTES + len(keys[end]) + value_sizes[end]
+                if grown > PAGE_BYTES - _HEADER_BYTES and begin + 2 <= end < count - 1:
+                    break
+                end, body_bytes = end + 1, grown
+            pages.append((self._next_page, begin, end))
             self._children.append((keys[begin], self._next_page))
-            self._next_page += 1 + _overflow(starts[end] - starts[begin])
-            begin = end
+            self._next_page += 1 + _overflow(body_bytes)
         return pages
 
 
@@ -227,7 +228,7 @@ def _branch_body(children: list[_Child]) -> bytes:
 
 
 def _overflow(body_bytes: int) -> int:
-    return (_HEADER.size + body_bytes - 1) // PAGE_BYTES
+    return (_HEADER_BYTES + body_bytes - 1) // PAGE_BYTES
 
 
 def _page(page: int, flags: int, elements: int, body: bytes) -> bytes:
