@@ -158,10 +158,11 @@ class Pipeline(RequestPipeline):
             ):
                 return False  # It waits for the next leader in a task.
             command = writes.fenced(request, plan.command) if request.parsed.values else plan.command
+            if type(command) is Put:
+                return True
             # It must go into the log, and need no turn.
-            return type(command) is Put or not (
-                command.only_reads or request.many_range_keys(command) or self._awaits_history()
-            )
+            is_short = plan.is_short or not (command.only_reads or request.many_range_keys(command))
+            return is_short and not self._awaits_history()
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision
             return revision is None or revision <= self.service.machine.revision
@@ -186,24 +187,23 @@ class Pipeline(RequestPipeline):
     def _write(self, request: Request, plan: Write, *, is_checked: bool) -> None:
         self.service.writes.write_soon(
             (writes.prepare(request, plan.command, request.head.idempotency_key, is_checked=is_checked),),
-            partial(self._written, request),
+            partial(self._written, request, plan),
             deadline=request.deadline,
             size_bytes=plan.size_bytes,
             owner=request.caller.id,
             forward=request.may_forward,
         )
 
-    def _written(self, request: Request, outcome: Sequence[Applied] | RaftkvError) -> None:
+    def _written(self, request: Request, plan: Write, outcome: Sequence[Applied] | RaftkvError) -> None:
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
             return
         if self._consensus.machine.objects.count and has_cold_value(outcome[0].result):
             self.service.resolver.committed_soon(
-                outcome[0], partial(self._written, request), request.deadline
+                outcome[0], partial(self._written, request, plan), request.deadline
             )
             return
         try:
-            plan: Write = request.plan  # type: ignore[assignment]  # only writes come here
             response = plan.encode(request, writes.result_of(request, outcome[0]))
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
             response = self.refusal(request, error)
@@ -231,7 +231,9 @@ class Pipeline(RequestPipeline):
     def _read_barrier(self, request: Request, plan: Lookup) -> None:
         reads = self.service.reads
         others = reads.in_flight
-        reads.read_barrier_soon(plan.freshness, partial(self._fresh, request), deadline=request.deadline)
+        reads.read_barrier_soon(
+            plan.freshness, partial(self._fresh, request, plan), deadline=request.deadline
+        )
         # The barrier may have passed at once, and then this read was not added to those in flight.
         if self._consensus.machine.objects.count and others < min(reads.in_flight, PREFETCHES_MAX):
             self._prefetch(request, plan)
@@ -243,24 +245,23 @@ class Pipeline(RequestPipeline):
             read = self.service.resolver.start_read(record, LONG_BYTES)
             plan.prefetch = None if read is None else (record, read)
 
-    def _fresh(self, request: Request, error: RaftkvError | None) -> None:
+    def _fresh(self, request: Request, plan: Lookup, error: RaftkvError | None) -> None:
         """Looks up a pipelined read only when its response is next, so that it holds no memory meanwhile."""
         if error is not None:
             self.fail(request, error)
         elif request.connection.is_next(request):
-            self._lookup(request)
+            self._lookup(plan, request)
         else:
-            request.deferred = self._lookup
+            request.deferred = partial(self._lookup, plan)
 
-    def _lookup(self, request: Request) -> None:
-        plan: Lookup = request.plan  # type: ignore[assignment]  # only lookups come here
+    def _lookup(self, plan: Lookup, request: Request) -> None:
         record = self._consensus.machine.lookup(plan.key)
         if record is not None and is_reference(record):
             self._resolve(request, plan, record)
         elif record is not None and len(record) > LONG_BYTES:
             self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
         else:
-            self._found(request, record)
+            self._found(request, plan, record)
 
     def _resolve(self, request: Request, plan: Lookup, record: Record) -> None:
         """Responds with a cold value: from a prefetch, the cache or the store. A long one needs a task."""
@@ -268,7 +269,7 @@ class Pipeline(RequestPipeline):
         if plan.prefetch is not None and plan.prefetch[0] == record:
             read: Read | None = plan.prefetch[1]
         elif (resolved := resolver.cached(record, LONG_BYTES)) is not None or not plan.needs_value:
-            self._found(request, resolved or record)
+            self._found(request, plan, resolved or record)
             return
         else:
             read = resolver.start_read(record, LONG_BYTES)
@@ -280,15 +281,15 @@ class Pipeline(RequestPipeline):
             if isinstance(values, Exception):
                 self.fail(request, values)
             elif self.service.machine.lookup(plan.key) == record:
-                self._found(request, filled(record, values))
+                self._found(request, plan, filled(record, values))
             else:  # The response must have the key as it is at the revision that it reports.
                 self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
 
         when_read(read, fetched, request.deadline)
 
-    def _found(self, request: Request, record: Record | None) -> None:
+    def _found(self, request: Request, plan: Lookup, record: Record | None) -> None:
         try:
-            response = self._encode_record(request, request.plan, record)  # type: ignore[arg-type]  # a Lookup
+            response = self._encode_record(request, plan, record)
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
             response = self.refusal(request, error)
         self._finish(request, response)

@@ -39,7 +39,6 @@ from raftkv.wire.parsing import (
     decoded,
     media_type,
     quoted,
-    route_of,
 )
 from raftkv.wire.problems import UnsupportedMediaType
 from raftkv.wire.request_head import PERSISTENT, Head
@@ -76,16 +75,23 @@ Steps = Callable[[], Awaitable[Response | Streamed]]  # Work that needs a task.
 
 
 class Write:
-    """The plan of a request that is one command. `encode` gets its result if it succeeds."""
+    """The plan of a request that is one command. `encode` gets its result if it succeeds.
 
-    __slots__ = ("command", "encode", "size_bytes")
+    A protocol sets `is_short` if it already knows that the command may write and scans no range."""
+
+    __slots__ = ("command", "encode", "is_short", "size_bytes")
 
     def __init__(
-        self, command: Command, encode: Callable[[Request, Any], Response], size_bytes: int = 0
+        self,
+        command: Command,
+        encode: Callable[[Request, Any], Response],
+        size_bytes: int = 0,
+        is_short: bool = False,
     ) -> None:
         self.command = command
         self.encode = encode
         self.size_bytes = size_bytes
+        self.is_short = is_short
 
 
 class Lookup:
@@ -356,7 +362,7 @@ class Request:
     def routing(self) -> str:
         """How a follower handles the request if it needs the leader: forward, redirect or local. `--route`
         applies only to the native API, since the other API's clients can't follow a redirect."""
-        return route_of(self.head.headers, "forward" if self.endpoint.render else self.pipeline.route)
+        return self.head.routing or ("forward" if self.endpoint.render else self.pipeline.route)
 
     @property
     def may_forward(self) -> bool:

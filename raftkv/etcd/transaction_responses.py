@@ -96,5 +96,8 @@ def _as_range(result: Result) -> GotRange:
 
 def _changes(result: Result) -> bool:
     if isinstance(result, TransactionDone):
-        return any(map(_changes, result.responses))
+        for response in result.responses:  # noqa: SIM110  # a loop avoids a generator on the hot path
+            if type(response) is Written or _changes(response):
+                return True
+        return False
     return isinstance(result, Written) or (isinstance(result, Deleted | RangeDeleted) and result.deleted > 0)

@@ -58,14 +58,17 @@ def plan(request: Request, message: TxnRequest) -> Plan:
     """A transaction that needs no read first, and whose response is small, is a plain write."""
     translation = _Translation(request, message, keys.find_nothing)
     command = translation.command
+    only_reads = command.only_reads
     if (
         translation.keeping_puts
         or translation.past_reads
         or translation.long_ranges
-        or (command.only_reads and _is_serializable(message))
+        or (only_reads and _is_serializable(message))
     ):
         return partial(_transact, request, message, translation)
-    return Write(command, partial(_encode, message), len(request.value))
+    return Write(
+        command, partial(_encode, message), len(request.value), not (only_reads or translation.ranges)
+    )
 
 
 def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> Response:
@@ -150,29 +153,31 @@ class _Translation:
     __slots__ = (
         "_by_key",
         "_find",
+        "_has_long_branch",
         "_limits",
-        "_longest_branch",
         "_operations",
         "command",
         "keeping_puts",
         "long_ranges",
         "past_reads",
+        "ranges",
     )
 
     def __init__(self, request: Request, message: TxnRequest, find: keys.Find) -> None:
         """Raises Refused, BadRequest, KeyTooLarge or ValueTooLarge."""
         self.keeping_puts = 0  # puts that keep a key's value or lease, which must be read first
+        self.ranges = 0  # compares and operations that scan a range
         self.long_ranges = 0  # operations whose response may have many keys
         self.past_reads: list[RangeRequest] = []  # ranges that name a revision
         self._limits = request.pipeline.limits
         self._find = find
         self._operations = 0  # so far, including compares
-        self._longest_branch = 0
+        self._has_long_branch = False  # It takes two operations to write a key twice.
         # Operations on one key are cheaper than the equivalent ranges. But the fingerprint under an
         # idempotency key must stay the one that earlier releases made, and they always used ranges.
         self._by_key = "Idempotency-Key" not in request.head.headers
         self.command = self._transaction(message, self._limits.transaction_operations_max)
-        if self._longest_branch > 1:  # It takes two operations to write a key twice.
+        if self._has_long_branch:
             refuse_duplicates(message.success, self.command.success)
             refuse_duplicates(message.failure, self.command.failure)
 
@@ -181,16 +186,16 @@ class _Translation:
         leaves."""
         compare, success, failure = message.compare, message.success, message.failure
         compares, successes, failures = len(compare), len(success), len(failure)
-        longest_branch = max(successes, failures)
-        length_max -= max(compares, longest_branch)
+        length_max -= max(compares, successes, failures)
         self._operations += compares + successes + failures
         if length_max < 0 or self._operations > operations_total_max(self._limits):
             raise Refused(TOO_MANY_OPERATIONS)
-        self._longest_branch = max(self._longest_branch, longest_branch)
+        self._has_long_branch |= successes > 1 or failures > 1
         by_key: list[operations.Compare] = []
         by_range: list[RangeCompare] = []
         for entry in compare[:]:  # iterating the container itself ends with a slow exception
             self._compare(entry, by_key, by_range)
+        self.ranges += len(by_range)
         on_success = tuple([self._step(entry, length_max) for entry in success[:]])
         on_failure = tuple([self._step(entry, length_max) for entry in failure[:]])
         return RangeTransaction(tuple(by_key), on_success, on_failure, None, tuple(by_range))
@@ -224,6 +229,8 @@ class _Translation:
                 return self._range(message.request_range)
             case "request_delete_range":
                 delete = keys.delete_of(message.request_delete_range)
+                if type(delete) is not operations.Delete:
+                    self.ranges += 1
                 if type(delete) is RangeTransaction:
                     self.long_ranges += 1
                 return delete
@@ -236,6 +243,7 @@ class _Translation:
         """etcd always counts the whole range, while a `GetRange` counts only what passes its filters."""
         if self._by_key and (key := keys.single_key(message)) is not None:
             return Get(key)
+        self.ranges += 1
         read = get_range(message)
         count = GetRange(read.start, read.end, limit=0, bytes_max=1)
         if message.range_end and not 0 < message.limit <= KEYS_PER_STEP:

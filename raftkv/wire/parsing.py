@@ -427,10 +427,10 @@ def check_expect(headers: Mapping[str, str]) -> None:
         raise BadRequest(f"header Expect: must be 100-continue, not {quoted(expect)}")
 
 
-def route_of(headers: Mapping[str, str], default: str) -> str:
-    """Returns `forward`, `redirect` or `local`. A forwarded request is never forwarded again."""
-    value = headers.get("Raftkv-Route", default)
-    if value not in ("forward", "redirect", "local"):
+def route_of(headers: Mapping[str, str]) -> str | None:
+    """Returns `forward`, `redirect`, `local`, or None for the default. Nothing is forwarded twice."""
+    value = headers.get("Raftkv-Route")
+    if value is not None and value not in ("forward", "redirect", "local"):
         raise BadRequest(f"header Raftkv-Route: must be forward, redirect or local, not {quoted(value)}")
     return "local" if "Raftkv-Forwarded-By" in headers else value
 

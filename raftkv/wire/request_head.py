@@ -86,6 +86,7 @@ class Head:
         "read_conditions",
         "refusal",
         "request_id",
+        "routing",
         "write_conditions",
     )
 
@@ -107,6 +108,7 @@ class Head:
         self.ending = ending
         self.refusal = refusal
         self.request_id = usable_request_id(headers)
+        self.routing = or_none(lambda: route_of(headers))
         self.expects_continue = length != 0 and "Expect" in headers
         self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
         self.read_conditions = or_none(lambda: read_conditions(headers))
@@ -211,7 +213,7 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
             headers.pop("Expect", None)  # HTTP/1.0 has no 100 Continue (RFC 9110 §10.1.1)
         parse_request_id(headers)
         check_expect(headers)
-        route_of(headers, "local")
+        route_of(headers)
     except RaftkvError as error:
         refusal = error
     host = hosts[0].decode("latin-1") if hosts else ""

@@ -457,7 +457,7 @@ class UnaryStream(Stream):
     def __init__(
         self, link: Link, number: int, received: RequestHeaders, handler: Unary, server: UnaryServer
     ) -> None:
-        super().__init__(link, number, received)
+        Stream.__init__(self, link, number, received)  # `super()` is slow before Python 3.12.
         self._handler = handler
         self._server = server
         server.requests_in_flight += 1
@@ -500,7 +500,7 @@ class UnaryStream(Stream):
         self._server.requests_in_flight -= 1
         if self.slot is not None:
             self.slot.release()
-        super()._on_end()
+        Stream._on_end(self)
 
     def check_timeouts(self, now: float, limits: Limits) -> None:
         if not self.client_ended:
