@@ -29,10 +29,12 @@ from typing import Any, Final, cast
 
 from raftkv.api import writes
 from raftkv.api.admission import Admission
+from raftkv.api.inputs import key_of, refuse_conditions
 from raftkv.api.relay.relay import Relay
 from raftkv.api.request import (
     Lookup,
     Plan,
+    Prefetch,
     Renewal,
     Request,
     RequestPipeline,
@@ -40,8 +42,6 @@ from raftkv.api.request import (
     Steps,
     Streamed,
     Write,
-    key_of,
-    refuse_conditions,
 )
 from raftkv.api.router import Router
 from raftkv.api.scheduler import Scheduler
@@ -243,7 +243,7 @@ class Pipeline(RequestPipeline):
         record = self.service.machine.lookup(plan.key)
         if record is not None and plan.needs_value and request.connection.is_next(request):
             read = self.service.resolver.start_read(record, LONG_BYTES)
-            plan.prefetch = None if read is None else (record, read)
+            plan.prefetch = None if read is None else Prefetch(record, read)
 
     def _fresh(self, request: Request, plan: Lookup, error: RaftkvError | None) -> None:
         """Looks up a pipelined read only when its response is next, so that it holds no memory meanwhile."""
@@ -266,8 +266,8 @@ class Pipeline(RequestPipeline):
     def _resolve(self, request: Request, plan: Lookup, record: Record) -> None:
         """Responds with a cold value: from a prefetch, the cache or the store. A long one needs a task."""
         resolver = self.service.resolver
-        if plan.prefetch is not None and plan.prefetch[0] == record:
-            read: Read | None = plan.prefetch[1]
+        if plan.prefetch is not None and plan.prefetch.record == record:
+            read: Read | None = plan.prefetch.read
         elif (resolved := resolver.cached(record, LONG_BYTES)) is not None or not plan.needs_value:
             self._found(request, plan, resolved or record)
             return

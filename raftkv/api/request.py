@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, Final, Protocol, TypeVar
-
-import msgspec
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.admission import Admission
-from raftkv.api.routes import ADMINISTRATION, CONDITION_HEADERS, Effect, Route
+from raftkv.api.routes import ADMINISTRATION, Effect, Route
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
-from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.errors import BadRequest, Overloaded
 from raftkv.kv.operations import Command, Fenced, Get, GetRange, Transaction
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_OWNED_KEYS
@@ -33,25 +29,13 @@ from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values.cache import Read
 from raftkv.wire.body import Body, Carrier, no_room
 from raftkv.wire.http2.streams import Grpc
-from raftkv.wire.parsing import (
-    body_too_large,
-    check_key,
-    decoded,
-    media_type,
-    quoted,
-)
-from raftkv.wire.problems import UnsupportedMediaType
 from raftkv.wire.request_head import PERSISTENT, Head
-from raftkv.wire.responses import JSON, Response
+from raftkv.wire.responses import Response
 
 # Event loop time per byte that each node spends to receive, log, send and apply a large write.
 SECONDS_PER_BYTE: Final = 4e-9
 SECONDS_PER_KEY: Final = 0.7e-6  # to delete, read or search one key of a range
 RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
-
-PERCENT: Final = ord("%")
-
-_Body = TypeVar("_Body")
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +78,17 @@ class Write:
         self.is_short = is_short
 
 
+class Prefetch(NamedTuple):
+    """The read of a cold value that began before the barrier. It counts only if the record stays the same."""
+
+    record: Record
+    read: Read
+
+
 class Lookup:
     """The plan of a request that reads one key. `encode` gets the key and its record. `operation` is what to
     authorize, unless the route covers it. Unless it `needs_value`, `encode` may get a cold value's reference.
-    The pipeline sets `prefetch` to the record whose value it began to read, and that read."""
+    """
 
     __slots__ = ("encode", "freshness", "key", "needs_value", "operation", "prefetch")
 
@@ -114,7 +105,7 @@ class Lookup:
         self.freshness = freshness
         self.operation = operation
         self.needs_value = needs_value
-        self.prefetch: tuple[Record, Read] | None = None
+        self.prefetch: Prefetch | None = None  # set by the pipeline
 
 
 class Renewal:
@@ -284,17 +275,17 @@ class Request:
         self.target = target  # the path and the query
         self.parsed = parsed
         self.request_id = request_id
-        self.began = began
+        self.began = began  # On the monotonic clock. `waited` moves it, so it only serves to measure.
         self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
         self.due = due  # when the response is due, if no time goes into the transfer of a body
         self.value = value  # the body, once it is complete
         self.rest = rest  # the raw part of the path that the route's template leaves open
         self.ending = PERSISTENT  # the last lines of the response's head in HTTP/1.1
-        self.stream: Body | None = None
-        self.caller: Caller = ANYONE
-        self.plan: Plan | None = None
+        self.stream: Body | None = None  # None while the request has needed no task; see `body`
+        self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
+        self.plan: Plan | None = None  # set only if it was started without a task
         self.deferred: Callable[[Request], None] | None = None  # called once this response is next
-        self.response: Response | None = None
+        self.response: Response | None = None  # set when it is ready, which may be before it is next
         self.extra = ""  # header lines for the response, even for an error
         self.revision: int | None = None  # the revision that was read, which may not be the newest
         self.trace: TraceContext | None = None  # for the node that the request is relayed to
@@ -502,77 +493,3 @@ class Request:
     def reply(self, response: Response) -> None:
         self.response = response
         self.connection.responded(self)
-
-
-def key_of(request: Request) -> bytes:
-    """Returns the key from the path or from `?key=`. Raises BadRequest or KeyTooLarge."""
-    rest = request.rest
-    if rest is None:
-        key: bytes = request.query["key"]
-        return key
-    limits = request.pipeline.limits
-    if PERCENT not in rest and 0 < len(rest) <= limits.key_bytes_max:  # a request line is ASCII
-        return rest
-    return check_key(decoded(rest, "path: key"), "path: key", limits)
-
-
-def path_parameter(request: Request, name: str) -> str:
-    """Returns the variable part of the path, decoded. `name` is for the error. Raises BadRequest."""
-    assert request.rest is not None
-    return decoded(request.rest, f"path: {name}").decode()
-
-
-def refuse_conditions(request: Request) -> None:
-    """Rejects conditional headers that the route would ignore, making the write unconditional."""
-    headers = request.head.headers
-    for name in CONDITION_HEADERS:
-        if name in headers and request.route.effect == "write" and name not in request.route.headers:
-            raise BadRequest(
-                f"header {name}: {request.what} does not take it; conditions apply to a write of one key, "
-                "or use compare in /v1/txn"
-            )
-
-
-async def no_body(request: Request, instead: str = "send an empty body") -> None:
-    """Rejects a body that the route would ignore."""
-
-    def not_allowed(size: int | None) -> RaftkvError:
-        return BadRequest(f"body: {request.method} takes no body here; {instead}")
-
-    await request.body.read(0, not_allowed)
-
-
-async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body:
-    """Decodes the JSON body, or `{}` if empty. Raises BadRequest, BodyTooLarge or UnsupportedMediaType."""
-    refuse_media_type(request, JSON)
-    limits = request.limits
-    data = await request.body.read(limits.body_bytes_max, partial(body_too_large, limits))
-    try:
-        return msgspec.json.decode(data.removeprefix(BOM_UTF8) or b"{}", type=shape)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise BadRequest(f"body: {error}; expected {allowed}") from error
-
-
-def refuse_encoding(request: Request) -> None:
-    """Rejects a Content-Encoding. It is not stored, so readers could not decode the value."""
-    encoding = request.head.headers.get("Content-Encoding")
-    if encoding is not None and encoding.lower() != "identity":
-        raise UnsupportedMediaType(
-            f"header Content-Encoding: {quoted(encoding)} is not supported; use identity, or omit the header"
-        )
-
-
-def refuse_media_type(request: Request, *allowed: str) -> None:
-    refuse_encoding(request)
-    sent = request.head.headers.get("Content-Type")
-    kind = sent if sent in allowed else media_type(sent)
-    if kind is not None and kind not in allowed:
-        raise UnsupportedMediaType(
-            f"header Content-Type: {quoted(sent or '')} is not supported here; allowed: {', '.join(allowed)}"
-        )
-
-
-def bounded(request: Request, name: str, limit_name: str) -> int:
-    """Returns a query parameter, which defaults to its limit."""
-    value: int = request.query.get(name, getattr(request.limits, limit_name))
-    return value

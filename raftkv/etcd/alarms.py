@@ -6,13 +6,18 @@ its alarms only inform, and those that a node raises itself end with their cause
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, member_id
 from raftkv.service.kv_service import KVService
 
-Alarm = tuple[int, pb.AlarmType]  # with the id of its member
+
+class Alarm(NamedTuple):
+    member_id: int
+    kind: pb.AlarmType
 
 
 def local_alarms(service: KVService) -> list[Alarm]:
@@ -20,9 +25,9 @@ def local_alarms(service: KVService) -> list[Alarm]:
     member = member_id(service, service.name)
     alarms = []
     if capacity.refusing(state_bytes) or capacity.has_rejected(state_bytes):
-        alarms.append((member, pb.NOSPACE))
+        alarms.append(Alarm(member, pb.NOSPACE))
     if service.consensus.status().agreement.divergence is not None:
-        alarms.append((member, pb.CORRUPT))
+        alarms.append(Alarm(member, pb.CORRUPT))
     return alarms
 
 
@@ -34,12 +39,12 @@ class Alarms:
 
     async def alarm(self, request: Request, message: pb.AlarmRequest) -> pb.AlarmResponse:
         """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
-        service, named = request.service, (message.memberID, message.alarm)
+        service, named = request.service, Alarm(message.memberID, message.alarm)
         if message.action != pb.AlarmRequest.GET:
             request.caller.check_operator()
         await leader_read(request)
         if message.action == pb.AlarmRequest.GET:
-            reported = [alarm for alarm in self._all(service) if message.alarm in (pb.NONE, alarm[1])]
+            reported = [alarm for alarm in self._all(service) if message.alarm in (pb.NONE, alarm.kind)]
         else:
             _audit(request)
             if message.action == pb.AlarmRequest.ACTIVATE:
@@ -57,7 +62,7 @@ class Alarms:
         """Returns the alarm if this has ended it."""
         was_raised = alarm in self._all(service)
         self._raised.pop(alarm, None)
-        if alarm == (member_id(service, service.name), pb.NOSPACE):
+        if alarm == Alarm(member_id(service, service.name), pb.NOSPACE):
             service.capacity.forget_rejection()
         return [alarm] if was_raised and alarm not in self._all(service) else []
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -77,102 +77,116 @@ class Method:
         return f"/{self.service}/{self.name}"
 
 
-# Each row has a method's name, its paths in the gateway, its handler, its effect and its access rule.
-_Row = tuple[str, str, UnaryHandler | None, Effect, Access]
+class _Row(NamedTuple):
+    """The fields of a `Method` that don't follow from its name. `json` has spaces between its paths."""
+
+    name: str
+    json: str
+    handler: UnaryHandler | None
+    effect: Effect
+    access: Access
+    plan: Planner | None = None
+    responses: Responses | None = None
+    streams: bool = False
+
 
 _ROWS: Final[dict[str, tuple[_Row, ...]]] = {
     KV: (
-        ("Range", "/kv/range", ranges.read_range, "read", "operations"),
-        ("RangeStream", "", None, "read", "operations"),
-        ("Put", "/kv/put", keys.put_keeping, "write", "operations"),
-        ("DeleteRange", "/kv/deleterange", keys.delete_range, "write", "operations"),
-        ("Txn", "/kv/txn", None, "write", "operations"),
-        ("Compact", "/kv/compaction", keys.compact, "write", "cluster"),
+        _Row("Range", "/kv/range", ranges.read_range, "read", "operations", plan=keys.plan_get),
+        _Row("RangeStream", "", None, "read", "operations", responses=ranges.range_stream),
+        _Row("Put", "/kv/put", keys.put_keeping, "write", "operations", plan=keys.plan_put),
+        _Row(
+            "DeleteRange", "/kv/deleterange", keys.delete_range, "write", "operations", plan=keys.plan_delete
+        ),
+        _Row("Txn", "/kv/txn", None, "write", "operations", plan=transactions.plan),
+        _Row("Compact", "/kv/compaction", keys.compact, "write", "cluster"),
     ),
     LEASE: (
-        ("LeaseGrant", "/lease/grant", leases.grant, "write", "operations"),
-        ("LeaseRevoke", "/lease/revoke /kv/lease/revoke", leases.revoke, "write", "operations"),
-        ("LeaseKeepAlive", "/lease/keepalive", None, "read", "operations"),
-        ("LeaseTimeToLive", "/lease/timetolive /kv/lease/timetolive", leases.time_to_live, "read", "token"),
-        ("LeaseLeases", "/lease/leases /kv/lease/leases", leases.list_leases, "read", "token"),
+        _Row("LeaseGrant", "/lease/grant", leases.grant, "write", "operations"),
+        _Row("LeaseRevoke", "/lease/revoke /kv/lease/revoke", leases.revoke, "write", "operations"),
+        _Row(
+            "LeaseKeepAlive",
+            "/lease/keepalive",
+            None,
+            "read",
+            "operations",
+            plan=leases.plan_keep_alive,
+            streams=True,
+        ),
+        _Row(
+            "LeaseTimeToLive", "/lease/timetolive /kv/lease/timetolive", leases.time_to_live, "read", "token"
+        ),
+        _Row("LeaseLeases", "/lease/leases /kv/lease/leases", leases.list_leases, "read", "token"),
     ),
     LOCK: (
-        ("Lock", "/lock/lock", locks.lock, "write", "operations"),
-        ("Unlock", "/lock/unlock", locks.unlock, "write", "operations"),
+        _Row("Lock", "/lock/lock", locks.lock, "write", "operations"),
+        _Row("Unlock", "/lock/unlock", locks.unlock, "write", "operations"),
     ),
     ELECTION: (
-        ("Campaign", "/election/campaign", locks.campaign, "write", "operations"),
-        ("Proclaim", "/election/proclaim", locks.proclaim, "write", "operations"),
-        ("Leader", "/election/leader", locks.leader, "read", "operations"),
-        ("Resign", "/election/resign", locks.resign, "write", "operations"),
+        _Row("Campaign", "/election/campaign", locks.campaign, "write", "operations"),
+        _Row("Proclaim", "/election/proclaim", locks.proclaim, "write", "operations"),
+        _Row("Leader", "/election/leader", locks.leader, "read", "operations"),
+        _Row("Resign", "/election/resign", locks.resign, "write", "operations"),
     ),
     CLUSTER: (
-        ("MemberList", "/cluster/member/list", members.list_members, "read", "token"),
-        ("MemberAdd", "/cluster/member/add", members.add, "write", "operator"),
-        ("MemberUpdate", "/cluster/member/update", members.update, "write", "operator"),
-        ("MemberRemove", "/cluster/member/remove", members.remove, "write", "operator"),
-        ("MemberPromote", "/cluster/member/promote", members.promote, "write", "operator"),
+        _Row("MemberList", "/cluster/member/list", members.list_members, "read", "token"),
+        _Row("MemberAdd", "/cluster/member/add", members.add, "write", "operator"),
+        _Row("MemberUpdate", "/cluster/member/update", members.update, "write", "operator"),
+        _Row("MemberRemove", "/cluster/member/remove", members.remove, "write", "operator"),
+        _Row("MemberPromote", "/cluster/member/promote", members.promote, "write", "operator"),
     ),
     MAINTENANCE: (
-        ("Status", "/maintenance/status", cluster.status, "node", "token"),
-        ("Defragment", "/maintenance/defragment", cluster.defragment, "node", "operator"),
-        ("Hash", "/maintenance/hash", cluster.hash_store, "node", "operator"),
-        ("HashKV", "/maintenance/hashkv", cluster.hash_keys, "node", "operator"),
-        ("Snapshot", "/maintenance/snapshot", None, "node", "cluster"),
-        ("MoveLeader", "/maintenance/transfer-leadership", members.move_leader, "write", "operator"),
+        _Row("Status", "/maintenance/status", cluster.status, "node", "token"),
+        _Row("Defragment", "/maintenance/defragment", cluster.defragment, "node", "operator"),
+        _Row("Hash", "/maintenance/hash", cluster.hash_store, "node", "operator"),
+        _Row("HashKV", "/maintenance/hashkv", cluster.hash_keys, "node", "operator"),
+        _Row("Snapshot", "/maintenance/snapshot", None, "node", "cluster", responses=snapshots.save),
+        _Row("MoveLeader", "/maintenance/transfer-leadership", members.move_leader, "write", "operator"),
     ),
     AUTH: (
-        ("Authenticate", "/auth/authenticate", auth.authenticate, "node", "open"),
-        ("AuthStatus", "/auth/status", auth.status, "node", "open"),
-        ("AuthEnable", "/auth/enable", auth.enable, "write", "cluster"),
-        ("AuthDisable", "/auth/disable", auth.disable, "write", "cluster"),
-        ("UserAdd", "/auth/user/add", auth.add_user, "write", "cluster"),
-        ("UserGet", "/auth/user/get", auth.get_user, "read", "token"),
-        ("UserList", "/auth/user/list", auth.list_users, "read", "cluster"),
-        ("UserDelete", "/auth/user/delete", auth.delete_user, "write", "cluster"),
-        ("UserChangePassword", "/auth/user/changepw", auth.change_password, "write", "cluster"),
-        ("UserGrantRole", "/auth/user/grant", auth.grant_role, "write", "cluster"),
-        ("UserRevokeRole", "/auth/user/revoke", auth.revoke_role, "write", "cluster"),
-        ("RoleAdd", "/auth/role/add", auth.add_role, "write", "cluster"),
-        ("RoleGet", "/auth/role/get", auth.get_role, "read", "token"),
-        ("RoleList", "/auth/role/list", auth.list_roles, "read", "cluster"),
-        ("RoleDelete", "/auth/role/delete", auth.delete_role, "write", "cluster"),
-        ("RoleGrantPermission", "/auth/role/grant", auth.grant_permission, "write", "cluster"),
-        ("RoleRevokePermission", "/auth/role/revoke", auth.revoke_permission, "write", "cluster"),
+        _Row("Authenticate", "/auth/authenticate", auth.authenticate, "node", "open"),
+        _Row("AuthStatus", "/auth/status", auth.status, "node", "open"),
+        _Row("AuthEnable", "/auth/enable", auth.enable, "write", "cluster"),
+        _Row("AuthDisable", "/auth/disable", auth.disable, "write", "cluster"),
+        _Row("UserAdd", "/auth/user/add", auth.add_user, "write", "cluster"),
+        _Row("UserGet", "/auth/user/get", auth.get_user, "read", "token"),
+        _Row("UserList", "/auth/user/list", auth.list_users, "read", "cluster"),
+        _Row("UserDelete", "/auth/user/delete", auth.delete_user, "write", "cluster"),
+        _Row("UserChangePassword", "/auth/user/changepw", auth.change_password, "write", "cluster"),
+        _Row("UserGrantRole", "/auth/user/grant", auth.grant_role, "write", "cluster"),
+        _Row("UserRevokeRole", "/auth/user/revoke", auth.revoke_role, "write", "cluster"),
+        _Row("RoleAdd", "/auth/role/add", auth.add_role, "write", "cluster"),
+        _Row("RoleGet", "/auth/role/get", auth.get_role, "read", "token"),
+        _Row("RoleList", "/auth/role/list", auth.list_roles, "read", "cluster"),
+        _Row("RoleDelete", "/auth/role/delete", auth.delete_role, "write", "cluster"),
+        _Row("RoleGrantPermission", "/auth/role/grant", auth.grant_permission, "write", "cluster"),
+        _Row("RoleRevokePermission", "/auth/role/revoke", auth.revoke_permission, "write", "cluster"),
     ),
-    HEALTH: (("Check", "", cluster.check_health, "node", "open"),),
+    HEALTH: (_Row("Check", "", cluster.check_health, "node", "open"),),
 }
-_PLANS: Final[dict[str, Planner]] = {
-    "Range": keys.plan_get,
-    "Put": keys.plan_put,
-    "DeleteRange": keys.plan_delete,
-    "Txn": transactions.plan,
-    "LeaseKeepAlive": leases.plan_keep_alive,
-}
-_STREAMED: Final[dict[str, Responses]] = {"RangeStream": ranges.range_stream, "Snapshot": snapshots.save}
 # The request messages that are not named after their method.
 _MESSAGES: Final = {"RangeStream": "Range", "Compact": "Compaction", "Check": "HealthCheck"}
 
 
 def methods() -> tuple[Method, ...]:
     """Returns all methods except `Watch` and `Observe`. Each call creates a new table of alarms."""
-    alarm = _method(MAINTENANCE, ("Alarm", "/maintenance/alarm", Alarms().alarm, "read", "token"))
+    alarm = _method(MAINTENANCE, _Row("Alarm", "/maintenance/alarm", Alarms().alarm, "read", "token"))
     return (*(_method(service, row) for service, rows in _ROWS.items() for row in rows), alarm)
 
 
 def _method(service: str, row: _Row) -> Method:
-    name, paths, handler, effect, access = row
+    name = row.name
     message = f"Auth{name.removeprefix('Auth')}" if service == AUTH else _MESSAGES.get(name, name)
     return Method(
         service,
         name,
-        tuple(paths.split()),
+        tuple(row.json.split()),
         getattr(pb, f"{message}Request"),
-        handler,
-        effect,
-        access,
-        streams=name == "LeaseKeepAlive",
-        plan=_PLANS.get(name),
-        responses=_STREAMED.get(name),
-        keeps_history=effect == "write" and service == KV,
+        row.handler,
+        row.effect,
+        row.access,
+        streams=row.streams,
+        plan=row.plan,
+        responses=row.responses,
+        keeps_history=row.effect == "write" and service == KV,
     )

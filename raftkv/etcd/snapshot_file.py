@@ -189,23 +189,32 @@ class _Batch(NamedTuple):
         return positions
 
 
+class _Unsorted(NamedTuple):
+    """A page of items in key order. The garbage collector would walk through lists, but skips such tuples."""
+
+    keys: tuple[record.Key, ...]
+    records: tuple[record.Record, ...]
+    revisions: Sequence[int]
+
+
 def _piles(items: TableView) -> Generator[None, None, deque[_Pile]]:
     """Deals the items into piles of ascending revisions, each small enough to be sorted in one step.
 
     This is a sample sort. One call of `sorted` would block the loop, and merging sorted pages costs several
     times as much."""
-    pages: deque[tuple[tuple[bytes, ...], tuple[bytes, ...], Sequence[int]]] = deque()
+    pages: deque[_Unsorted] = deque()
     sample: list[int] = []
     while (page := items.read(PAGE_RECORDS))[0]:
         keys, records = map(tuple, page)
         revisions: Sequence[int] = Heads(records).column("mod_revision")
-        pages.append((keys, records, revisions))
+        pages.append(_Unsorted(keys, records, revisions))
         sample += revisions[len(pages) % _SAMPLE_STEP :: _SAMPLE_STEP]
         yield
     bounds = sorted(sample)[::_SAMPLES_PER_PILE]
     piles: list[_Pile] = [[] for _ in range(len(bounds) + 1)]
     while pages:
-        for key, data, revision in zip(*pages.popleft(), strict=True):
+        keys, records, revisions = pages.popleft()
+        for key, data, revision in zip(keys, records, revisions, strict=True):
             piles[bisect_left(bounds, revision)] += key, data
         yield
     return deque(piles)

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 from itertools import islice
 from typing import Final
 
@@ -122,6 +123,12 @@ class Watch:
             self._stream.fail(error)
 
 
+class _State(Enum):
+    NEW = auto()  # Its watches don't start yet, because only `responses` would end them.
+    RESPONDING = auto()  # `responses` runs, and each watch has a feed.
+    CLOSED = auto()  # `responses` has ended, and with it all watches.
+
+
 class WatchStream:
     """Pass the stream's requests to `handle`, and send what `responses` yields.
 
@@ -144,21 +151,20 @@ class WatchStream:
         self._reserve_slots = reserve_slots
         self._wants_leader = wants_leader
         self._watches: dict[int, Watch] = {}
-        # Watches start only once `responses` runs, because nothing else would end them.
-        self._unstarted: dict[Watch, tuple[Range, Form]] | None = {}
+        self._state = _State.NEW
+        self._unstarted: dict[Watch, tuple[Range, Form]] = {}  # all watches while NEW, and none afterwards
         self._next_id = 0
         # Encoded responses, and their events. They are joined only when sent, since watches share events.
         self._queue: deque[tuple[bytes, Piece]] = deque()
-        self._queued_bytes = 0
+        self._queued_bytes = 0  # of the events in the queue
         self._blocked: dict[Watch, None] = {}  # by the full queue
-        self._drained = asyncio.Event()
-        self._woken = asyncio.Event()
-        self._progress_requested = False
-        self._ended = False
-        self._error: RaftkvError | None = None
+        self._drained = asyncio.Event()  # wakes `wait_for_room`
+        self._woken = asyncio.Event()  # wakes `responses`
+        self._progress_requested = False  # until all watches have caught up
+        self._error: RaftkvError | None = None  # ends `responses` once the queue is empty
 
     def handle(self, message: WatchRequest) -> None:
-        if self._ended:
+        if self._error is not None or self._state is _State.CLOSED:
             return
         match message.WhichOneof("request_union"):
             case "create_request":
@@ -178,7 +184,6 @@ class WatchStream:
 
     def end(self, error: RaftkvError) -> None:
         """Ends `responses` with the error, after what is queued."""
-        self._ended = True
         self._error = error
         self._woken.set()
 
@@ -217,7 +222,7 @@ class WatchStream:
             compacted=start if start == compacted(machine) else 0,
         )
         self._watches[watch.id] = watch
-        if self._unstarted is None:
+        if self._state is _State.RESPONDING:
             self._start(watch, keys, form)
         else:
             self._unstarted[watch] = keys, form
@@ -256,7 +261,7 @@ class WatchStream:
     def _leave(self, watch: Watch) -> None:
         del self._watches[watch.id]
         self._blocked.pop(watch, None)
-        if self._unstarted is None:
+        if self._state is not _State.NEW:
             self._service.watches.leave(watch.feed, watch)
         else:
             del self._unstarted[watch]
@@ -302,7 +307,8 @@ class WatchStream:
 
         Raises if the node is about to stop or is cut off, a request is malformed, or the caller's token is no
         longer valid."""
-        unstarted, self._unstarted = self._unstarted, None
+        self._state = _State.RESPONDING
+        unstarted, self._unstarted = self._unstarted, {}
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -314,7 +320,7 @@ class WatchStream:
 
         timer = loop.call_later(RECHECK_S, recheck)
         try:
-            for watch, (keys, form) in (unstarted or {}).items():
+            for watch, (keys, form) in unstarted.items():
                 self._start(watch, keys, form)
             while True:
                 self._woken.clear()
@@ -345,7 +351,7 @@ class WatchStream:
             raise
         finally:
             timer.cancel()
-            self._ended = True
+            self._state = _State.CLOSED
             for watch in list(self._watches.values()):
                 self._leave(watch)
 

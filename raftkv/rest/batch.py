@@ -24,7 +24,8 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from raftkv.access.audit import Touched
-from raftkv.api.request import Request, Streamed, refuse_media_type
+from raftkv.api.inputs import refuse_media_type
+from raftkv.api.request import Request, Streamed
 from raftkv.api.writes import fence_of, prepare
 from raftkv.config.limits import Limits
 from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError

@@ -9,7 +9,8 @@ import hashlib
 from functools import cache
 from importlib import resources
 
-from raftkv.api.request import Request, no_body, path_parameter
+from raftkv.api.inputs import no_body, path_parameter
+from raftkv.api.request import Request
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import NoSuchRoute
 from raftkv.wire.responses import Response

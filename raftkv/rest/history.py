@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftkv.api.inputs import bounded, no_body
 from raftkv.api.reads import read_barrier
-from raftkv.api.request import Request, bounded, no_body
+from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.backup.moments import text_of
 from raftkv.errors import BadRequest

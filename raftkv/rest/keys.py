@@ -6,20 +6,9 @@ from collections.abc import Mapping
 from functools import lru_cache, partial
 from typing import Any, Final
 
+from raftkv.api.inputs import key_of, no_body, refuse_encoding
 from raftkv.api.reads import has_changed, not_changed, read_barrier
-from raftkv.api.request import (
-    Lookup,
-    Plan,
-    Planned,
-    Query,
-    Request,
-    Steps,
-    Streamed,
-    Write,
-    key_of,
-    no_body,
-    refuse_encoding,
-)
+from raftkv.api.request import Lookup, Plan, Planned, Query, Request, Steps, Streamed, Write
 from raftkv.api.routes import POSTED, WRITES
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest

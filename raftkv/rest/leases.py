@@ -8,9 +8,10 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.inputs import bounded, no_body, read_body
 from raftkv.api.leases import grant, revoke, visible_keys, visible_leases
 from raftkv.api.reads import read_barrier
-from raftkv.api.request import Request, bounded, no_body, read_body
+from raftkv.api.request import Request
 from raftkv.api.writes import permit_renewal
 from raftkv.errors import NoSuchLease
 from raftkv.kv.leases import Lease

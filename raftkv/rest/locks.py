@@ -10,9 +10,10 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.leases import lock_client, lock_turn
 from raftkv.api.reads import linearizable_read, read_barrier
-from raftkv.api.request import Request, no_body, path_parameter, read_body
+from raftkv.api.request import Request
 from raftkv.api.writes import permit_renewal, write
 from raftkv.errors import BadRequest, LockHeld, ValueNotInline
 from raftkv.kv import record

@@ -7,8 +7,9 @@ import hashlib
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
+from raftkv.api.inputs import bounded, no_body
 from raftkv.api.reads import has_changed, not_changed, read_barrier
-from raftkv.api.request import Request, Streamed, bounded, no_body
+from raftkv.api.request import Request, Streamed
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest

@@ -9,7 +9,8 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from raftkv.api.request import Request, Streamed, no_body, path_parameter
+from raftkv.api.inputs import no_body, path_parameter
+from raftkv.api.request import Request, Streamed
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest import schemas

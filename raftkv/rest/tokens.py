@@ -17,8 +17,9 @@ import msgspec
 
 from raftkv.access.caller import NEVER
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
+from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.reads import leader_read, linearizable_read
-from raftkv.api.request import Request, no_body, path_parameter, read_body
+from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken

@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raftkv.api.request import Planned, Request, Write, refuse_conditions, refuse_media_type
+from raftkv.api.inputs import refuse_conditions, refuse_media_type
+from raftkv.api.request import Planned, Request, Write
 from raftkv.kv.operations import Transaction
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.rest.bodies import parse_transaction

@@ -26,8 +26,9 @@ from typing import Any, Final, Protocol, cast
 
 from msgspec import Raw
 
+from raftkv.api.inputs import no_body
 from raftkv.api.reads import read_barrier
-from raftkv.api.request import Request, Streamed, no_body
+from raftkv.api.request import Request, Streamed
 from raftkv.budget import Budget, Part
 from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.kv import record

@@ -148,14 +148,14 @@ def value_response(revision: int, value: bytes) -> Response:
         f"Content-Type: {DEFAULT_CONTENT_TYPE}\r\nContent-Length: {len(value)}\r\n"
         f'ETag: "{revision}"\r\nX-Content-Type-Options: nosniff\r\n'
     )
-    return Response(200, value, fields=fields)
+    return Response(200, value, JSON, (), False, fields)  # A keyword makes creating an object much slower.
 
 
 def written_response(status: int, revision: int) -> Response:
     """Returns the response to a put."""
     body = b'{"revision":%d}' % revision
     fields = f'Content-Type: {JSON}\r\nContent-Length: {len(body)}\r\nETag: "{revision}"\r\n'
-    return Response(status, body, fields=fields)
+    return Response(status, body, JSON, (), False, fields)
 
 
 def head_only(response: Response, length: int, *headers: tuple[str, str]) -> Response:

@@ -177,9 +177,9 @@ class _Attempt:
     """One attempt at a request, and the holder of its slot."""
 
     request: Request
-    is_sent: bool = False
-    is_evicted: bool = False
-    is_idle: bool = False
+    is_sent: bool = False  # If so, the leader may have applied it.
+    is_evicted: bool = False  # Only a `repeatable` attempt can be.
+    is_idle: bool = False  # The budget asks this of each holder, and an attempt never is.
 
     @property
     def repeatable(self) -> bool:

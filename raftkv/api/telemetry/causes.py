@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from random import Random
+from typing import NamedTuple
 
 from raftkv.metrics import Sample
 
@@ -22,11 +23,16 @@ PREFIX_BYTES_MAX = 32
 REPORTED_MIN = 4 * SAMPLED_EVERY
 
 
+class _Cause(NamedTuple):
+    caller: str
+    prefix: str
+
+
 class Causes:
     def __init__(self, random: Random | None = None) -> None:
         self._random = random or Random()
-        self._requests: dict[tuple[str, str], int] = {}
-        self._inherited: dict[tuple[str, str], int] = {}  # the count that a cause inherited
+        self._requests: dict[_Cause, int] = {}
+        self._inherited: dict[_Cause, int] = {}  # the count that a cause inherited
         self._since = 0  # requests since the last sample
         self._due = 1  # sample the first request, so that a quiet node reports something
 
@@ -37,7 +43,7 @@ class Causes:
 
     def note(self, caller: str, key: bytes) -> None:
         """Records a sample. `key` is the request's key or prefix, or empty if it has neither."""
-        cause, count = (caller, prefix_of(key)), self._since
+        cause, count = _Cause(caller, prefix_of(key)), self._since
         self._since = 0
         self._due = self._random.randrange(1, 2 * SAMPLED_EVERY)  # a fixed step could always hit one client
         if cause not in self._requests and len(self._requests) >= CAUSES_MAX:
@@ -51,7 +57,7 @@ class Causes:
             inherited = self._inherited.get(cause)
             if inherited is None or count - inherited >= REPORTED_MIN:
                 help = "Requests of the top 50 sources by token and key prefix, estimated by sampling."
-                labels = {"caller": cause[0], "prefix": cause[1]}
+                labels = {"caller": cause.caller, "prefix": cause.prefix}
                 yield Sample("requests_by_cause", help, float(count), labels, counter=True)
 
 
