@@ -128,7 +128,7 @@ def make_all(
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     written: list[Path] = []
     ca = directory / "ca.pem", directory / "ca.key"
-    if ca[0].exists() or ca[1].exists():
+    if any(path.exists() for path in ca):  # Half of a CA is an error, and must not be overwritten.
         authority = Authority.read(*ca)
     else:
         authority = Authority.generate()

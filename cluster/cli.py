@@ -78,14 +78,16 @@ class _Commands(Group):
             keys = self.load("kv")
             assert isinstance(keys, Group)
             return keys.get_command(click.Context(keys), name)
+        module_name, _ = _COMMANDS[name]
         with _without_system_authorities():
-            module = importlib.import_module(f"cluster.commands.{_COMMANDS[name][0]}")
+            module = importlib.import_module(f"cluster.commands.{module_name}")
         command = getattr(module, name.replace("-", "_"))
         assert isinstance(command, click.Command)
         return command
 
     def summary(self, name: str) -> str:
-        return _COMMANDS[name][1]
+        _, line = _COMMANDS[name]
+        return line
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_ARGUMENTS] = list(args)

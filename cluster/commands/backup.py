@@ -24,8 +24,9 @@ from cluster.commands.connection import (
 )
 from cluster.commands.group import Group
 from cluster.commands.output import escaped, print_json, print_table
-from cluster.commands.past import changes, diff, export, revert
+from cluster.commands.past import changes, diff, export
 from cluster.commands.restore import restore
+from cluster.commands.revert import revert
 from cluster.commands.snapshot import download, drill_command, verify
 from cluster.commands.store import cluster_option, opened, published, store_option
 from raftkv.backup.bucket import RECORD
@@ -166,21 +167,8 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         click.echo(f"Don't delete {document['former_url']}: it is another path to this same store.")
     if document["moved_to"]:
         click.echo(f"The cluster has moved to {document['moved_to']}, which has its later changes.")
-    elif previous := " and ".join(document["moved_from"]):
-        state = "is finished" if document["move_finished"] else "is NOT finished: keep that store"
-        click.echo(f"The move from {previous} {state}.")
-        if document["move_finished"]:  # A store that was down when the cluster left it still says so.
-            click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
-        if not document["move_took_backups"]:
-            click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
-        if url in document["moved_from"]:
-            click.echo(
-                "That store has the same URL as this one, but is in another place, such as another Ceph."
-            )
-        elif any(_location(url).startswith(_location(old)) for old in document["moved_from"]):
-            click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
-        for other in document["move_left_behind"]:
-            click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
+    elif document["moved_from"]:
+        _print_move(document, url)
     rows = [
         (
             span["from"]["time"] or "-",
@@ -197,7 +185,26 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         remarks = {name: f"pinned: {reason}" for name, reason in document["pinned"].items()}
         remarks |= {name: f"DAMAGED: {reason}" for name, reason in document["damaged"].items()}
         sizes = document["bytes_of"].items()
-        print_table(("snapshot", "bytes", "remark"), [(*size, remarks.get(size[0], "")) for size in sizes])
+        print_table(
+            ("snapshot", "bytes", "remark"), [(name, size, remarks.get(name, "")) for name, size in sizes]
+        )
+
+
+def _print_move(document: dict[str, Any], url: str) -> None:
+    """Says whether the store that the cluster came from may be deleted."""
+    previous = " and ".join(document["moved_from"])
+    state = "is finished" if document["move_finished"] else "is NOT finished: keep that store"
+    click.echo(f"The move from {previous} {state}.")
+    if document["move_finished"]:  # A store that was down when the cluster left it still says so.
+        click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
+    if not document["move_took_backups"]:
+        click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
+    if url in document["moved_from"]:
+        click.echo("That store has the same URL as this one, but is in another place, such as another Ceph.")
+    elif any(_location(url).startswith(_location(old)) for old in document["moved_from"]):
+        click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
+    for other in document["move_left_behind"]:
+        click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
 
 
 @backup.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
@@ -352,21 +359,8 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
         unlisted = _STORE_ID.fullmatch(name) and store.bucket.names(Objects(store.bucket, name).prefix)
         history = History(store, name if unlisted else choose_cluster(store, name))
         cluster, snapshots = history.cluster, history.catalogue.snapshots
-        pinned = [snapshot.snapshot for snapshot in snapshots if snapshot.pinned]
-        if pinned:
-            raise BadRequest(f"{pinned[0]} is pinned: run `raftkv backup unpin {pinned[0]}` first")
         newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
-        if newest_ms > store.now_ms() - ENDED_MS:
-            raise BadRequest(
-                f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it is shut down for good, try "
-                "again an hour after that time; a running cluster deletes old backups itself "
-                "(--backup-window)"
-            )
-        if snapshots and history.newest is None and not yes:
-            raise BadRequest(
-                f"the store has no log of cluster {cluster}, so it is unknown whether it still runs: if it "
-                "is shut down for good, add --yes"
-            )
+        _refuse_if_in_use(history, newest_ms, store.now_ms(), yes=yes)
         names = store.bucket.names("")
         values = [name for name in names if name.startswith(Objects(store.bucket, cluster).prefix)]
         if values and not delete_values:
@@ -379,6 +373,25 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
         confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
         listed = {name for name in names if name.startswith(f"{cluster}.")}
         store.forget(cluster, [*values, *(listed | _backup_object_names(history))])
+
+
+def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: bool) -> None:
+    """Raises BadRequest if a backup is pinned, or if the cluster may still be running."""
+    cluster, snapshots = history.cluster, history.catalogue.snapshots
+    pinned = [snapshot.snapshot for snapshot in snapshots if snapshot.pinned]
+    if pinned:
+        raise BadRequest(f"{pinned[0]} is pinned: run `raftkv backup unpin {pinned[0]}` first")
+    if newest_ms > now_ms - ENDED_MS:
+        raise BadRequest(
+            f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it is shut down for good, try "
+            "again an hour after that time; a running cluster deletes old backups itself "
+            "(--backup-window)"
+        )
+    if snapshots and history.newest is None and not yes:
+        raise BadRequest(
+            f"the store has no log of cluster {cluster}, so it is unknown whether it still runs: if it "
+            "is shut down for good, add --yes"
+        )
 
 
 def _names(store: BackupStore) -> set[str]:

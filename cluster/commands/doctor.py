@@ -15,7 +15,9 @@ import click
 from cluster.commands.connection import client_settings, endpoints_option, output_option, security_options
 from cluster.commands.output import print_json
 from cluster.commands.store import backup_key_option, backup_keys
-from cluster.diagnosis.checks import Check, machine_checks, node_checks
+from cluster.diagnosis.check import Check
+from cluster.diagnosis.checks import node_checks
+from cluster.diagnosis.machine_checks import machine_checks
 from cluster.diagnosis.store import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.bucket_url import open_bucket

@@ -144,11 +144,7 @@ def get(
     if key is None:
         if min_revision is not None or revision is not None:
             raise click.UsageError("--min-revision and --revision need a KEY")
-        for item in client.list(prefix or "", stale=stale):
-            if output == "json":
-                print_json(_envelope(item))
-            else:
-                print_row((item.key, large_value(item) if item.is_large else key_text(item.value or b"")))
+        _print_prefix(client, prefix or "", stale=stale, output=output)
     elif output == "json":
         item = client.get_item(key, stale=stale, min_revision=min_revision, revision=revision)
         print_json(_envelope(item))
@@ -162,6 +158,14 @@ def get(
                 print_bytes(value.read())
             else:
                 raise click.UsageError(f"the value has {value.size} bytes; pass --file, or redirect stdout")
+
+
+def _print_prefix(client: SyncClient, prefix: str, *, stale: bool, output: str) -> None:
+    for item in client.list(prefix, stale=stale):
+        if output == "json":
+            print_json(_envelope(item))
+        else:
+            print_row((item.key, large_value(item) if item.is_large else key_text(item.value or b"")))
 
 
 @kv.command(

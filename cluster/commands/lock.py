@@ -167,18 +167,27 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(POLL_INTERVAL_S)
                 return code if code >= 0 else 128 - code  # as a shell reports a signal
-        if own_group:
-            send_signal(signal.SIGTERM)
-        else:
-            _end_job(child)
-        deadline = time.monotonic() + KILL_AFTER_S
-        while (
-            child.poll() is None or (own_group and _group_exists(child.pid))
-        ) and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_S)
-        send_signal(signal.SIGKILL)
-        child.wait()
+        _stop(child, own_group=own_group)
     return EXIT_UNKNOWN
+
+
+def _stop(child: subprocess.Popen[bytes], *, own_group: bool) -> None:
+    """Ends a command whose lock is lost. It gets `KILL_AFTER_S` to clean up."""
+    if own_group:
+        _signal_group(child.pid, signal.SIGTERM)
+        _wait_while(lambda: child.poll() is None or _group_exists(child.pid))
+        _signal_group(child.pid, signal.SIGKILL)
+    else:
+        _end_job(child)
+        _wait_while(lambda: child.poll() is None)
+        child.kill()
+    child.wait()
+
+
+def _wait_while(is_running: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + KILL_AFTER_S
+    while is_running() and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _signal_group(group: int, number: int) -> None:

@@ -228,16 +228,20 @@ def replace(
         change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
     else:
         click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
-        try:
-            added = client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=True)
-        except BaseException:
-            arguments = shlex.join([new.name, "--peer", new.peer, "--client-url", new.client_url])
-            command = f"raftkv member add {arguments} --auto-promote"
-            advice = f"if `raftkv member list` lacks {new.name}, add it through another member: {command}"
-            click.echo(f"raftkv: {advice}", err=True)
-            raise
-        change["after"] = added["after"]
+        change["after"] = _add_replacement(client, new)["after"]
     _print_change(change, output)
+
+
+def _add_replacement(client: SyncClient, new: Member) -> dict[str, Any]:
+    """The old member is gone, so `replace` can't be repeated. Any failure, even Ctrl-C, says what can."""
+    try:
+        return client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=True)
+    except BaseException:
+        arguments = shlex.join([new.name, "--peer", new.peer, "--client-url", new.client_url])
+        command = f"raftkv member add {arguments} --auto-promote"
+        advice = f"if `raftkv member list` lacks {new.name}, add it through another member: {command}"
+        click.echo(f"raftkv: {advice}", err=True)
+        raise
 
 
 def _members(client: SyncClient) -> dict[str, Member]:

@@ -113,7 +113,8 @@ def recover(
     click.echo(_WARNING)
     survivors = count_survivors(machine, click.echo)
     click.echo(
-        f"taken: {best.directory}, index {best.last[1]} of term {best.last[0]}, revision {machine.revision}, "
+        f"taken: {best.directory}, index {best.last.log_index} of term {best.last.term}, "
+        f"revision {machine.revision}, "
         f"{survivors.keys} keys; known there to be committed: index {best.committed}"
     )
     click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
@@ -142,7 +143,7 @@ def _best(disks: list[Salvaged]) -> Salvaged:
         raise BadRequest(f"these belong to different clusters: {', '.join(sorted(clusters))}")
     for disk in disks:
         click.echo(
-            f"found: {disk.directory}, log up to index {disk.last[1]} of term {disk.last[0]}, "
+            f"found: {disk.directory}, log up to index {disk.last.log_index} of term {disk.last.term}, "
             f"committed at least up to {disk.committed}"
         )
     return max(disks, key=lambda disk: disk.last)

@@ -176,7 +176,7 @@ def generate() -> None:
     """Print a new token for --bootstrap-token-file of a new cluster. It contacts no node."""
     if sys.stdout.isatty():
         click.echo("raftkv: this is a secret: keep it in a file that only you can read", err=True)
-    click.echo(new_token()[1])
+    click.echo(new_token().text)
 
 
 @token.command(name="list", epilog="Example: raftkv token list -o json")

@@ -1,61 +1,22 @@
 """`raftkv up`: runs a local cluster in the foreground.
 
-The nodes are `raftkv serve` processes managed by `LocalCluster`. A supervisor loop prints a line when the
-leader changes or a node dies. A node killed by a signal is restarted. One that exits with an error stays
-down, and the end of its log is shown.
+The nodes are `raftkv serve` processes. `cluster/local/` starts and supervises them.
 """
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
-import re
-import shlex
-import signal
 import sys
-import threading
-import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
-from types import FrameType
-from typing import Any
 
 import click
 
 from cluster.local import LocalCluster
 from cluster.local.data_directory import NODES_MAX, claimed, own_store, refuse_taken_ports, shape_of
+from cluster.local.supervisor import Supervisor, report
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.system.etcd_directory import refuse_etcd_directory
-
-POLL_SECONDS = 0.5
-RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
-RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
-STEADY_SECONDS = 60.0
-SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
-_SILENT = "it does not respond yet"
-
-
-@dataclass
-class _NodeState:
-    """The supervisor's state for one node."""
-
-    started_at: float = 0.0
-    deaths: int = 0
-    restart_at: float | None = None
-    given_up: bool = False
-
-
-@dataclass
-class _View:
-    """The cluster state that was last reported."""
-
-    leader: str | None = None
-    term: int = 0
-    ready: bool = False
-    reported_waiting: dict[str, str] = field(default_factory=dict)
 
 
 @click.command(
@@ -140,20 +101,17 @@ def up(
 
     Ctrl-C stops it. Arguments after `--` go to every `raftkv serve`.
     """
-    if snapshots is not None:
-        try:
+    try:
+        if snapshots is not None:
             SETTING_BY_NAME["snapshots"].parse(snapshots)
-        except ConfigError as error:
-            raise click.UsageError(str(error)) from None
+        if restore_from is None and not any(data_dir.glob("*/identity.json")):
+            refuse_etcd_directory(data_dir)
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
     if values_in_store:
         serve_arguments = ("--values-in-store", *serve_arguments)
     if backup_key_file is not None:
         serve_arguments = ("--backup-key-file", str(backup_key_file), *serve_arguments)
-    if restore_from is None and not any(data_dir.glob("*/identity.json")):
-        try:
-            refuse_etcd_directory(data_dir)
-        except ConfigError as error:
-            raise click.UsageError(str(error)) from None
     with claimed(data_dir):
         shape = shape_of(data_dir, nodes, base_port, tls, auth)
         refuse_taken_ports(shape.base_port, shape.nodes)
@@ -161,6 +119,7 @@ def up(
         if restore_from is not None:
             with LocalCluster(data_dir, nodes=shape.nodes, base_port=shape.base_port, tls=shape.tls) as local:
                 _restore(local, restore_from, cluster, backup_key_file, snapshots or store.as_uri())
+        # Values that an earlier run has put into its store must stay readable without the flag.
         if snapshots is not None or values_in_store or (store / "objects").is_dir():
             serve_arguments = ("--snapshots", snapshots or store.as_uri(), *serve_arguments)
         with LocalCluster(
@@ -174,7 +133,7 @@ def up(
         ) as local:
             if shape.tls:
                 _renew_certificates(local.tls_dir)
-            sys.exit(_Supervisor(local, values_in_store=values_in_store).run())
+            sys.exit(Supervisor(local, values_in_store=values_in_store).run())
 
 
 def _renew_certificates(directory: Path) -> None:
@@ -201,198 +160,3 @@ def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path |
         restore_from(
             url, target, directories, members, keys=DiskKeys(keys), values=Destination(store), report=report
         )
-
-
-class _Supervisor:
-    def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
-        self._cluster = cluster
-        self._values_in_store = values_in_store
-        self._stop = threading.Event()
-        self._interrupts = 0
-        self._nodes = {name: _NodeState() for name in cluster.names}
-        self._view = _View()
-        self._leader_pid = cluster.data_dir / "leader.pid"
-
-    def run(self) -> int:
-        """Runs until a signal arrives, or every node is permanently down. Returns the exit code."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, self._on_signal)
-        self._print_nodes()
-        for name in self._cluster.names:
-            self._start(name)
-        try:
-            while not self._stop.wait(POLL_SECONDS):
-                self._supervise()
-                self._report_changes(self._cluster.statuses())
-                if all(node.given_up for node in self._nodes.values()):
-                    report("all nodes have failed; see above")
-                    return 1
-            self._stop_in_order()
-        finally:
-            self._leader_pid.unlink(missing_ok=True)  # another process may get that id
-        return 0
-
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self._interrupts += number == signal.SIGINT  # only SIGINT counts: `timeout` sends others twice
-        self._stop.set()
-        if self._interrupts > 1:  # don't wait here: the interrupted code may hold the child's lock
-            for pid in filter(None, map(self._cluster.pid, self._cluster.names)):
-                os.kill(pid, signal.SIGKILL)
-
-    # --- supervision --------------------------------------------------------------------------------
-
-    def _start(self, name: str) -> None:
-        self._cluster.start(name)
-        self._nodes[name].started_at = time.monotonic()
-        self._nodes[name].restart_at = None
-
-    def _supervise(self) -> None:
-        now = time.monotonic()
-        for name, node in self._nodes.items():
-            if node.given_up:
-                continue
-            if node.restart_at is not None:
-                if now >= node.restart_at:
-                    self._start(name)
-                    report(f"{name} restarted, pid {self._cluster.pid(name)}")
-            elif not self._cluster.alive(name):
-                self._handle_exit(name, node, now)
-
-    def _handle_exit(self, name: str, node: _NodeState, now: float) -> None:
-        """Reports how a node died, and decides whether and when to restart it."""
-        code = self._cluster.exit_code(name)
-        assert code is not None
-        node.deaths = 1 if now - node.started_at > STEADY_SECONDS else node.deaths + 1
-        self._view.ready = False
-        if code > 0:
-            node.given_up = True
-            report(f"{name} FAILED (exit code {code}) and is not restarted. Its log ends:")
-        elif node.deaths > RESTARTS_MAX:
-            node.given_up = True
-            report(f"{name} DIED {node.deaths} times in a row ({cause_of(code)}): giving up. Its log ends:")
-        else:
-            delay = RESTART_DELAYS_SECONDS[min(node.deaths, len(RESTART_DELAYS_SECONDS)) - 1]
-            node.restart_at = now + delay
-            report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
-        for line in self._cluster.last_log_lines(name, 8):
-            click.echo(f"    {line}")
-
-    def _stop_in_order(self) -> None:
-        leader = self._cluster.leader()
-        order = sorted(self._cluster.names, key=lambda name: name == leader)
-        report(f"stopping {', '.join(filter(self._cluster.alive, order))} (Ctrl-C again kills them)")
-        for name in order:
-            if self._cluster.alive(name):
-                code = self._cluster.stop(name)
-                report(f"{name} stopped" + ("" if code == 0 else f" ({cause_of(code or 0)})"))
-
-    # --- reporting ----------------------------------------------------------------------------------
-
-    def _print_nodes(self) -> None:
-        cluster = self._cluster
-        click.echo(f"raftkv: {len(cluster.names)} node(s) in {cluster.data_dir}")
-        for name in cluster.names:
-            click.echo(
-                f"  {name}  {cluster.api_url(name)}  raft {cluster.raft_address(name)}"
-                f"  log {cluster.log_path(name)}"
-            )
-
-    def _report_changes(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
-        view = self._view
-        leaders = {
-            status["leader"]: status["term"]
-            for status in statuses.values()
-            if status is not None and status.get("role") == "leader" and status.get("leader")
-        }
-        leader, term = max(leaders.items(), key=lambda pair: pair[1], default=(None, view.term))
-        if (leader, term) != (view.leader, view.term):
-            report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
-            view.leader, view.term = leader, term
-            pid = self._cluster.pid(leader) if leader else None
-            self._leader_pid.write_text(f"{pid or ''}\n")
-            view.ready = view.ready and leader is not None
-        self._report_waiting()
-
-    def _report_waiting(self) -> None:
-        """Reports why nodes are not ready, and reports once when all are."""
-        if self._view.ready:
-            return
-        reasons = {name: self._reason(name) for name in self._cluster.names if self._cluster.alive(name)}
-        for name, reason in reasons.items():
-            if reason == _SILENT and time.monotonic() - self._nodes[name].started_at < SILENCE_SECONDS:
-                continue
-            kind = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
-            if kind and kind != self._view.reported_waiting.get(name):
-                report(f"{name} waits: {reason}")
-            self._view.reported_waiting[name] = kind
-        has_leader = self._view.leader is not None  # the nodes may have become ready after the status poll
-        if has_leader and len(reasons) == len(self._nodes) and not any(reasons.values()):
-            self._view.ready = True
-            report(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
-            self._print_examples()
-
-    def _reason(self, name: str) -> str:
-        """Returns why the node is not ready, or "" if it is."""
-        code, body = self._cluster.get(name, "/readyz")
-        if code == 200:
-            # A ready node already has its tokens. A restored cluster has those of the original.
-            locked = self._cluster.auth and self._cluster.get(name, "/v1/status")[0] == 401
-            if locked:
-                return f"this cluster has other tokens: put yours into {self._cluster.token_path}"
-            if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
-                return "the store is not set up yet"
-            return ""
-        if code == 0:
-            return _SILENT
-        with contextlib.suppress(ValueError):
-            problem = json.loads(body)
-            if isinstance(problem, dict):
-                return str(problem.get("detail") or problem.get("code") or code)
-        return body.decode(errors="replace").strip().partition("\n")[0][:200] or str(code)
-
-    def _environment(self) -> Iterator[str]:
-        """Yields the variables that point commands and clients at this cluster."""
-        yield f"RAFTKV_ENDPOINTS={','.join(self._cluster.api_urls())}"
-        if self._cluster.tls:
-            yield f"RAFTKV_CA_FILE={quoted(self._cluster.tls_dir / 'ca.pem')}"
-        if self._cluster.auth:
-            yield f"RAFTKV_TOKEN_FILE={quoted(self._cluster.token_path)}"
-
-    def _print_examples(self) -> None:
-        urls = self._cluster.api_urls()
-        curl = f"curl --cacert {quoted(self._cluster.tls_dir / 'ca.pem')}" if self._cluster.tls else "curl"
-        if self._cluster.auth:
-            # This keeps the token out of curl's command line, which other users can see. echo is a shell
-            # builtin, so it starts no process.
-            token = quoted(self._cluster.token_path)
-            curl += f' --location-trusted -H @<(echo "Authorization: Bearer $(cat {token})")'
-        click.echo("  in another shell:")
-        click.echo(f"    export {' '.join(self._environment())}")
-        click.echo("  or, on any node:")
-        click.echo(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")
-        click.echo(f"    {curl} {urls[2 % len(urls)]}/v1/kv/hello")
-        if len(urls) > 2:
-            click.echo("  to see a failover, kill the leader; it is restarted:")
-            click.echo(f"    kill -9 $(cat {quoted(self._leader_pid)})")
-
-
-# --- formatting -----------------------------------------------------------------------------------------
-
-
-def report(text: str) -> None:
-    """Prints a timestamped line, and flushes it in case stdout is a file."""
-    click.echo(f"{time.strftime('%H:%M:%S')}  {text}")
-    sys.stdout.flush()
-
-
-def quoted(path: Path) -> str:
-    """Quotes a path for a shell."""
-    return shlex.quote(str(path))
-
-
-def cause_of(code: int) -> str:
-    """Describes a process's exit code."""
-    if code < 0:
-        with contextlib.suppress(ValueError):
-            return f"killed by {signal.Signals(-code).name}"
-    return f"exit code {code}"

@@ -54,7 +54,7 @@ class ClusterDirectory:
         with _atomic_directory(self.path) as path:
             building = ClusterDirectory(path)
             Authority.generate(f"raftkv CA {secrets.token_hex(4)}").pair.write(path, "ca")
-            token = new_token()[1]
+            token = new_token().text
             write_private(building.token_file, f"{token}\n".encode())
             write_private(building.secret_file, f"{secrets.token_hex(32)}\n".encode())
             building.save_plan(plan)

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from cluster.diagnosis.checks import Check
+from cluster.diagnosis.check import Check
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable
@@ -42,7 +42,7 @@ def check_store(open_bucket: Callable[[], Bucket]) -> Iterator[Check]:
                 return
         yield _content(bucket)
     finally:
-        if check_name != steps[0][0]:
+        if check_name != "store: reach":  # Any later step may have left the object behind.
             with suppress(RaftkvError):
                 _delete(bucket, name)
         bucket.close()

@@ -1,6 +1,7 @@
 """A local cluster of real `raftkv serve` processes.
 
 nodes.py            starts, stops, kills, pauses and queries the nodes
+supervisor.py       restarts the nodes of `raftkv up`, and reports what they do
 ports.py            finds free ports, and the owners of ports in use
 data_directory.py   saves the cluster's settings between runs of `raftkv up`
 """

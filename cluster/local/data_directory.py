@@ -102,10 +102,10 @@ def _recorded(record: Path) -> Shape | None:
 def refuse_taken_ports(base_port: int, nodes: int) -> None:
     for port in ports_of(base_port, nodes):
         if not port_is_free("127.0.0.1", port):
-            owner = port_owner(port)
-            description = (
-                f"pid {owner[0]}: {owner[1][:120]}" if owner else "a process that is not visible in /proc"
-            )
+            description = "a process that is not visible in /proc"
+            if owner := port_owner(port):
+                pid, command = owner
+                description = f"pid {pid}: {command[:120]}"
             raise click.ClickException(
                 f"port {port} on 127.0.0.1 is in use by {description}; stop that, or choose another "
                 "--base-port (and --data-dir, where this one's cluster has formed)"

@@ -29,7 +29,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from cluster.local.ports import PORTS_PER_NODE
@@ -48,6 +48,11 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 class NodeFailed(Exception):
     """A node's process ended unexpectedly, or was not ready in time."""
+
+
+class Reply(NamedTuple):
+    status: int  # 0 if the node did not respond
+    body: bytes
 
 
 class LocalCluster:
@@ -86,8 +91,8 @@ class LocalCluster:
         self._context: ssl.SSLContext | None = None
         # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide.
         self._environment = {**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})}
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._paused: set[str] = set()
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest of each node, alive or not
+        self._paused: set[str] = set()  # These are not queried, since that would only time out.
         # A parent-death signal fires when the *thread* that forked ends, so one thread forks them all
         # and lives as long as this object.
         self._forker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftkv-forker")
@@ -279,8 +284,8 @@ class LocalCluster:
             return None
         return document if isinstance(document, dict) else None
 
-    def get(self, name: str, path: str) -> tuple[int, bytes]:
-        """Sends a GET and never raises. The status is 0 if the node does not respond."""
+    def get(self, name: str, path: str) -> Reply:
+        """Sends a GET and never raises."""
         return get(self.api_url(name) + path, tls=self.client_tls, token=self.token)
 
     def statuses(self) -> dict[str, dict[str, Any] | None]:
@@ -292,10 +297,11 @@ class LocalCluster:
         leading = [
             (status.get("term", 0), name) for name, status in responses if status.get("role") == "leader"
         ]
-        return max(leading)[1] if leading else None
+        _, leader = max(leading, default=(0, None))
+        return leader
 
     def ready(self, name: str) -> bool:
-        return self.alive(name) and name not in self._paused and self.get(name, "/readyz")[0] == 200
+        return self.alive(name) and name not in self._paused and self.get(name, "/readyz").status == 200
 
     def wait_ready(
         self, names: Iterable[str] | None = None, timeout_s: float = READY_TIMEOUT_SECONDS
@@ -327,7 +333,7 @@ class LocalCluster:
             write_private(self.secret_path, f"{secrets.token_hex(32)}\n".encode())
         if self.auth:
             with contextlib.suppress(FileExistsError):
-                write_private(self.token_path, f"{new_token()[1]}\n".encode())
+                write_private(self.token_path, f"{new_token().text}\n".encode())
         if self.tls:
             self._make_certificates()
 
@@ -380,8 +386,8 @@ def get(
     *,
     tls: ssl.SSLContext | None = None,
     token: str | None = None,
-) -> tuple[int, bytes]:
-    """Sends a GET and never raises. The status is 0 if the node does not respond."""
+) -> Reply:
+    """Sends a GET and never raises."""
     parts = urlsplit(url)
     assert parts.hostname is not None
     if parts.scheme == "https":
@@ -396,8 +402,8 @@ def get(
             headers["Authorization"] = f"Bearer {token}"
         connection.request("GET", parts.path, headers=headers)
         response = connection.getresponse()
-        return response.status, response.read()
+        return Reply(response.status, response.read())
     except (OSError, http.client.HTTPException):
-        return 0, b""
+        return Reply(0, b"")
     finally:
         connection.close()

@@ -11,7 +11,7 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import SplitResult, urlsplit
 
 from cluster.migration.etcd_settings import EtcdSettings
@@ -99,10 +99,15 @@ def translate(etcd: EtcdSettings, member_list: str | None = None) -> Translation
     return translator.result
 
 
+class _MemberUrls(NamedTuple):
+    peer: SplitResult
+    client: SplitResult
+
+
 class _Translator:
     def __init__(self, etcd: EtcdSettings) -> None:
         self.result = Translation()
-        self._etcd = {name: value for name, value in etcd.items() if value}
+        self._etcd = {name: value for name, value in etcd.items() if value}  # not yet taken by any step
         self._settings = self.result.settings
         self._own_peer = _urls(self._etcd.get("initial-advertise-peer-urls", PEER_URL))[0]
 
@@ -140,28 +145,26 @@ class _Translator:
                 self._settings["join"] = True
         if name not in members:
             raise ValueError(f"the member {name} is not among the members: {', '.join(members)}")
-        self._own_peer = members[name][0]
+        self._own_peer = members[name].peer
         self._settings["member"] = [
             f"{member}={peer.netloc},{url.geturl()}" for member, (peer, url) in sorted(members.items())
         ]
 
-    def _initial_members(
-        self, initial: str, client: SplitResult
-    ) -> dict[str, tuple[SplitResult, SplitResult]]:
+    def _initial_members(self, initial: str, client: SplitResult) -> dict[str, _MemberUrls]:
         """etcd's settings have only this member's client URL. The others are taken to be like it."""
         peers: dict[str, SplitResult] = {}
         for entry in initial.split(","):
             name, _, url = entry.strip().partition("=")
             peers.setdefault(name, _urls(url)[0])
         if len(peers) == 1:
-            return {name: (peer, client) for name, peer in peers.items()}
+            return {name: _MemberUrls(peer, client) for name, peer in peers.items()}
         hosts = {peer.hostname for peer in peers.values()}
         if client.hostname != self._own_peer.hostname or len(hosts) < len(peers):
             raise ValueError(
                 "the other members' client URLs can't be inferred, so name them with --member-list"
             )
         return {
-            name: (peer, client._replace(netloc=f"{peer.netloc.rpartition(':')[0]}:{client.port}"))
+            name: _MemberUrls(peer, client._replace(netloc=f"{peer.netloc.rpartition(':')[0]}:{client.port}"))
             for name, peer in peers.items()
         }
 
@@ -177,25 +180,28 @@ class _Translator:
                     f"{', '.join(plain)}: a node has TLS on all of its addresses, or on none"
                 )
             urls = secure
-            if not (cert and key):
-                raise ValueError(
-                    f"clients connect with TLS, but there is no cert-file and key-file: {_GENERATED}"
-                )
-            if names_users and not ca:
-                raise ValueError("client-cert-auth has no trusted-ca-file: name the CA of the clients")
-            self._settings |= {"tls_cert": cert, "tls_key": key} | ({"tls_client_ca": ca} if ca else {})
-            self._etcd.pop("auto-tls", None)  # etcd ignores it when it has a certificate
-            if ca and not names_users:
-                self.result.risks["trusted-ca-file"] = (
-                    "without client-cert-auth, etcd also asks for a password, but raftkv signs in the user "
-                    "that a certificate names"
-                )
-            if self._take("tls-min-version") == "TLS1.3":
-                self.result.risks["tls-min-version"] = "raftkv also accepts TLS 1.2 from clients"
+            self._client_tls(cert, key, ca, names_users=names_users)
         self._take("tls-min-version")  # Members always use TLS 1.3 with each other.
         self._settings["api"], *others = dict.fromkeys(url.netloc for url in urls)
         if others:
             self._settings["extra_api"] = others
+
+    def _client_tls(self, cert: str, key: str, ca: str, *, names_users: bool) -> None:
+        if not (cert and key):
+            raise ValueError(
+                f"clients connect with TLS, but there is no cert-file and key-file: {_GENERATED}"
+            )
+        if names_users and not ca:
+            raise ValueError("client-cert-auth has no trusted-ca-file: name the CA of the clients")
+        self._settings |= {"tls_cert": cert, "tls_key": key} | ({"tls_client_ca": ca} if ca else {})
+        self._etcd.pop("auto-tls", None)  # etcd ignores it when it has a certificate
+        if ca and not names_users:
+            self.result.risks["trusted-ca-file"] = (
+                "without client-cert-auth, etcd also asks for a password, but raftkv signs in the user "
+                "that a certificate names"
+            )
+        if self._take("tls-min-version") == "TLS1.3":
+            self.result.risks["tls-min-version"] = "raftkv also accepts TLS 1.2 from clients"
 
     def peer_port(self) -> None:
         urls = self._listen_urls("listen-peer-urls", PEER_URL)
@@ -341,14 +347,13 @@ class _Translator:
                 self.result.left_out[name] = _REMARKS.get(name, "raftkv has no equivalent")
 
 
-def _listed_members(text: str) -> dict[str, tuple[SplitResult, SplitResult]]:
-    """Returns the peer URL and the client URL of each member."""
+def _listed_members(text: str) -> dict[str, _MemberUrls]:
     try:
         members = json.loads(text)["members"]
         if any(member.get("isLearner") or "name" not in member for member in members):
             raise ValueError("promote or remove the learners and the members that have not started")
         return {
-            member["name"]: (_urls(member["peerURLs"][0])[0], _reachable(member["clientURLs"]))
+            member["name"]: _MemberUrls(_urls(member["peerURLs"][0])[0], _reachable(member["clientURLs"]))
             for member in members
         }
     except (json.JSONDecodeError, LookupError, TypeError, AttributeError) as error:

@@ -64,8 +64,10 @@ async def make_first_token(
 async def first_token(text: str, hasher: Hasher) -> Token:
     grants, now_ms = (Grant("admin", b""),), int(time.time() * 1000)
     if match := HASHED_TOKEN.fullmatch(text):
-        salt, digest = bytes.fromhex(match[2]), bytes.fromhex(match[3])
-        return Token(match[1], NAME, grants, salt, digest, HASHED_TOKEN_COST, now_ms)
+        name, salt, digest = match.group(1, 2, 3)
+        return Token(
+            name, NAME, grants, bytes.fromhex(salt), bytes.fromhex(digest), HASHED_TOKEN_COST, now_ms
+        )
     parts = split(text)
     assert parts is not None
     name, secret = parts

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable
-from operator import itemgetter
+from operator import attrgetter
+from typing import NamedTuple
 
 from raftkv.kv.operations.operation import KeyRole
 from raftkv.kv.tokens import Permission
 
-Span = tuple[bytes, bytes | None]  # start <= key < end; an end of None is unbounded
-
 FIRST_KEY = b"\0"  # no key is empty
-_start = itemgetter(0)
+_start = attrgetter("start")
+
+
+class Span(NamedTuple):
+    """The keys with `start <= key < end`. An `end` of None is unbounded."""
+
+    start: bytes
+    end: bytes | None
 
 
 class KeyRanges:
@@ -32,7 +38,7 @@ class KeyRanges:
         at = bisect_right(spans, start, key=_start)
         if not at:
             return False
-        limit = spans[at - 1][1]
+        limit = spans[at - 1].end
         return limit is None or (end is not None and start < limit and end <= limit)
 
     def widen(self, permissions: tuple[Permission, ...]) -> bool:
@@ -48,9 +54,11 @@ class KeyRanges:
 
 def _merged(permissions: Iterable[Permission]) -> list[Span]:
     spans: list[Span] = []
-    for start, end in sorted(((permission.key, permission.end) for permission in permissions), key=_start):
-        if not spans or (spans[-1][1] is not None and spans[-1][1] < start):
-            spans.append((start, end))
-        elif spans[-1][1] is not None and (end is None or end > spans[-1][1]):
-            spans[-1] = spans[-1][0], end
+    for start, end in sorted(
+        (Span(permission.key, permission.end) for permission in permissions), key=_start
+    ):
+        if not spans or (spans[-1].end is not None and spans[-1].end < start):
+            spans.append(Span(start, end))
+        elif spans[-1].end is not None and (end is None or end > spans[-1].end):
+            spans[-1] = Span(spans[-1].start, end)
     return spans

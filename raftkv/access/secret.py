@@ -26,7 +26,7 @@ import hashlib
 import hmac
 import re
 import secrets
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -48,10 +48,14 @@ _BCRYPT: Final = re.compile(rb"\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21}[.Oeu][./A-Za
 _BCRYPT_BYTES_MAX: Final = 72  # bcrypt ignores the rest of a password
 
 
-def new_token() -> tuple[str, str]:
-    """Returns `(id, token)`."""
+class NewToken(NamedTuple):
+    id: str
+    text: str  # what a client presents
+
+
+def new_token() -> NewToken:
     name = secrets.token_hex(8)
-    return name, f"rkv_{name}_{secrets.token_hex(32)}"
+    return NewToken(name, f"rkv_{name}_{secrets.token_hex(32)}")
 
 
 def split(text: str) -> tuple[str, bytes] | None:

@@ -62,9 +62,10 @@ class RequestStream(Stream):
         server = self.server
         request_id = head.request_id or server.new_request_id()
         router = server.pipeline.router
-        endpoint = router.unmatched(line[1])
+        method, target = line.group(1, 2)
+        endpoint = router.unmatched(method)
         request = Request(
-            server.pipeline, self, endpoint, head, line[2], router.no_query, request_id, self.began
+            server.pipeline, self, endpoint, head, target, router.no_query, request_id, self.began
         )
         self._request = request
         server.requests_in_flight += 1
@@ -212,7 +213,7 @@ def _read_head(received: RequestHeaders, server: Server, *, ends: bool) -> tuple
     if received.authority is not None:
         lines.insert(0, b"Host: %b\r\n" % received.authority)
     if not ends and "content-length" not in received.headers:
-        lines.append(b"Transfer-Encoding: chunked\r\n")
+        lines.append(b"Transfer-Encoding: chunked\r\n")  # how HTTP/1.1 says that the length is unknown
     headers = b"".join(lines)
     line = REQUEST_LINE.fullmatch(first)
     limits = server.limits
@@ -221,7 +222,7 @@ def _read_head(received: RequestHeaders, server: Server, *, ends: bool) -> tuple
     ):
         check_unfinished(first + headers, limits)
     assert line is not None
-    read = b"1\r\n" + headers
+    read = b"1\r\n" + headers  # `Heads` expects the end of the request line first.
     return line, server.heads.find(read) or server.heads.read(read)
 
 

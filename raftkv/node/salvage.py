@@ -10,32 +10,43 @@ The data directory is only read, except for locking the journal and removing unf
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.backup.recovery import Recovered, Target
 from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk
+from raftkv.journal.record import LogEntry
 from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
 from raftkv.node.startup import reconcile_log
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
+from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
 
 
+class LogEnd(NamedTuple):
+    """Of two logs, the one with the greater end is more up to date."""
+
+    term: int
+    log_index: int
+
+
 @dataclass(frozen=True, slots=True)
 class Salvaged:
-    """`last` is the (term, index) of the disk's last entry, by which disks are compared. `committed` is a
+    """`last` is the position of the disk's last entry, by which disks are compared. `committed` is a
     lower bound on the commit index. `store_url` is the cluster's store according to this disk, or "".
     """
 
     directory: Path
-    last: tuple[int, int]
+    last: LogEnd
     committed: int
     recovered: Recovered
     store_url: str = ""
@@ -59,34 +70,13 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
 
 
 def _final_state(
-    directory: Path,
-    keys: DiskKeys,
-    entries: list[tuple[bytes, int, int]],
-    journal_term: int,
-    committed: int,
+    directory: Path, keys: DiskKeys, entries: list[LogEntry], journal_term: int, committed: int
 ) -> Salvaged:
-    store = DirectoryStore.open(directory / "snapshots", keys)
-    try:
-        snapshots = store.list()
-        manifest = snapshots[-1] if snapshots else None
-        if manifest is None:
-            machine, term = Machine(), 0
-            machine.advance(FOUNDED_INDEX)
-        else:
-            machine, term = load_machine(store, manifest.id), manifest.term
-    finally:
-        store.close()
+    manifest, machine = _newest_snapshot(directory, keys)
     start = machine.applied_index
-    verdict = "keep" if manifest is None else reconcile_log([(i, t) for _, i, t in entries], start, term)
-    if verdict == "refuse" or (entries and entries[0][1] > start):
-        raise JournalDamaged(
-            f"the journal in {directory} starts at index {entries[0][1] if entries else 'none'}, its newest "
-            f"snapshot ends at {start}: entries between are missing, so this disk can't restore the state"
-        )
-    replayed, membership = 0, None if manifest is None else manifest.membership
-    for payload, index, entry_term in entries if verdict == "keep" else ():
-        if index <= start:
-            continue
+    later = _entries_after(start, manifest, entries, directory)
+    term, membership = (0, None) if manifest is None else (manifest.term, manifest.membership)
+    for payload, index, entry_term in later:
         try:
             apply_entry(machine, index, payload)
         except ValueError as error:
@@ -94,18 +84,52 @@ def _final_state(
         if payload[:1] == MEMBERSHIP:
             membership = decode_membership(payload)
         term = entry_term
-        replayed += 1
-    if manifest is not None:
-        cluster = manifest.cluster
-    elif entries:
-        founding, _, _ = entries[0]
-        cluster = decode_membership(founding).cluster
-    else:
-        raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
-    last = (term, machine.applied_index)
-    level = FIRST_LEVEL if membership is None else membership.level
     recovered = Recovered(
-        machine, max(term, journal_term), cluster, manifest, replayed, 0, 0, Target(), level
+        machine,
+        max(term, journal_term),
+        _cluster_of(manifest, entries, directory),
+        manifest,
+        entries=len(later),
+        ranges=0,
+        time_ms=0,
+        target=Target(),
+        source_level=FIRST_LEVEL if membership is None else membership.level,
     )
     store_url = "" if membership is None or membership.store is None else membership.store.url
-    return Salvaged(directory, last, max(committed, start), recovered, store_url)
+    return Salvaged(
+        directory, LogEnd(term, machine.applied_index), max(committed, start), recovered, store_url
+    )
+
+
+def _newest_snapshot(directory: Path, keys: DiskKeys) -> tuple[Manifest | None, Machine]:
+    """Without a snapshot, returns the state of a cluster that has just been founded."""
+    with closing(DirectoryStore.open(directory / "snapshots", keys)) as store:
+        if snapshots := store.list():
+            return snapshots[-1], load_machine(store, snapshots[-1].id)
+    machine = Machine()
+    machine.advance(FOUNDED_INDEX)
+    return None, machine
+
+
+def _entries_after(
+    start: int, manifest: Manifest | None, entries: list[LogEntry], directory: Path
+) -> list[LogEntry]:
+    """Returns the entries that continue the state at `start`. A log that contradicts it has none."""
+    positions = [(index, term) for _, index, term in entries]
+    first, _ = positions[0] if positions else (0, 0)
+    verdict = "keep" if manifest is None else reconcile_log(positions, start, manifest.term)
+    if verdict == "refuse" or first > start:
+        raise JournalDamaged(
+            f"the journal in {directory} starts at index {first or 'none'}, its newest "
+            f"snapshot ends at {start}: entries between are missing, so this disk can't restore the state"
+        )
+    return entries[start - first + 1 :] if verdict == "keep" else []
+
+
+def _cluster_of(manifest: Manifest | None, entries: list[LogEntry], directory: Path) -> str:
+    if manifest is not None:
+        return manifest.cluster
+    if not entries:
+        raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
+    founding, _, _ = entries[0]
+    return decode_membership(founding).cluster

@@ -137,29 +137,32 @@ def _silent(links: Links) -> Collection[str]:
 def _peer_status(
     member: Member, is_self: bool, silent: bool, leadership: Leadership, links: Links
 ) -> PeerStatus:
-    core = None if links.engine is None else links.engine.core
-    match: int | None = None
-    if core is not None and core.is_leader:
-        match = core.last_index if is_self else core.match_index.get(member.name, 0)
-    last_contact = None if core is None else core.last_contact.get(member.name)
-    contact_ms = 0 if is_self else None if last_contact is None else int((now_s() - last_contact) * 1000)
     leads = leadership.leader == member.name
     round_trip_s = links.transport.round_trip_s(member.name)
-    return PeerStatus(
+    status = PeerStatus(
         name=member.name,
         peer=member.peer,
         client_url=member.client_url,
         role=leadership.role if is_self else "leader" if leads else _role_of(member.name, links),
-        match_index=match,
-        lag=None if match is None or core is None else core.last_index - match,
+        match_index=None,
+        lag=None,
         reachable=is_self or (links.transport.connected(member.name) and not silent),
-        last_contact_ms=contact_ms,
+        last_contact_ms=0 if is_self else None,
         round_trip_ms=None if round_trip_s is None else round(round_trip_s * 1000, 3),
         old_secret=links.transport.uses_old_secret(member.name),
-        unfit=()
-        if links.engine is None
-        else tuple(sorted(links.engine.fitness.reasons_of(member.name) or ())),
     )
+    return status if links.engine is None else _with_progress(status, links.engine)
+
+
+def _with_progress(peer: PeerStatus, engine: Engine) -> PeerStatus:
+    """Adds what the engine knows. Only a leader knows how far the others' logs reach."""
+    core, is_self = engine.core, peer.name == engine.name
+    if core.is_leader:
+        match = core.last_index if is_self else core.match_index.get(peer.name, 0)
+        peer = replace(peer, match_index=match, lag=core.last_index - match)
+    if not is_self and (last_contact := core.last_contact.get(peer.name)) is not None:
+        peer = replace(peer, last_contact_ms=int((now_s() - last_contact) * 1000))
+    return replace(peer, unfit=tuple(sorted(engine.fitness.reasons_of(peer.name) or ())))
 
 
 def _role_of(name: str, links: Links) -> Role:

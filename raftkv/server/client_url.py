@@ -13,6 +13,7 @@ import os
 import re
 import socket
 import ssl
+from enum import Enum, auto
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -33,14 +34,20 @@ _WRONG_DATES: Final = (9, 10)
 _WRONG_NAMES: Final = (62, 64)
 
 
-class ProbeFailed(Exception):
-    """The message names the cause. A `transient` error may go away by itself, or may not affect clients. A
-    `distrust` error means only that this node and the API don't accept each other's certificates."""
+class Failure(Enum):
+    """What a failed probe says about the clients."""
 
-    def __init__(self, reason: str, *, transient: bool = False, distrust: bool = False) -> None:
+    CERTAIN = auto()  # Every client would fail too.
+    TRANSIENT = auto()  # It may go away by itself, or may not affect clients.
+    DISTRUST = auto()  # It means only that this node and the API don't accept each other's certificates.
+
+
+class ProbeFailed(Exception):
+    """The message names the cause."""
+
+    def __init__(self, reason: str, kind: Failure = Failure.CERTAIN) -> None:
         super().__init__(reason)
-        self.transient = transient
-        self.distrust = distrust
+        self.kind = kind
 
 
 async def probe(member: Member, cluster_id: str, tls: ssl.SSLContext | None, resolver: Resolver) -> None:
@@ -60,7 +67,7 @@ async def probe(member: Member, cluster_id: str, tls: ssl.SSLContext | None, res
     served_by = re.search(r"(?im)^raftkv-served-by: *(\S+)", response)
     if served_by is None:
         status = response.splitlines()[0][:80]
-        raise ProbeFailed(f"a proxy or another program responded with {status!r}", transient=True)
+        raise ProbeFailed(f"a proxy or another program responded with {status!r}", Failure.TRANSIENT)
     if served_by[1] != member.name:
         raise ProbeFailed(f"it leads to {served_by[1]}; each member needs a URL of its own")
     cluster = re.search(r'"name":"cluster","ok":true,"detail":"(\w*)"', response)
@@ -115,18 +122,18 @@ def _explain(error: OSError, member: Member) -> ProbeFailed:
                 return ProbeFailed(f"{reason}. The certificate must list the host of the client URL")
             if error.verify_code in _WRONG_DATES:
                 return ProbeFailed(f"{reason}. Renew the certificate, or correct the clock")
-            return ProbeFailed(f"{reason}. Set --tls-ca to the CA that signed it", distrust=True)
+            return ProbeFailed(f"{reason}. Set --tls-ca to the CA that signed it", Failure.DISTRUST)
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE"):
             return ProbeFailed("that port does not speak TLS. Set --tls-cert there, or use http://")
         case ssl.SSLError(reason=str(alert)) if "ALERT" in alert:
-            return ProbeFailed(f"it rejected this node's certificate: {reason_of(error)}", distrust=True)
+            return ProbeFailed(f"it rejected this node's certificate: {reason_of(error)}", Failure.DISTRUST)
         case socket.gaierror():
-            return ProbeFailed(f"the host name does not resolve: {error.strerror}", transient=True)
+            return ProbeFailed(f"the host name does not resolve: {error.strerror}", Failure.TRANSIENT)
         case TimeoutError():
-            return ProbeFailed("there was no response in time. Does a firewall block it?", transient=True)
+            return ProbeFailed("there was no response in time. Does a firewall block it?", Failure.TRANSIENT)
         case ConnectionResetError() | BrokenPipeError() | ssl.SSLError():
             return _closed(member)
-    return ProbeFailed(f"{describe(error)}. Does --api of {member.name} listen there?", transient=True)
+    return ProbeFailed(f"{describe(error)}. Does --api of {member.name} listen there?", Failure.TRANSIENT)
 
 
 def describe(error: OSError) -> str:
@@ -139,9 +146,9 @@ def describe(error: OSError) -> str:
 def _closed(member: Member) -> ProbeFailed:
     if member.client_url.startswith("https://"):
         hint = "Is it the raft port, or does --tls-client-ca reject this node's own certificate?"
-        return ProbeFailed(f"it closed the connection. {hint}", distrust=True)
+        return ProbeFailed(f"it closed the connection. {hint}", Failure.DISTRUST)
     hint = "If it uses TLS, the URL must begin with https://. Or is it the raft port?"
-    return ProbeFailed(f"it closed the connection. {hint}", transient=True)
+    return ProbeFailed(f"it closed the connection. {hint}", Failure.TRANSIENT)
 
 
 class OwnUrl:
@@ -164,9 +171,9 @@ class OwnUrl:
         try:
             await probe(member, raft.status().cluster_id, tls, self._resolver)
         except ProbeFailed as failure:
-            if failure.distrust:
+            if failure.kind is Failure.DISTRUST:
                 self._distrusted = tls
-            elif not failure.transient:
+            elif failure.kind is Failure.CERTAIN:
                 error = f"the client URL of {member.name}, {member.client_url}, does not work: {failure}"
         if error and error != raft.client_url_error:
             log.error('client_url_failing peer=%s reason="%s"', member.name, error)

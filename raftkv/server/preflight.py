@@ -23,7 +23,7 @@ from raftkv.net.addresses import Address, both_families, parse_address
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
 from raftkv.peers.identity import refuse_foreign_directory
-from raftkv.server.client_url import TIMEOUT_S, ProbeFailed, connect, describe, probe
+from raftkv.server.client_url import TIMEOUT_S, Failure, ProbeFailed, connect, describe, probe
 from raftkv.server.wiring import issuers_of, security_of
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -163,7 +163,7 @@ class _AddressCheck:
             await probe(member, "", None if self._api is None else self._api.client, self._resolver)
         except ProbeFailed as error:
             message = f"the client URL of {member.name}, {member.client_url}, does not work: {error}"
-            if error.distrust:
+            if error.kind is Failure.DISTRUST:
                 self._findings.warnings.append(
                     f"{message} (Only members of 0.2.0 or older need this to work.)"
                 )

@@ -5,6 +5,7 @@ rejection names the limit that was exceeded.
 
     request_head.py    parses request lines and headers, and caches what repeated headers mean
     body.py            receives request bodies within the memory budget
+    chunked.py         the chunked transfer coding
     parsing.py         parses paths, query parameters and header values
     conditions.py      parses If-Match and If-None-Match
     origins.py         decides which browser origins and host names are accepted

@@ -8,7 +8,6 @@ connection. Buffers are charged to a memory budget that all clients share (`raft
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Callable
 from math import inf
 from time import monotonic
@@ -18,81 +17,17 @@ from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.system.futures import wake
+from raftkv.wire.chunked import Chunks
 from raftkv.wire.content import BodyClaims
-from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import RequestTimeout
-from raftkv.wire.request_head import HEADER
 
 BUFFERED_BYTES_MAX = 128 << 10
-LINE_BYTES_MAX = 4096  # for a chunk-size line or a trailer
 FREE_BYTES = 4096  # a body up to this size is not charged to the budget
 # How long a connection waits for its client before it counts as idle. Idle ones are evicted first.
 EVICTION_GRACE_S = 2.0
 
-_CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
 
 TooLarge = Callable[[int | None], RaftkvError]
-
-
-class Chunks:
-    """Decodes the chunked transfer coding (RFC 9112 §7.1).
-
-    5\r\nvalue\r\n      the size in hexadecimal, then the data
-    0\r\n               the last chunk is empty
-    Name: value\r\n     trailers, which are ignored
-    \r\n
-    """
-
-    def __init__(self) -> None:
-        self.ended = False
-        self._remaining = 0  # bytes left in this chunk, including its CRLF
-        self._last = False  # the last chunk has arrived, and trailers follow
-        self._kept = b""  # an incomplete line
-
-    def take(self, data: bytes) -> tuple[list[bytes], bytes]:
-        """Returns the decoded pieces, and the bytes after its end. Raises BadRequest."""
-        data, self._kept = self._kept + data, b""
-        pieces: list[bytes] = []
-        at = 0
-        while at < len(data) and not self.ended:
-            if self._remaining > 2:
-                piece = data[at : at + self._remaining - 2]
-                pieces.append(piece)
-                self._remaining -= len(piece)
-                at += len(piece)
-                continue
-            end = data.find(b"\r\n", at)
-            if end < 0 or (self._remaining and end > at):
-                self._keep(data[at:])
-                return pieces, b""
-            self._take_line(data[at:end])
-            at = end + 2
-        return pieces, data[at:]
-
-    def _keep(self, line: bytes) -> None:
-        if len(line) > LINE_BYTES_MAX or (self._remaining and not b"\r\n".startswith(line)):
-            raise _broken(line)
-        self._kept = line
-
-    def _take_line(self, line: bytes) -> None:
-        if self._remaining:
-            self._remaining = 0
-        elif self._last:
-            self.ended = not line
-            if line and not HEADER.fullmatch(line):
-                raise _broken(line)
-        else:
-            size = _CHUNK_SIZE.fullmatch(line)
-            if size is None:
-                raise _broken(line)
-            self._remaining = int(size[1], 16) + 2
-            self._last = self._remaining == 2
-            if self._last:
-                self._remaining = 0
-
-
-def _broken(line: bytes) -> BadRequest:
-    return BadRequest(f"body: invalid chunked encoding at {quoted(line[:20])}; see RFC 9112 §7.1")
 
 
 class BodyServer(Protocol):
@@ -136,31 +71,36 @@ class Carrier(Protocol):
 
 
 class Body:
-    """`length` is None for a chunked body. `read` keeps the bytes, so that the request can be forwarded
-    afterwards. `waits_since` is when the reader began to wait for the client, and `waited_s` how long it has
-    waited in all."""
+    """A queue between the connection, which feeds it, and one reader. `length` is None if it is unknown."""
 
     def __init__(self, length: int | None, carrier: Carrier, *, awaits_continue: bool = False) -> None:
         self.length = length
-        self.ended = length == 0
-        self.awaits_continue = awaits_continue
+        self.awaits_continue = awaits_continue  # until 100 Continue has been sent
         self._carrier = carrier
-        self._kept = 0  # bytes that the reader still has in memory
-        self.waits_since = inf
-        self.waited_s = 0.0
-        self._part: Part | None = None
+
+        # The connection's side. `_chunks` finds the end of a chunked body, and `_remaining` that of others.
         self._chunks = Chunks() if length is None else None
         self._remaining = length or 0
-        self._buffered: list[bytes] = []  # pieces that the reader has not taken yet
+        self.ended = length == 0  # No further byte belongs to the body.
+        self.failed = False  # It has `ended` early, so the start of the next request is unknown.
+        self._skipped = False  # The response has been sent, so whatever arrives is discarded.
+        self._client_ended = False  # The client has sent EOF, which may be after the whole body.
+
+        # Each byte that has arrived is either buffered or consumed, unless it was discarded.
+        self._buffered: list[bytes] = []
         self._buffered_bytes = 0
-        self._consumed_bytes = 0  # bytes that the reader has taken
-        self._skipped = False
-        self.failed = False  # if so, the start of the next request is unknown
+        self._consumed_bytes = 0
+        self._kept = 0  # consumed bytes that the reader still has in memory
+        self._part: Part | None = None  # the charge for buffered and kept bytes, once they exceed FREE_BYTES
+
+        # The reader's side. It gets `_failure` after the buffered bytes, and checks `_claims` at the end.
         self._failure: Exception | None = None
-        self._client_ended = False
         self._claims: BodyClaims | None = None
-        self._waiter: asyncio.Future[None] | None = None
+        # The whole body, once it has been read. It is kept so that the request can still be forwarded.
         self._read: bytes | None = b"" if length == 0 else None
+        self._waiter: asyncio.Future[None] | None = None
+        self.waits_since = inf  # when the reader began to wait for the client; infinite while it doesn't
+        self.waited_s = 0.0  # in all
 
     @classmethod
     def from_bytes(cls, data: bytes, carrier: Carrier) -> Body:

@@ -13,7 +13,6 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.commands import past
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns import backup_restore
@@ -100,8 +99,8 @@ def test_key_written_during_the_confirmation_prompt_is_not_overwritten(
         client.put("open/b", b"mine")
         client.put("open/new", b"mine")
 
-    monkeypatch.setattr(past, "confirm", confirm)
-    monkeypatch.setattr(past, "PAGE_ITEMS", 2)
+    monkeypatch.setattr("cluster.commands.revert.confirm", confirm)
+    monkeypatch.setattr("cluster.commands.revert.PAGE_ITEMS", 2)
     args = ["backup", "revert", "--prefix", "open/", "--to-revision", str(right), "--from", url]
     result = CliRunner().invoke(cli, [*args, "--endpoints", ",".join(nodes.api_urls())])
     assert result.exit_code == 4, result.output

@@ -23,9 +23,8 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.commands.up import _Supervisor as Supervisor
-from cluster.commands.up import cause_of
 from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
+from cluster.local.supervisor import Supervisor, cause_of
 from raftkv.client import SyncClient
 
 NAMES = ("n1", "n2", "n3")

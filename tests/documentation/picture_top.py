@@ -15,7 +15,8 @@ from pathlib import Path
 
 from rich.console import Console
 
-from cluster.commands.top import Watch, render
+from cluster.commands.top_screen import render
+from cluster.diagnosis.activity import Watch
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.load import wrk
 from loadtest.bench.requests import Case, requests

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from raftkv.api.relay.exchange import Exchange
-from raftkv.wire.body import Chunks
+from raftkv.wire.chunked import Chunks
 from raftkv.wire.responses import Response
 
 OpenTunnel = Callable[[str, asyncio.Protocol], Awaitable[asyncio.Transport]]

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from cluster.backups.comparison import Plan
-from cluster.commands import past
+from cluster.commands import past, revert
 from cluster.commands.backup import backup
 from raftkv.backup.recovery import History, Target
 from raftkv.client import ClientError
@@ -569,9 +569,9 @@ class StoreOperator(User):
         machine, connect = world.oracle.state_of(promise), partial(world.client, timeout_s=2.0)
         try:
             with redirect_stderr(io.StringIO()):
-                plan, _ = await past._compare(connect, past.Keys(b"", None, ()), machine, Plan())
-                outcome = past._Revert(plan)
-                await past._write(connect, machine, world.oracle.objects_at(promise.place), outcome)
+                plan, _ = await revert._compare(connect, past.Keys(b"", None, ()), machine, Plan())
+                outcome = revert._Revert(plan)
+                await revert._write(connect, machine, world.oracle.objects_at(promise.place), outcome)
         except ClientError:
             return False
         if promise not in world.oracle.kept_promises():  # Its values may have been deleted meanwhile.

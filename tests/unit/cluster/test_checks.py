@@ -8,21 +8,18 @@ from pathlib import Path
 
 import pytest
 
+from cluster.diagnosis.check import Check
 from cluster.diagnosis.checks import (
-    Check,
     backup_check,
     capacity_check,
     clocks_check,
     disk_key_check,
-    file_system_check,
-    files_check,
     members_check,
     node_checks,
-    readings_checks,
-    room_check,
     secret_check,
-    sync_check,
 )
+from cluster.diagnosis.machine_checks import file_system_check, files_check, room_check, sync_check
+from cluster.diagnosis.metric_checks import readings_checks
 from cluster.diagnosis.survey import Node, Readings
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
 from tests.unit.cluster.test_health import node, peers, quorum, unreachable_node

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from cluster.commands.top import History, cluster_now, duration, render, size
+from cluster.commands.top_screen import duration, render, size
+from cluster.diagnosis.activity import History, cluster_now
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document
 from cluster.diagnosis.survey import Delta, Node, Readings, in_order, quantile, unqueried
 from raftkv.metrics import Distribution, Histogram, Metrics, Sample

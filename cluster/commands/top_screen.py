@@ -1,0 +1,177 @@
+"""Draws the screen of `raftkv top`."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from typing import Literal
+
+from rich.console import Group, RenderableType
+from rich.panel import Panel
+from rich.table import Table
+from rich.text import Text
+
+from cluster.commands.output import size
+from cluster.diagnosis.activity import ClusterSample, History, NodeSample
+
+COLUMNS_WIDE = 90  # a narrower terminal has no room for wide gaps
+_BARS = " ▁▂▃▄▅▆▇█"
+
+# From these values on, a figure is highlighted. Times turn yellow at the first, and red at the second.
+FAILURES_PER_S = 0.05  # Anything less is printed as 0.
+LAG_ENTRIES = 1000
+REQUEST_S = (0.05, 0.25)
+SYNC_S = LOOP_LAG_S = (0.025, 0.1)
+
+_ROLE_STYLES = {"leader": "bold green", "follower": "cyan", "candidate": "bold yellow", "learner": "magenta"}
+
+
+def render(now: ClusterSample, history: History) -> RenderableType:
+    return Panel(
+        Group(*_parts(now, history)),
+        title="[bold]raftkv top[/]",
+        subtitle=f"[dim]cluster {now.cluster_id or 'not formed'}[/]",
+        border_style="green" if now.state == "healthy" else "red",
+        padding=(0, 1),
+    )
+
+
+def _parts(now: ClusterSample, history: History) -> Iterator[RenderableType]:
+    yield _heading(now)
+    for table in (_consensus(now), _requests(now), _machines(now)):
+        yield Text()
+        yield table
+    yield from _graphs(history)
+
+
+def _heading(now: ClusterSample) -> Text:
+    text = Text()
+    text.append(now.summary, "bold green" if now.state == "healthy" else "bold red")
+    text.append(f"\n{count(now.puts)} PUT/s   {count(now.gets)} GET/s   {count(now.others)} other/s")
+    if now.failures >= FAILURES_PER_S:
+        text.append(f"   {count(now.failures)} failures/s", "bold red")
+    text.append("   " + time.strftime("%H:%M:%S", time.localtime(now.time)), "dim")
+    for node in now.nodes:
+        for alarm in node.alarms:
+            text.append(f"\n{node.name}: {alarm}", "bold red")
+    return text
+
+
+def _consensus(now: ClusterSample) -> Table:
+    names = ("ROLE", "TERM", "APPLIED", "BEHIND", "REVISION", "KEYS", "SIZE", "JOURNAL", "FREE")
+    table = _table(names)
+    for node in now.nodes:
+        if node.error:
+            table.add_row(Text(node.name or node.url, "bold"), Text("unreachable", "bold red"))
+            continue
+        behind = "-" if node.lag is None else str(node.lag)
+        table.add_row(
+            Text(node.name, "bold"),
+            Text(node.role if node.ready else f"{node.role}, not ready", _ROLE_STYLES.get(node.role, "")),
+            str(node.term),
+            str(node.applied_index),
+            Text(behind, "yellow" if (node.lag or 0) > LAG_ENTRIES else ""),
+            str(node.revision),
+            str(node.keys),
+            size(node.bytes),
+            size(node.journal_bytes),
+            "-" if node.disk_free_bytes is None else size(node.disk_free_bytes),
+        )
+    return table
+
+
+def _requests(now: ClusterSample) -> Table:
+    names = ("PUT/s", "p50", "p99", "GET/s", "p50", "p99", "OTHER", "FAIL", "ACTIVE", "CONNS")
+    table = _table(names)
+    for node in _reachable(now):
+        table.add_row(
+            Text(node.name, "bold"),
+            count(node.puts),
+            duration(node.put_p50_s),
+            _time(node.put_p99_s, *REQUEST_S),
+            count(node.gets),
+            duration(node.get_p50_s),
+            _time(node.get_p99_s, *REQUEST_S),
+            count(node.others),
+            Text(count(node.failures), "bold red" if node.failures >= FAILURES_PER_S else ""),
+            f"{node.in_flight:.0f}",
+            f"{node.connections:.0f}",
+        )
+    return table
+
+
+def _machines(now: ClusterSample) -> Table:
+    names = ("SYNC/s", "p50", "p99", "BATCH", "CPU", "MEMORY", "LATE p99")
+    table = _table(names)
+    for node in _reachable(now):
+        table.add_row(
+            Text(node.name, "bold"),
+            count(node.syncs),
+            duration(node.sync_p50_s),
+            _time(node.sync_p99_s, *SYNC_S),
+            "-" if node.batch_commands is None else count(node.batch_commands),
+            f"{node.cpu_cores * 100:.0f}%",
+            size(node.memory_bytes),
+            _time(node.late_p99_s, *LOOP_LAG_S),
+        )
+    return table
+
+
+def _graphs(history: History) -> Iterator[RenderableType]:
+    if len(history.puts) < 2:
+        return
+    grid = Table.grid(padding=(0, 2))
+    for title, values, text in (
+        ("PUT/s", history.puts, count),
+        ("GET/s", history.gets, count),
+        ("PUT p99", history.put_p99_s, duration),
+        ("fsync p99", history.sync_p99_s, duration),
+    ):
+        grid.add_row(
+            Text(title, "dim"), Text(bars(values), "green"), Text(f"up to {text(max(values))}", "dim")
+        )
+    yield Text()
+    yield grid
+
+
+def _reachable(now: ClusterSample) -> Iterator[NodeSample]:
+    return (node for node in now.nodes if not node.error)
+
+
+def _table(names: Sequence[str]) -> Table:
+    gap = 2 if shutil.get_terminal_size().columns >= COLUMNS_WIDE else 1
+    table = Table(box=None, pad_edge=False, header_style="dim", padding=(0, gap, 0, 0))
+    table.add_column("NODE", min_width=6)
+    for name in names:
+        justify: Literal["left", "right"] = "left" if name == "ROLE" else "right"
+        table.add_column(name, justify=justify, min_width=len(name), no_wrap=True)
+    return table
+
+
+def _time(seconds: float | None, high: float, too_high: float) -> Text:
+    if seconds is None or seconds < high:
+        return Text(duration(seconds))
+    return Text(duration(seconds), "bold red" if seconds >= too_high else "yellow")
+
+
+def bars(values: Sequence[float]) -> str:
+    """Returns a sparkline, scaled to the highest value."""
+    peak = max(values, default=0.0)
+    if peak <= 0:
+        return _BARS[0] * len(values)
+    return "".join(_BARS[min(8, int(8 * value / peak + 0.999))] for value in values)
+
+
+def count(value: float) -> str:
+    if value < 10:
+        return f"{value:.1f}".removesuffix(".0")
+    return f"{value:,.0f}" if value < 100_000 else f"{value / 1000:,.0f}k"
+
+
+def duration(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    if seconds < 0.001:
+        return f"{seconds * 1e6:.0f} µs"
+    return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"

@@ -1,0 +1,192 @@
+"""What the nodes did between two scrapes of their `/metrics`: the rates and latencies of `raftkv top`."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from cluster.diagnosis.health import State, assess_health, best_informed
+from cluster.diagnosis.survey import Delta, Node, Readings, survey
+from raftkv.client import Client
+
+HISTORY_SAMPLES = 40  # the number of samples in the sparklines
+KEY_ROUTE = "/v1/kv/{key}"
+# Requests from this command and from probes are not counted as client traffic.
+OWN_ROUTES = ("/v1/status", "/metrics", "/livez", "/readyz", "/startupz")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSample:
+    """A node's activity between two scrapes. Rates are per second. Times are in seconds, or None without
+    samples. If the node did not respond, `error` says why, and only `name` and `url` are set."""
+
+    name: str
+    url: str
+    error: str = ""
+    role: str = "-"
+    term: int = 0
+    ready: bool = False
+    commit_index: int = 0
+    applied_index: int = 0
+    lag: int | None = None  # entries behind the leader, according to the leader
+    revision: int = 0
+    keys: int = 0
+    bytes: int = 0
+    puts: float = 0.0
+    gets: float = 0.0
+    others: float = 0.0
+    puts_forwarded: float = 0.0  # the part forwarded to the leader, which counts it too
+    others_forwarded: float = 0.0
+    failures: float = 0.0  # 5xx and 429
+    put_p50_s: float | None = None
+    put_p99_s: float | None = None
+    get_p50_s: float | None = None
+    get_p99_s: float | None = None
+    sync_p50_s: float | None = None
+    sync_p99_s: float | None = None
+    syncs: float = 0.0
+    batch_commands: float | None = None
+    journal_bytes: float = 0.0
+    disk_free_bytes: float | None = None
+    cpu_cores: float = 0.0
+    memory_bytes: float = 0.0
+    connections: float = 0.0
+    in_flight: float = 0.0
+    late_p99_s: float | None = None
+    alarms: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterSample:
+    """`state` and `summary` match `raftkv cluster health`. A forwarded request is counted once."""
+
+    state: State
+    summary: str
+    cluster_id: str
+    leader: str | None
+    term: int
+    time: float
+    puts: float
+    gets: float
+    others: float
+    failures: float
+    nodes: tuple[NodeSample, ...]
+
+
+@dataclass(slots=True)
+class History:
+    """Recent samples, oldest first."""
+
+    puts: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
+    gets: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
+    put_p99_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
+    sync_p99_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SAMPLES))
+
+    def add(self, now: ClusterSample) -> None:
+        self.puts.append(now.puts)
+        self.gets.append(now.gets)
+        self.put_p99_s.append(max((node.put_p99_s or 0.0 for node in now.nodes), default=0.0))
+        self.sync_p99_s.append(max((node.sync_p99_s or 0.0 for node in now.nodes), default=0.0))
+
+
+class Watch:
+    """Polls all nodes, and keeps each one's previous readings."""
+
+    def __init__(self, client: Client, timeout_s: float) -> None:
+        self._client = client
+        self._timeout_s = timeout_s
+        self._before: dict[str, Readings] = {}
+        self.history = History()
+
+    async def sample(self) -> ClusterSample:
+        nodes = await survey(self._client, timeout_s=self._timeout_s, metrics=True)
+        first = not self._before
+        now = cluster_now(nodes, self._before)
+        self._before = {node.url: node.readings for node in nodes if node.readings is not None}
+        if not first:  # A rate needs two scrapes.
+            self.history.add(now)
+        return now
+
+
+def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> ClusterSample:
+    health, best = assess_health(nodes), best_informed(nodes)
+    lags = {peer["name"]: peer["lag"] for peer in ([] if best is None else best.status["peers"])}
+    rows = tuple(node_sample(node, before.get(node.url), lags.get(node.name)) for node in nodes)
+    return ClusterSample(
+        state=health.state,
+        summary=health.summary,
+        cluster_id="" if best is None else best.status["cluster_id"],
+        leader=health.leader,
+        term=health.term,
+        time=time.time(),
+        puts=max(0.0, sum(row.puts - row.puts_forwarded for row in rows)),
+        gets=sum(row.gets for row in rows),
+        others=max(0.0, sum(row.others - row.others_forwarded for row in rows)),
+        failures=sum(row.failures for row in rows),
+        nodes=rows,
+    )
+
+
+def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSample:
+    if not node.responded or node.readings is None:
+        return NodeSample(node.name, node.url, node.error or "no metrics")
+    status, now = node.status, node.readings
+    delta = Delta(before or now, now)
+
+    def requests(**labels: str) -> float:
+        return delta.rate("raftkv_http_requests_total", **labels)
+
+    def latency(share: float, method: str) -> float | None:
+        return delta.quantile(share, "raftkv_http_request_seconds", route=KEY_ROUTE, method=method)
+
+    def gauge(name: str) -> float:
+        return now.sum(name) or 0.0
+
+    puts, gets = requests(route=KEY_ROUTE, method="PUT"), requests(route=KEY_ROUTE, method="GET")
+
+    def client_rate(**labels: str) -> float:
+        return requests(**labels) - sum(requests(route=route, **labels) for route in OWN_ROUTES)
+
+    forwarded = delta.rate("raftkv_http_forwarded_total")
+    puts_forwarded = delta.rate("raftkv_http_forwarded_total", method="PUT")
+    return NodeSample(
+        name=node.name,
+        url=node.url,
+        role=status["role"],
+        term=status["term"],
+        ready=status["ready"],
+        commit_index=status["commit_index"],
+        applied_index=status["applied_index"],
+        lag=lag,
+        revision=status["revision"],
+        keys=status["keys"],
+        bytes=status["bytes"],
+        puts=puts,
+        gets=gets,
+        others=max(0.0, client_rate() - puts - gets),
+        puts_forwarded=puts_forwarded,
+        others_forwarded=forwarded - puts_forwarded,
+        failures=sum(
+            client_rate(status=code)
+            for code in now.by("raftkv_http_requests_total", "status")
+            if code == "429" or code.startswith("5")
+        ),
+        put_p50_s=latency(0.5, "PUT"),
+        put_p99_s=latency(0.99, "PUT"),
+        get_p50_s=latency(0.5, "GET"),
+        get_p99_s=latency(0.99, "GET"),
+        sync_p50_s=delta.quantile(0.5, "raftkv_journal_sync_seconds"),
+        sync_p99_s=delta.quantile(0.99, "raftkv_journal_sync_seconds"),
+        syncs=delta.rate("raftkv_journal_sync_seconds_count"),
+        batch_commands=delta.mean("raftkv_batch_commands"),
+        journal_bytes=gauge("raftkv_journal_bytes"),
+        disk_free_bytes=now.sum("raftkv_disk_free_bytes"),
+        cpu_cores=delta.rate("raftkv_process_cpu_seconds_total"),
+        memory_bytes=gauge("raftkv_process_resident_memory_bytes"),
+        connections=gauge("raftkv_http_connections"),
+        in_flight=gauge("raftkv_http_requests_in_flight"),
+        late_p99_s=delta.quantile(0.99, "raftkv_loop_late_seconds"),
+        alarms=tuple(alarm["name"] for alarm in status.get("alarms", ())),
+    )

@@ -1,0 +1,18 @@
+"""The result of one check of `raftkv doctor`, and what the checks share."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+# Every write waits for such a sync on the leader and on a majority. Above this, elections begin to suffer.
+SYNC_S_P99_MAX = 0.05
+
+
+class Check(NamedTuple):
+    name: str
+    state: Literal["ok", "warn", "fail"]
+    detail: str  # what was found and, unless that is ok, what to do
+
+
+def gib(size: float) -> str:
+    return f"{size / (1 << 30):.1f} GiB"
