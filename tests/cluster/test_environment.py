@@ -44,7 +44,9 @@ def test_no_write_is_acknowledged_after_the_data_directory_was_removed(node: Loc
     with SyncClient(node.api_urls(), timeout_s=100) as client:
         client.put("before", b"1")
         with node.log_path("n1").open() as log:
+            node.pause("n1")  # Otherwise it could create a file in a directory that is being deleted.
             shutil.rmtree(node.node_dir("n1"))
+            node.resume("n1")
             with pytest.raises(ClientError):
                 client.put("after", b"1", timeout_s=0.5)
             assert node.wait_stopped("n1", HANG_S) == 1

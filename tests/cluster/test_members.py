@@ -106,7 +106,10 @@ def test_transfer_to_an_unknown_or_unreachable_member_fails(nodes: LocalCluster)
     nodes.pause(unreachable)
     try:
         refused = member(nodes, "transfer-leader", "--to", unreachable)
-        assert (refused.returncode, "did not take over" in refused.stderr) == (2, True), refused.stderr
+        # The reason depends on whether the leader has already dropped the silent connection.
+        assert (refused.returncode, f"transfer_failed: {unreachable}" in refused.stderr) == (2, True), (
+            refused.stderr
+        )
         with SyncClient([nodes.api_url(leader)]) as client:
             client.put("still", b"led")
     finally:
