@@ -1,11 +1,10 @@
 """Sets up Python's garbage collector so that it never blocks the event loop for long.
 
-A full collection walks through every tracked object. Most of a node's data is untracked: the state machine's
-blocks are dicts of bytes (`kv.table`), and the first young collection drops the journal's tuples of bytes and
-integers. What remains is the program itself (about 100,000 functions, classes and constants, 20 ms for each
-walk) and the connections. So the program's objects are frozen once it has started, and full collections walk
-only through the connections. Python 3.14 tracks every dict, so a full collection also walks through the
-blocks there.
+A full collection walks through every tracked object. Most of a node's data is not tracked: the state
+machine's blocks and segments are `untracked`, and the first young collection drops the journal's tuples of
+bytes and integers. What remains is the program itself (about 100,000 functions, classes and constants, 20 ms
+for each walk) and the connections. So the program's objects are frozen once it has started, and full
+collections walk only through the connections. `loadtest/bench/pauses.py` measures it.
 
 Why not turn the collector off? Exceptions with tracebacks and closed connections form cycles, and a node runs
 for months. Why not freeze repeatedly? Frozen objects that later die in a cycle are never freed.
@@ -13,12 +12,29 @@ for months. Why not freeze repeatedly? Frozen objects that later die in a cycle 
 
 from __future__ import annotations
 
+import ctypes
 import gc
+from typing import TypeVar
 
 # A young collection costs about 20 ns per object, so 0.2 ms for this many. By then most requests have
 # finished, so the total cost is lower than with CPython's 700 (2,000 from 3.12 on).
 YOUNG_OBJECTS = 10_000
 _MIDDLE_PER_FULL = 10
+
+_Flat = TypeVar("_Flat", bound=dict[bytes, bytes] | tuple[bytes | None, ...])
+# This is part of CPython's stable ABI, but the `gc` module does not offer it.
+_untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def untracked(container: _Flat) -> _Flat:
+    """Hides a container of bytes from the collector, and returns it. It can't be part of a cycle, so its
+    reference count frees it.
+
+    CPython does the same by itself, but for a tuple only after walking through it, and for a dict only up to
+    3.13. Even a young collection could thus meet millions of keys, since it counts containers."""
+    if gc.is_tracked(container):
+        _untrack(container)
+    return container
 
 
 def freeze_startup_objects() -> None:

@@ -16,6 +16,7 @@ from itertools import accumulate
 from typing import Final
 
 from raftkv.kv.changes import DELETED, DeletedRun, is_gone
+from raftkv.kv.collector import untracked
 from raftkv.kv.record import Key, Record
 
 OVERHEAD_BYTES: Final = 100  # per change, in addition to its key and records
@@ -72,8 +73,9 @@ class Segment:
         return self._sorted_keys is self.keys
 
     def seal(self, size_bytes: int) -> None:
-        """The garbage collector walks through lists in every full collection, but not tuples of bytes."""
-        self.keys, self.olds, self.news = tuple(self.keys), tuple(self.olds), tuple(self.news)
+        self.keys = untracked(tuple(self.keys))
+        self.olds = untracked(tuple(self.olds))
+        self.news = untracked(tuple(self.news))
         self.sealed, self.bytes = True, size_bytes
 
     def may_have(self, start: Key, end: Key | None) -> bool:
@@ -115,7 +117,7 @@ class Segment:
     def _sort(self) -> Sequence[Key]:
         key_at = list(self.keys).__getitem__  # A tuple's method is slower.
         self._order = array("I", sorted(range(len(self.keys)), key=key_at))
-        self._sorted_keys = tuple(map(key_at, self._order))
+        self._sorted_keys = untracked(tuple(map(key_at, self._order)))
         return self._sorted_keys
 
     def part(self, begin: int, end: int | None = None) -> Segment:

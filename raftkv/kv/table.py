@@ -10,8 +10,8 @@ bisection and then searches one dict. Keys within a block are unordered, so rang
 Invariants: `lows[0]` is empty; `lows` ascends; no block is empty, unless it is the only one.
 
 Why not one dict and a sorted list of keys? Growing a dict of a million keys moves all of them at once, which
-takes tens of milliseconds. And every full garbage collection walks through a list of keys. CPython (3.11 to
-3.13) doesn't track dicts that hold only bytes, so here it walks only through the two lists, about 5,000
+takes tens of milliseconds. And every full garbage collection walks through a list of keys. The blocks are
+hidden from the collector (`collector.untracked`), so here it walks only through the two lists, about 5,000
 pointers for a million keys. 340 keys fill a dict of 512 slots without growing it, and 170 one of 256, so
 halving a block wastes nothing.
 
@@ -29,6 +29,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from operator import add, lt
 from weakref import WeakSet
+
+from raftkv.kv.collector import untracked
 
 BLOCK_KEYS_MAX = 340
 _BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2
@@ -129,7 +131,7 @@ class Table:
             self._family, self._shared = None, set()
         elif id(block) in self._shared:
             self._shared.remove(id(block))
-            block = self._blocks[at] = block.copy()
+            block = self._blocks[at] = untracked(block.copy())
         return block
 
     def _split(self, key: bytes) -> Block:
@@ -140,12 +142,12 @@ class Table:
         if key > keys[-1]:
             # Ascending keys (time stamps, sequences, a sorted import) leave full blocks behind, not halves.
             self._lows.insert(at + 1, key)
-            self._blocks.insert(at + 1, {})
+            self._blocks.insert(at + 1, untracked({}))
             return self._blocks[at + 1]
         half = len(keys) // 2
         middle = keys[half]
-        self._blocks[at] = {key: block[key] for key in keys[:half]}
-        self._blocks.insert(at + 1, {key: block[key] for key in keys[half:]})
+        self._blocks[at] = untracked({key: block[key] for key in keys[:half]})
+        self._blocks.insert(at + 1, untracked({key: block[key] for key in keys[half:]}))
         self._lows.insert(at + 1, middle)
         return self._blocks[at] if key < middle else self._blocks[at + 1]
 
@@ -156,7 +158,7 @@ class Table:
             if 0 <= left < len(self._blocks) - 1:
                 first, second = self._blocks[left], self._blocks[left + 1]
                 if not first or not second or len(first) + len(second) <= _BLOCK_KEYS_HALF:
-                    self._blocks[left : left + 2] = [{**first, **second}]
+                    self._blocks[left : left + 2] = [untracked({**first, **second})]
                     del self._lows[left + 1]
                     return
 
@@ -358,7 +360,7 @@ class Table:
         for begin in range(at, len(keys), _BLOCK_KEYS_LOADED):
             part = slice(begin, begin + _BLOCK_KEYS_LOADED)
             self._lows.append(keys[begin])
-            self._blocks.append(dict(zip(keys[part], values[part], strict=True)))
+            self._blocks.append(untracked(dict(zip(keys[part], values[part], strict=True))))
 
     def copy_from(self, other: Table) -> None:
         """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""

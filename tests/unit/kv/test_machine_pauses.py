@@ -18,9 +18,10 @@ from raftkv.api.request import Request
 from raftkv.kv import collector
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Put
+from raftkv.kv.operations import BeginTerm, Put
 from raftkv.kv.table import BLOCK_KEYS_MAX, Block, Table
 from raftkv.rest.ranges import export_lines
+from tests.unit.snapshot_samples import reloaded
 
 KEYS = 30_000
 VALUE_BYTES = 128
@@ -83,6 +84,20 @@ async def test_an_export_renders_lines_in_small_batches() -> None:
     )
     lines = [part.count(b"\n") async for part in export_lines(cast(Request, request), b"")]
     assert (max(lines), sum(lines)) == (250, 1_001)
+
+
+def test_a_collection_has_no_keys_to_walk_through_even_if_they_are_new() -> None:
+    machine = Machine()
+    machine.apply(1, 0, BeginTerm(10_000, 1 << 30, 1 << 30, 0))
+    for n in range(3_000):
+        machine.apply(2, 0, Put(b"%d" % n, b""))
+    copy = machine.copy()
+    copy.apply(3, 0, Put(b"5", b"in a block of its own"))
+    for each in machine, copy, reloaded(machine):
+        _, *blocks = each.items.blocks(b"", None)  # A table's first block is not worth the call.
+        segment = next(each.history.after(1))
+        assert len(blocks) > 5
+        assert not any(map(gc.is_tracked, [*blocks, segment.keys, segment.olds, segment.news]))
 
 
 def test_keys_use_little_memory_and_add_no_gc_work() -> None:
