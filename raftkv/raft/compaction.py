@@ -25,7 +25,7 @@ from raftkv.raft.core import Core
 from raftkv.raft.ports import Ports
 from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.lull import Lull, replay_outlasts_load
+from raftkv.snapshot.lull import BUSY_LOADS_MAX, Lull, replay_in_loads
 from raftkv.snapshot.store import SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
@@ -197,6 +197,9 @@ class Compaction:
             self._drop_entries()
         if self.failures_in_row and self._may_start():  # It may have been requested, and not be due.
             self.start()
+        in_lull = self._lull.has_passed(self._clock(), self._machine().open_history.unsaved_writes)
+        if in_lull and self._replay_in_loads >= 1:
+            self.start_if_idle()
         if self._reaches_limits(self._snapshot_end(), SHARE_MIN):  # The exact checks cost half of a tick.
             self._start_if_due()
             self._evict_if_due()
@@ -250,15 +253,16 @@ class Compaction:
         return 1 - (1 - SHARE_MIN) * sum(voter < name for voter in voters) / len(voters)
 
     def _start_if_due(self) -> None:
-        scale = 1.0 if self._should_shorten_restart() else self._scale
-        if self._may_start() and self._reaches_limits(self._snapshot_end(), self._share * scale):
-            self.start()
+        share = self._share
+        is_too_slow = self._replay_in_loads >= share * BUSY_LOADS_MAX
+        if is_too_slow or self._reaches_limits(self._snapshot_end(), share * self._scale):
+            self.start_if_idle()
 
-    def _should_shorten_restart(self) -> bool:
+    @property
+    def _replay_in_loads(self) -> float:
         machine = self._machine()
-        writes, records = machine.open_history.unsaved_writes, machine.keys + machine.open_history.count
-        in_lull = self._lull.has_passed(self._clock(), writes)
-        return in_lull and replay_outlasts_load(writes, records, self.state_bytes)
+        history = machine.open_history
+        return replay_in_loads(history.unsaved_writes, machine.keys + history.count, self.state_bytes)
 
     def start_if_idle(self) -> None:
         if self._may_start():

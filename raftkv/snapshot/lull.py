@@ -2,7 +2,8 @@
 
 The journal may grow as large as the state, which keeps writes cheap. But replaying many small writes takes
 much longer than loading their result, and a bulk import never makes a snapshot due, since the state grows
-with the journal. More frequent snapshots would slow a busy node down. So a node waits for a lull.
+with the journal. More frequent snapshots would slow a busy node down. So a node waits for a lull, unless
+the replay would take many times as long as the load, as with tiny writes beside gigabytes of values.
 """
 
 from __future__ import annotations
@@ -15,11 +16,15 @@ WRITES_MIN: Final = 100_000  # Replaying fewer takes about as long as starting t
 # Replaying one write takes about as long as loading this many records, or this many bytes.
 RECORDS_PER_WRITE: Final = 5
 BYTES_PER_WRITE: Final = 5_000
+# Without a lull, a replay may take as long as this many loads. Saving costs about as much as loading, so
+# such a snapshot adds a twentieth to the cost of applying the writes.
+BUSY_LOADS_MAX: Final = 20
 
 
-def replay_outlasts_load(writes: int, records: int, state_bytes: int) -> bool:
-    """`writes` counts the keys that were written since the last snapshot."""
-    return writes >= max(WRITES_MIN, records // RECORDS_PER_WRITE + state_bytes // BYTES_PER_WRITE)
+def replay_in_loads(writes: int, records: int, state_bytes: int) -> float:
+    """Estimates how many times longer a replay takes than loading the state. `writes` counts the keys that
+    were written since the last snapshot."""
+    return writes / max(WRITES_MIN, records // RECORDS_PER_WRITE + state_bytes // BYTES_PER_WRITE)
 
 
 class Lull:

@@ -1,4 +1,4 @@
-"""A node takes an early snapshot after many small writes, but not while they go on."""
+"""A node takes an early snapshot after many small writes, and much later if they go on."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.raft.test_engine_level_5 import cluster
     ],
 )
 def test_a_snapshot_is_worth_it_if_replay_takes_longer(writes, records, state_bytes, expected) -> None:
-    assert lull.replay_outlasts_load(writes, records, state_bytes) == expected
+    assert (lull.replay_in_loads(writes, records, state_bytes) >= 1) == expected
 
 
 def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -28,8 +28,6 @@ def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) 
     trio = cluster(monkeypatch)
     leader = trio.elect()
     compaction = leader.engine.compaction
-    compaction._limits = CompactionLimits(log_bytes_max=1_000)
-    monkeypatch.setattr(type(compaction), "_scale", 1_000)  # as with a large state
     for number in range(100):
         leader.put(b"%d" % number)
         trio.wait(0.02)
@@ -41,3 +39,20 @@ def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) 
         leader.put(bytes(200))
     trio.wait(1.5)
     assert compaction.snapshots_taken == 1
+
+
+def test_writes_without_a_lull_cause_a_snapshot_before_the_journal_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name, value in {"WRITES_MIN": 5, "RECORDS_PER_WRITE": 1_000, "LULL_S": 1e9}.items():
+        monkeypatch.setattr(lull, name, value)
+    trio = cluster(monkeypatch)
+    leader = trio.elect()
+    compaction = leader.engine.compaction
+    compaction._limits = CompactionLimits(log_bytes_max=1_000)
+    monkeypatch.setattr(type(compaction), "_scale", 1_000)  # as with a large state
+    for expected in 0, 1:  # The three members take it after 67 to 100 writes.
+        for _ in range(55):
+            leader.put(b"value")
+            trio.wait(0.02)
+        assert compaction.snapshots_taken == expected
