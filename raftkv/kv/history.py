@@ -17,69 +17,31 @@ holds on to them for a moment (`overflow`), so that watchers that were up to dat
 No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
 `raft/protocol.py`.
 
-`history_pages.py` puts the changes into a snapshot. The bounds have a table of their own:
-
-    bounds   "floor"  -> u64 little endian
-             "window" -> msgpack [changes, bytes, age_ms]
-             "clock"  -> msgpack [[log time, Unix time] at the start of each term, oldest first]
-             "gaps"   -> msgpack [[last revision before a restore, first one after it], oldest first]
-             "cluster" -> id of the cluster that the state belongs to, or "short": see `allow_short_revisions`
-             "compacted" -> present if a client has compacted the history up to its first revision
-             "level"  -> msgpack [level, log time from which leases count at the earliest]; from level 5 on
-             "compaction" -> msgpack [floor, log time] that a client last requested; from level 5 on
-             "lasting" -> msgpack [the window for etcd's clients, whether it is in use]; from level 5 on
-
-A restore creates a new cluster from a state that may be older than what clients have seen. Its revisions
-therefore jump to a number that grows with the clock, faster than a cluster writes: see `adoption_point`. No
-revision or fencing token is reused, and a revision in the gap is recognized as rolled back.
+`bounds.py` has what is stored beside the changes, and `history_pages.py` puts them into a snapshot.
 """
 
 from __future__ import annotations
 
-import struct
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
+from raftkv.kv.bounds import Bounds
+from raftkv.kv.bounds import Window as Window
 from raftkv.kv.changes import DELETED as DELETED
 from raftkv.kv.changes import Changed, Changes, DeletedRun
 from raftkv.kv.changes import is_gone as is_gone
 from raftkv.kv.record import Key, Record
-from raftkv.kv.segment import OVERHEAD_BYTES, size_of
-from raftkv.kv.segment import Segment as Segment
-from raftkv.kv.table import Table
-from raftkv.levels import WITH_LASTING_HISTORY
+from raftkv.kv.segment import OVERHEAD_BYTES, Segment, size_of
 
 EXPIRED: Final = b"x"  # its lease ended
 
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
-_SLACK: Final = 64
+_SLACK: Final = 64  # A full window drops a 64th more than it must, so that most entries drop nothing.
 SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
-
-_FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
-_COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
-_REVISIONS_PER_POINT = 1_000
-_SKIPPED_POINTS = 1 << 26  # as many revisions as a month at 25,000 writes per second
-LONG_REVISION: Final = 10**14  # Lua's cjson, and so APISIX, rounds numbers from here on
-_SHORT: Final = "short"
-_EPOCH_MS = 1_767_225_600_000  # the start of 2026
-_POINT_MS = 10  # allows for 100,000 revisions per second, and reaches `LONG_REVISION` in 2057
-_COMPACTOR_MS = 86_400_000
-_U64 = struct.Struct("<Q")
-_encode = msgspec.msgpack.Encoder().encode
-
-
-class Window(NamedTuple):
-    """The limits of the history. `age_ms` is in log time."""
-
-    changes: int
-    bytes: int
-    age_ms: int
 
 
 class Change(NamedTuple):
@@ -91,14 +53,13 @@ class Change(NamedTuple):
     new: Record
 
 
-class History:
+class History(Bounds):
     """The machine appends changes to `new`, and `settle` moves them into the history at the end of each log
     entry. Use everything else only between entries.
     """
 
     __slots__ = (
         "_bytes",
-        "_changes",
         "_count",
         "_cut",
         "_dropped",
@@ -106,38 +67,19 @@ class History:
         "_segments",
         "_tail_bytes",
         "announced",
-        "bounds",
-        "clock",
-        "floor",
-        "gaps",
-        "lasts",
-        "leases_since_ms",
-        "level",
         "new",
         "overflow",
         "unsaved_writes",
-        "window",
     )
 
     def __init__(self, changes: list[bytes]) -> None:
-        """`changes` feeds the state hash. It records the removal of old changes, but not `begin`, because a
-        restored cluster has another leader but the same state.
-        """
-        self._changes = changes
-        self.bounds = Table()
-        self.window: Window | None = None  # None: nothing is kept
-        self.lasts = False  # the window for etcd's clients is in use
-        self.level = 0  # see `Machine.level`
-        self.leases_since_ms = 0  # see `Machine.lease_end_ms`
-        self.floor = 0
-        self.gaps: tuple[tuple[int, int], ...] = ()
-        self.clock: tuple[tuple[int, int], ...] = ()  # (log time, Unix time) when each leader began
+        super().__init__(changes)
         self.new = Changes()
         self._cut = 0  # changes up to this revision are gone; `settle` raises it to `floor`
-        self._count = 0
+        self._count = 0  # this and `_bytes` are sums over `_segments`
         self._bytes = 0
-        self._tail_bytes = 0
-        self._segments: list[Segment] = [_open()]
+        self._tail_bytes = 0  # the last segment's share of `_bytes`
+        self._segments: list[Segment] = [_open()]  # oldest first; all but the last are sealed and not empty
         # The rest is local to this node, and not part of the replicated state.
         self.announced: int | None = None  # watchers have been notified up to this revision
         self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
@@ -156,8 +98,6 @@ class History:
         """
         return self._bytes
 
-    # --- applying the log ----------- --------------------------------------------------------------
-
     def begin(self, revision: int, window: Window, log_time_ms: int, time_ms: int) -> None:
         """Starts recording after `revision`. A later call updates the window and the leader's clock."""
         if self.window is None:
@@ -165,93 +105,7 @@ class History:
         self._set_window(window)
         times = self._segments[-1].times or (self._segments[-2].times if len(self._segments) > 1 else ())
         used = self.clock and times and times[-1] >= self.clock[-1][0]
-        self.clock = (*(self.clock if used else self.clock[:-1]), (log_time_ms, time_ms))
-        self.bounds.set(_CLOCK, _encode(self.clock))
-
-    def _set_window(self, window: Window) -> None:
-        if self.window != window:
-            self.window = window
-            self.bounds.set(_WINDOW, _encode(window))
-
-    def set_lasting(self, window: Window) -> None:
-        """Sets the window that applies once `make_lasting` was called."""
-        self.bounds.set(_LASTING, _encode((window, self.lasts)))
-        if self.lasts:
-            self._set_window(window)
-
-    def make_lasting(self) -> None:
-        stored = self.bounds.get(_LASTING)
-        if stored is not None:
-            self.lasts = True
-            self.set_lasting(msgspec.msgpack.decode(stored, type=tuple[Window, bool])[0])
-
-    def set_level(self, level: int, leases_since_ms: int) -> None:
-        self.level, self.leases_since_ms = level, leases_since_ms
-        self.bounds.set(_LEVEL, _encode((level, leases_since_ms)))
-
-    @property
-    def cluster(self) -> str:
-        """The id of the cluster that owns this state, or "" if it was never set."""
-        return (self.bounds.get(_CLUSTER) or b"").decode()
-
-    def allow_short_revisions(self) -> None:
-        """Tells the cluster that adopts this restored state that no other copy of it has long revisions.
-
-        The mark replaces the old owner's id, which only has to differ from the new one. So every release
-        can read the state, and the adoption removes the mark."""
-        if self.cluster:
-            self.bounds.set(_CLUSTER, _SHORT.encode())
-
-    def adoption_point(self, revision: int, clock_ms: int) -> int:
-        """Returns where a restored state continues, in thousands of revisions.
-
-        Releases up to 0.3.0 jumped to the Unix time in µs, and may have done so from this very state. So
-        that long scale applies unless the restore has ruled it out. If the new host's clock is behind the
-        state, it serves only to make several restores differ.
-        """
-        is_short = self.cluster == _SHORT and revision < LONG_REVISION
-        epoch_ms, point_ms = (_EPOCH_MS, _POINT_MS) if is_short else (0, 1)
-        known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
-        reached = max((known_ms - epoch_ms) // point_ms, revision // _REVISIONS_PER_POINT + 1)
-        now = (clock_ms - epoch_ms) // point_ms
-        return now if now >= reached else reached + _SKIPPED_POINTS + now % _SKIPPED_POINTS
-
-    def adopt(self, cluster: str, revision: int, point: int) -> int:
-        """Assigns the state to `cluster`, and returns the revision to continue from."""
-        before = self.cluster
-        self.bounds.set(_CLUSTER, cluster.encode())
-        if before in ("", cluster):
-            return revision
-        following = max(revision + 1, point * _REVISIONS_PER_POINT)
-        self.gaps = (*(gap for gap in self.gaps if gap[1] > self.floor), (revision, following))
-        self.bounds.set(_GAPS, _encode(self.gaps))
-        return following
-
-    def note_compactor(self, revision: int, log_time_ms: int) -> None:
-        """Records that a client has asked to compact up to `revision`, whether or not that was possible."""
-        if self.level >= WITH_LASTING_HISTORY:
-            self.bounds.set(_COMPACTION, _encode((max(revision, self._compaction()[0]), log_time_ms)))
-
-    def _compaction(self) -> tuple[int, int]:
-        stored = self.bounds.get(_COMPACTION)
-        return (-1, 0) if stored is None else msgspec.msgpack.decode(stored, type=tuple[int, int])
-
-    def compact(self, revision: int) -> None:
-        """Removes the changes up to `revision`, which is not below the floor."""
-        if revision <= 1:
-            self.bounds.set(_COMPACTED, b"1")  # the floor alone does not record this
-        self._set_floor(revision)
-
-    def outran_compaction(self, log_time_ms: int) -> bool:
-        """Whether a client compacts the history, but the window has cut it first. Such a client expects the
-        revisions after its last compaction to be there. One that has been silent for a day is forgotten."""
-        floor, time_ms = self._compaction()
-        return 0 <= floor < self.floor and log_time_ms - time_ms < _COMPACTOR_MS
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether the history has every change since the store was empty."""
-        return self.floor <= 1 and self.bounds.get(_COMPACTED) is None
+        self._set_clock((*(self.clock if used else self.clock[:-1]), (log_time_ms, time_ms)))
 
     def settle(self, log_time_ms: int) -> None:
         """Ends a log entry: adds its changes, and drops those that have left the window."""
@@ -394,30 +248,12 @@ class History:
         self._dropped += self.overflow
         self.overflow = []
 
-    def _set_floor(self, floor: int) -> None:
-        self._note_floor(floor)
-        self._changes += (_FLOOR, _U64.pack(floor))
-
-    def _note_floor(self, floor: int) -> None:
-        self.floor = floor
-        self.bounds.set(_FLOOR, _U64.pack(floor))
-
     def _forget_clocks(self) -> None:
         """Removes the clocks that no remaining change was stamped by."""
         times = self._segments[0].times
         passed = bisect_right(self.clock, times[0], key=lambda mark: mark[0]) - 1 if times else 0
         if passed > 0:
-            self.clock = self.clock[passed:]
-            self.bounds.set(_CLOCK, _encode(self.clock))
-
-    # --- reading -----------------------------------------------------------------------------------
-
-    def has(self, revision: int) -> bool:
-        """Whether the revision exists and is in the window."""
-        return revision >= self.floor and not self._was_rolled_back(revision)
-
-    def _was_rolled_back(self, revision: int) -> bool:
-        return any(last < revision < first for last, first in self.gaps)
+            self._set_clock(self.clock[passed:])
 
     def for_watchers(self, revision: int) -> Iterator[Segment] | None:
         """Like `after`, but includes the overflow. Returns None if some of the changes are gone."""
@@ -441,33 +277,9 @@ class History:
         revisions = segments[(len(segments) - 1) // 2].revisions
         return revisions[-1 if len(segments) > 1 else len(revisions) // 2]
 
-    def unix_ms(self, log_time_ms: int) -> int:
-        """Converts a log time to Unix time, by the clock of the leader at that time."""
-        at = bisect_right(self.clock, log_time_ms, key=lambda mark: mark[0]) - 1
-        mark = self.clock[max(at, 0)] if self.clock else (0, 0)
-        return mark[1] + log_time_ms - mark[0]
-
-    # --- snapshots ---------------------------------------------------------------------------------
-
     def load_bounds(self) -> None:
-        """Call this after loading the table of bounds. Raises ValueError."""
-        floor, window, clock = map(self.bounds.get, (_FLOOR, _WINDOW, _CLOCK))
-        if floor is None or window is None or clock is None:
-            if self.bounds.count:
-                raise ValueError("the history's bounds are not complete")
-            return
-        try:
-            self.floor = self._cut = _U64.unpack(floor)[0]
-            self.window = Window(*msgspec.msgpack.decode(window, type=tuple[int, int, int]))
-            self.clock = msgspec.msgpack.decode(clock, type=tuple[tuple[int, int], ...])
-            gaps, level = self.bounds.get(_GAPS), self.bounds.get(_LEVEL)
-            if (lasting := self.bounds.get(_LASTING)) is not None:
-                self.lasts = msgspec.msgpack.decode(lasting, type=tuple[Window, bool])[1]
-            if level is not None:
-                self.level, self.leases_since_ms = msgspec.msgpack.decode(level, type=tuple[int, int])
-            self.gaps = () if gaps is None else msgspec.msgpack.decode(gaps, type=tuple[tuple[int, int], ...])
-        except (struct.error, msgspec.MsgspecError) as error:
-            raise ValueError(f"the history's bounds can't be read: {error}") from error
+        super().load_bounds()
+        self._cut = self.floor
 
     def copy_from(self, other: History) -> None:
         """Fills this empty history. Full segments are shared, since they never change."""

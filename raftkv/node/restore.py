@@ -30,7 +30,7 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
-from raftkv.kv.history import LONG_REVISION
+from raftkv.kv.bounds import LONG_REVISION
 from raftkv.levels import (
     FIRST_LEVEL,
     WITH_SHORT_REVISIONS,

@@ -14,9 +14,10 @@ from itertools import accumulate, groupby
 from typing import Final, NamedTuple, Protocol
 
 from raftkv.errors import Compacted, RaftkvError, ValueNotInline
-from raftkv.kv.history import Change, Segment
+from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine, beginning
 from raftkv.kv.record import Key, Record
+from raftkv.kv.segment import Segment
 from raftkv.model import Reference
 from raftkv.values.cache import Values
 from raftkv.values.resolver import BATCH_BYTES, cold_references, filled_change

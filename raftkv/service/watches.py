@@ -32,8 +32,9 @@ from itertools import chain
 from typing import Final
 
 from raftkv.errors import InternalError, NoLeader, RaftkvError
-from raftkv.kv.history import History, Segment
+from raftkv.kv.history import History
 from raftkv.kv.machine import Machine
+from raftkv.kv.segment import Segment
 from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Taken, Watcher, WatcherState
 from raftkv.service.first_change import AnyChange, FirstChange
 from raftkv.system.clock import Deadline, deadline_in, seconds_until

@@ -76,7 +76,7 @@ class MakeHistoryLast(ClusterOperation, frozen=True, tag="M"):
 
 class Adopt(ClusterOperation, frozen=True, tag="C"):
     """Assigns the state to the cluster with this id. If it belonged to another cluster, it was restored, and
-    its revision jumps above any that the other cluster can have issued: see `kv.history`.
+    its revision jumps above any that the other cluster can have issued: see `kv.bounds`.
     """
 
     since: ClassVar[int] = WITH_HISTORY
