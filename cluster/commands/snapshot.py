@@ -33,10 +33,10 @@ from cluster.commands.store import (
 )
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
-from raftkv.backup.catalogue import Newest
 from raftkv.backup.download import Download, records_of, save_download
 from raftkv.backup.moments import text_of
 from raftkv.backup.recovery import History, Target, choose_cluster
+from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient

@@ -10,11 +10,11 @@ requested point, or it fails and names the points that it can restore.** Absence
     bucket.py        the storage interface, implemented by `directory.py`, `rados.py` and `s3.py`
     encrypted.py     encryption for an untrusted store; `wrappers.py` has the other wrappers of a bucket
     stores.py        the stores that a node can reach, and which is the cluster's; also `move_record.py`
-    store.py         the store's identity, and a catalogue for each cluster in it
-    catalogue.py     the list of snapshots, and every decision about them
+    store.py         the store's identity, and a catalogue for each cluster in it; also `rebuild.py`
+    catalogue.py     what a store has of a cluster; `publishing.py`, `retention.py` and `stretches.py` decide
     snapshots.py     uploads snapshots and removes old ones
     stored_log.py    the committed log between snapshots; `ranges.py` has its format
-    format_1.py      the first release's format, which clusters at level 1 still write; also `format_1_log.py`
+    older/           the first release's format, which clusters at level 1 still write
     backup.py        runs all of this on the leader, through `snapshot_shipper.py` and `log_shipper.py`
     recovery.py      restores the state at a point in time; also `replay.py` and `download.py`
     restorable.py    decides which objects of values the backups still need
@@ -32,7 +32,7 @@ requested point, or it fails and names the points that it can restore.** Absence
 - **Log time** advances only with the leaders' monotonic clocks, and decides what is old enough to delete, so
   a wrong wall clock can't delete a backup. If a wall clock was set back, some times are ambiguous, and a
   restore asks which one you mean.
-- Snapshots **share** unchanged chunks, but never with their immediate predecessor. `catalogue.py` decides
+- Snapshots **share** unchanged chunks, but never with their immediate predecessor. `publishing.py` decides
   when a chunk can be removed.
 - Large snapshots are **rare**, because the log after the last one has the same changes and costs less.
 - A snapshot is deleted only after its replacement has been read back completely.

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from raftkv.backup.catalogue import Retention
-from raftkv.backup.format_1_log import CompatibleLog
 from raftkv.backup.log_shipper import LogShipper, Position
+from raftkv.backup.older.format_1_log import CompatibleLog
 from raftkv.backup.restorable import Restorable
+from raftkv.backup.retention import Retention
 from raftkv.backup.snapshot_shipper import ArchivePolicy, ShipperInput, SnapshotShipper
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus

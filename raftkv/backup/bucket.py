@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 RECORD: Final = "store"  # the register that every store has (`store.py`)
+# Each retry means that another process changed the same register within milliseconds, which is rare.
+CHANGES_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,7 @@ class Bucket(Protocol):
         """
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        """Returns the index that the first release kept instead of registers (`format_1.py`), or an empty
+        """Returns the index that the first release kept instead of registers (`older/`), or an empty
         one. Raises SnapshotDamaged.
         """
 

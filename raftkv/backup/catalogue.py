@@ -1,48 +1,27 @@
-"""The catalogue of one cluster's backups, and every decision about them. No I/O.
+"""The catalogue of one cluster's backups. No I/O.
 
 A `Catalogue` is the content of the register `<cluster>.catalogue`. A decision takes a catalogue and returns
-the next one. `store.change` writes it, and decides again if another writer has changed the register.
-
-A snapshot is published in three steps:
-
-    1  claim      rejected if a later leader has published; aborts earlier leaders' unfinished uploads
-    2  upload     the chunks, concurrently, each verified as it is read; then the manifest
-    3  commit     rejected if the upload was aborted meanwhile; from now on the snapshot is listed
-
-An upload is in the catalogue from before its first object is written until its last one is removed, so no
-object leaks. A write that timed out may arrive after its upload was aborted, so the cleanup is repeated after
-an hour.
-
-**Shared chunks.** A new upload references chunks that an earlier snapshot has, instead of sending them again.
-Only `claim` adds such references, and only to chunks of a complete snapshot, so a deleted upload gains no new
-ones. An object is removed when no upload references it.
-
-A snapshot never shares an object with its immediate predecessor. One damaged object therefore can't destroy
-both, and a restore falls back to the other one and the log. The store thus has two copies of unchanged data.
+the next one. `store.change` writes it, and decides again if another writer has changed the register. The
+decisions are in `publishing.py`, `retention.py` and `stretches.py`.
 
 **Damage.** Whoever finds a snapshot or a part of the log unreadable records that here. From then on it is not
 offered, not shared, and replaces nothing. `repair.py` restores it from another copy, and the leader sends a
 snapshot from after it (`Catalogue.damaged_index`).
-
-**Rare snapshots.** The log after a snapshot has every later change, and costs less than another snapshot, so
-large snapshots are uploaded rarely. See `is_worth_sending`.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator
 from enum import Enum
-from itertools import chain, pairwise
+from itertools import chain
 from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced
+from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import (
-    Chunk,
     Manifest,
     decode_manifest,
     encode_manifest,
@@ -53,20 +32,7 @@ from raftkv.snapshot.codec import (
 
 T = TypeVar("T")
 
-GRACE_MS: Final = 3_600_000  # a write that timed out arrives within this time, or never
-ABANDONED_MS: Final = 600_000  # an upload by an unknown publisher counts as abandoned after this
-# A snapshot may be removed if its neighbours are no further apart than this share of its age. About fifty
-# snapshots then cover a week, and a restore of any moment reads less of the log than an eighth of that
-# moment's age.
-SPACING_SHARE: Final = 1 / 8
-# A snapshot shares chunks with at most this many uploads, those that have the most in common with it. Other
-# chunks are sent again. Without this bound, the catalogue would be twice as large.
-SHARED_UPLOADS_MAX: Final = 16
-# A snapshot is sent once the log after the last one has grown to this share of what would be sent. Replaying
-# that takes about half as long as loading the snapshot.
-LOG_SHARE: Final = 1 / 2
-SMALL_BYTES: Final = 16 << 20  # a snapshot this small is always worth sending
-OLD_MS: Final = 86_400_000  # send one daily, so that a lost log range costs at most a day
+OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
@@ -315,6 +281,16 @@ def restorable_since_ms(catalogue: Catalogue) -> int:
     return 0
 
 
+def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[ChunkLocation]) -> Catalogue:
+    """Records the result of reading `upload` back. Its damaged `chunks` also spoil whatever shares them."""
+    affected = (
+        snapshot
+        for snapshot in catalogue.snapshots
+        if snapshot.name == upload.name or (not snapshot.damage and chunks.intersection(snapshot.locations()))
+    )
+    return catalogue.with_uploads(*(replace(snapshot, damage=damage) for snapshot in affected))
+
+
 # --- encoding ----------------------------------------------------------------------------------------------
 
 
@@ -368,347 +344,7 @@ def with_locations(upload: Upload, manifest: Manifest, shared: Shared) -> Upload
     return replace(upload, shared_bytes=manifest.bytes - sent_bytes)
 
 
-# --- publishing a snapshot ---------------------------------------------------------------------------------
-
-
-def is_worth_sending(catalogue: Catalogue, upload: Upload, log_index: int) -> bool:
-    """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
-    before = catalogue.snapshots[-1] if catalogue.snapshots else None
-    if before is None or before.damage or catalogue.damaged_index > before.index:
-        return True
-    if upload.sent_bytes <= SMALL_BYTES or upload.log_time_ms - before.log_time_ms >= OLD_MS:
-        return True
-    stretch = catalogue.log[-1] if catalogue.log else None
-    if stretch is None or stretch.first > before.index + 1 or log_index < upload.index:
-        return True  # the log does not connect the two snapshots
-    log_bytes = sum(section.raw_bytes for section in stretch.sections if section.first > before.index)
-    return log_bytes >= upload.sent_bytes * LOG_SHARE
-
-
-def claim(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
-    """Registers the upload. It shares nothing if a snapshot that it depends on was deleted meanwhile. Raises
-    StoreFenced.
-    """
-    check_leads(catalogue, upload.term, upload.publisher)
-    stored = {location for snapshot in catalogue.snapshots for location in snapshot.locations()}
-    if any(location not in stored for location in upload.locations() if location[0] != upload.name):
-        upload = replace(upload, shared={})
-    others = [
-        other.with_stage(Stage.ABORTED, now_ms)
-        for other in catalogue.uploads
-        if other.state == "uploading" and other.name != upload.name
-    ]
-    return replace(catalogue.with_uploads(*others, upload), term=upload.term, publisher=upload.publisher)
-
-
-def check_leads(catalogue: Catalogue, term: int, publisher: str) -> None:
-    """Raises StoreFenced if a leader of a later term has published."""
-    if catalogue.term > term:
-        raise StoreFenced(
-            f"{catalogue.publisher} publishes in term {catalogue.term}; {publisher} of term {term} has been "
-            "deposed"
-        )
-
-
-def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
-    """Marks the upload as complete. Raises StoreFenced."""
-    known = next((other for other in catalogue.uploads if other.name == upload.name), None)
-    if known is not None and known.state == "whole":
-        return catalogue  # an earlier commit timed out, but did happen
-    if known is None or known.state == "gone":
-        raise StoreFenced(f"{upload.name} was abandoned by a later publisher")
-    for damaged in catalogue.snapshots:
-        if damaged.snapshot == upload.snapshot:
-            upload = upload.with_pin(damaged.pin, damaged.pinned)
-            catalogue = catalogue.with_uploads(damaged.with_stage(Stage.DELETED, upload.time_ms))
-    return replace(catalogue.with_uploads(replace(upload, state="whole")), rebuilt=False)
-
-
-def give_up(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
-    known = [other for other in catalogue.uploads if other.name == upload.name and other.state == "uploading"]
-    return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in known))
-
-
-def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Catalogue:
-    """Aborts abandoned uploads. With `term`, the caller is the leader and has no upload in progress, so all
-    are abandoned. Otherwise an upload is abandoned after ten minutes, or once a later leader has published.
-    """
-    dead = [
-        upload
-        for upload in catalogue.uploads
-        if upload.state == "uploading"
-        and (term is not None or upload.term < catalogue.term or now_ms - upload.time_ms > ABANDONED_MS)
-    ]
-    return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in dead))
-
-
-def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue:
-    """Deletes snapshots by id. Raises SnapshotMissing, or BadRequest if one is pinned."""
-    for snapshot in map(catalogue.snapshot, names):
-        if snapshot.pinned:
-            raise BadRequest(
-                f"{snapshot.snapshot} is pinned ({snapshot.pinned}): run "
-                f"`raftkv backup unpin {snapshot.snapshot}` first"
-            )
-    return catalogue.with_uploads(
-        *(catalogue.snapshot(name).with_stage(Stage.DELETED, now_ms) for name in names)
-    )
-
-
-def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
-    needed = referenced_chunks(catalogue)
-    return [
-        upload
-        for upload in catalogue.uploads
-        if upload.stage in (Stage.ABORTED, Stage.DELETED)
-        or (upload.stage is Stage.AWAITING_WRITES and not _may_get_writes(upload, now_ms))
-        or len(needed.get(upload.name, ())) < upload.lent
-    ]
-
-
-def swept(catalogue: Catalogue, gone: Mapping[str, int], now_ms: int) -> Catalogue:
-    """Records a sweep. `gone` maps each swept upload to the number of its chunks that are still shared."""
-    after = []
-    for upload in catalogue.uploads:
-        if upload.name not in gone:
-            after.append(upload)
-            continue
-        stage = Stage.AWAITING_WRITES if _may_get_writes(upload, now_ms) else Stage.LENDING
-        if gone[upload.name] or stage is Stage.AWAITING_WRITES:
-            after.append(replace(upload.with_stage(stage, upload.since_ms), lent=gone[upload.name]))
-    return replace(catalogue, uploads=tuple(after))
-
-
-def _may_get_writes(upload: Upload, now_ms: int) -> bool:
-    return upload.stage in (Stage.ABORTED, Stage.AWAITING_WRITES) and now_ms - upload.since_ms <= GRACE_MS
-
-
-# --- sharing chunks ----------------------------------------------------------------------------------------
-
-
-def referenced_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
-    """Returns the numbers of the chunks that are still referenced, by the upload that sent them."""
-    by_upload: dict[str, set[int]] = {}
-    for upload in catalogue.uploads:
-        if upload.state != "gone":
-            for name, number in upload.locations():
-                by_upload.setdefault(name, set()).add(number)
-    return by_upload
-
-
-def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[ChunkLocation]) -> Catalogue:
-    """Records the result of reading `upload` back. Its damaged `chunks` also spoil whatever shares them."""
-    affected = (
-        snapshot
-        for snapshot in catalogue.snapshots
-        if snapshot.name == upload.name or (not snapshot.damage and chunks.intersection(snapshot.locations()))
-    )
-    return catalogue.with_uploads(*(replace(snapshot, damage=damage) for snapshot in affected))
-
-
-def to_share_with(catalogue: Catalogue) -> Upload | None:
-    """Returns the newest snapshot that shares no object with the latest one or with a damaged one."""
-    avoided = [*catalogue.snapshots[-1:], *(snapshot for snapshot in catalogue.snapshots if snapshot.damage)]
-    locations = {location for snapshot in avoided for location in snapshot.locations()}
-    for snapshot in reversed(catalogue.snapshots[:-1]):
-        if not snapshot.damage and locations.isdisjoint(snapshot.locations()):
-            return snapshot
-    return None
-
-
-def shared_chunks(chunks: Sequence[Chunk], other: Upload, other_chunks: Sequence[Chunk]) -> Shared:
-    """Returns the chunks that `other` also has, from at most `SHARED_UPLOADS_MAX` uploads."""
-    locations = {
-        (chunk.sha256, chunk.bytes): location
-        for chunk, location in zip(other_chunks, other.locations(), strict=True)
-    }
-    runs_by_upload: dict[str, list[Run]] = {}
-    for number, chunk in enumerate(chunks):
-        location = locations.get((chunk.sha256, chunk.bytes))
-        if location is None:
-            continue
-        name, position = location
-        runs = runs_by_upload.setdefault(name, [])
-        last = runs[-1] if runs else Run(0, 0, 0)
-        if runs and (last.first + last.count, last.source + last.count) == (number, position):
-            runs[-1] = replace(last, count=last.count + 1)
-        else:
-            runs.append(Run(number, 1, position))
-    largest = sorted(
-        runs_by_upload, key=lambda name: sum(run.count for run in runs_by_upload[name]), reverse=True
-    )
-    return {name: tuple(runs_by_upload[name]) for name in largest[:SHARED_UPLOADS_MAX]}
-
-
-# --- retention ---------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Window:
-    """Keeps every point in the last `seconds` of log time restorable, and removes older data. The newest
-    `count` snapshots stay in any case."""
-
-    seconds: float
-    count: int = 0
-
-    def __str__(self) -> str:
-        return f"{self.seconds:.12g}s" + (f" and {self.count} snapshots" if self.count else "")
-
-
-@dataclass(frozen=True, slots=True)
-class Newest:
-    """Keeps this many snapshots, and the log after the oldest of them. If `age_s` is not 0, snapshots older
-    than that by the wall clock are removed too, except the newest."""
-
-    count: int
-    age_s: float = 0
-
-    def __str__(self) -> str:
-        return f"{self.count} snapshots" + (f" of at most {self.age_s:.12g}s" if self.age_s else "")
-
-
-Retention = Window | Newest
-DEFAULT_RETENTION: Final = Window(7 * 86_400.0)
-
-
-def longest(retentions: Sequence[Retention]) -> Retention:
-    """Returns a retention that keeps whatever any of these keeps."""
-    count = max(keep.count for keep in retentions)
-    if seconds := [keep.seconds for keep in retentions if isinstance(keep, Window)]:
-        return Window(max(seconds), count)
-    ages_s = [keep.age_s for keep in retentions if isinstance(keep, Newest)]
-    return Newest(count, max(ages_s) if all(ages_s) else 0)
-
-
-def horizon_ms(keep: Retention, now_log_ms: int) -> int:
-    """Returns the log time before which no moment has to be restorable. It is 0 if age does not decide."""
-    seconds = keep.seconds if isinstance(keep, Window) else keep.age_s or now_log_ms / 1000
-    return now_log_ms - round(seconds * 1000)
-
-
-@dataclass(frozen=True, slots=True)
-class Superseded:
-    """`upload` may be removed once `successor`, which replaces it, was read back completely."""
-
-    upload: Upload
-    successor: Upload
-
-
-def prunable(
-    catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int = 0
-) -> tuple[list[Superseded], int]:
-    """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged
-    snapshots don't count as backups, and are removed together with older ones.
-    """
-    intact = catalogue.intact
-    if not intact:
-        return [], 0
-    thinned: list[Superseded] = []
-    match keep:
-        case Newest():
-            newest = intact[-keep.count :]
-            recent = (snapshot for snapshot in newest if now_ms - snapshot.time_ms <= keep.age_s * 1000)
-            base = next(recent, intact[-1]) if keep.age_s else newest[0]
-        case Window():
-            intact = intact[: max(len(intact) - keep.count, 0) + 1]
-            before = sum(snapshot.log_time_ms <= horizon_ms(keep, now_log_ms) for snapshot in intact)
-            thinned = _thinned(catalogue, intact[max(before - 1, 0) :], now_log_ms)
-            if not before:
-                return thinned, 0
-            base = intact[before - 1]
-    old = [
-        Superseded(snapshot, base)
-        for snapshot in catalogue.snapshots
-        if not snapshot.pinned
-        and (snapshot.index < base.index or (snapshot.damage and snapshot.index == base.index))
-    ]
-    return [*old, *thinned], base.index
-
-
-def _thinned(catalogue: Catalogue, intact: Sequence[Upload], now_log_ms: int) -> list[Superseded]:
-    """Returns the snapshots to thin out. The first and the last of `intact` are always kept."""
-    superseded: list[Superseded] = []
-    before = intact[0]
-    for snapshot, after in pairwise(intact[1:]):
-        spacing_ms = (now_log_ms - snapshot.log_time_ms) * SPACING_SHARE
-        close = after.log_time_ms - before.log_time_ms <= spacing_ms
-        if close and not snapshot.pinned and _log_covers(catalogue, before.index, snapshot.index):
-            superseded.append(Superseded(snapshot, before))
-        else:
-            before = snapshot
-    return superseded
-
-
-def _log_covers(catalogue: Catalogue, index: int, to: int) -> bool:
-    """Whether the log has every entry after `index` up to `to`. Also true if no log is kept, because
-    snapshots are then independent and may be thinned out too.
-    """
-    if catalogue.has_lost(index + 1, to):
-        return False
-    return not catalogue.log or any(
-        stretch.first <= index + 1 and (stretch.last == 0 or stretch.last >= to) for stretch in catalogue.log
-    )
-
-
-# --- the log -----------------------------------------------------------------------------------------------
-
-
-def begin_stretch(catalogue: Catalogue, first: int, ended: int) -> Catalogue:
-    """Starts a stretch at `first`, initially or after a gap. Drops an earlier stretch that has no range."""
-    kept = [stretch for stretch in catalogue.log if stretch.first <= ended]
-    if kept and kept[-1].last == 0:
-        kept[-1] = replace(kept[-1], last=ended)
-    missing = Extent(max(ended + 1, catalogue.log[0].first if catalogue.log else first), first - 1)
-    catalogue = with_lost(catalogue, Extent(missing.first, 1 << 62), [missing])
-    return replace(catalogue, log=(*kept, Stretch(first)))
-
-
-def add_section(catalogue: Catalogue, section: Section) -> Catalogue:
-    """Adds the section if it follows the others. Otherwise another process has added it already."""
-    return replace(
-        catalogue,
-        log=tuple(
-            replace(stretch, sections=(*stretch.sections, section))
-            if stretch.unsectioned == section.first
-            else stretch
-            for stretch in catalogue.log
-        ),
-    )
-
-
-def drop_log(catalogue: Catalogue, first: int, pruned_ms: int = 0, rest: Section | None = None) -> Catalogue:
-    """Drops the log before `first`, which must not lie inside a readable range. If it lies inside a
-    section, `rest` summarizes what is left of that."""
-    kept = []
-    for stretch in catalogue.log:
-        if stretch.first >= first:
-            kept.append(stretch)
-        elif not stretch.last or stretch.last >= first:
-            sections = (
-                *([rest] if rest else []),
-                *(each for each in stretch.sections if each.first >= first),
-            )
-            if sections and sections[0].first != first:  # Another process has just added one across `first`.
-                sections = ()
-            kept.append(replace(stretch, first=first, sections=sections, pruned_ms=pruned_ms))
-    return with_lost(replace(catalogue, log=tuple(kept)), Extent(0, first - 1), ())
-
-
-def with_lost(catalogue: Catalogue, within: Extent, lost: Sequence[Extent]) -> Catalogue:
-    """Records that exactly the entries in `lost` are missing from those `within`."""
-    before = (Extent(first, min(last, within.first - 1)) for first, last in catalogue.lost)
-    after = (Extent(max(first, within.last + 1), last) for first, last in catalogue.lost)
-    extents = (extent for extent in (*before, *lost, *after) if extent.first <= extent.last)
-    return replace(catalogue, lost=tuple(extents))
-
-
-def with_patch(catalogue: Catalogue, patch: Extent) -> Catalogue:
-    """Records that lost entries are back. If they lie between stretches, they join their neighbours."""
-    log = list(catalogue.log)
-    is_inside = any(each.first <= patch.last <= (each.last or patch.last) for each in log)
-    if catalogue.has_lost(*patch) and not is_inside:
-        before = next((each for each in log if each.last == patch.first - 1), Stretch(patch.first))
-        after = next((each for each in log if each.first == patch.last + 1), None)
-        joined = replace(before, last=patch.last if after is None else after.last)
-        log = [joined, *(each for each in log if each not in (before, after))]
-    return with_lost(replace(catalogue, log=tuple(sorted(log, key=lambda each: each.first))), patch, ())
+def parts_of(manifest: Manifest) -> dict[str, int]:
+    """Returns the number of objects of each chunk that needs more than one."""
+    parts = {str(n): -(-chunk.bytes // OBJECT_BYTES_MAX) for n, chunk in enumerate(manifest.chunks)}
+    return {number: count for number, count in parts.items() if count > 1}

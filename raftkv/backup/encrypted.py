@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from raftkv.backup.bucket import Bucket, Register
+from raftkv.backup.bucket import CHANGES_MAX, Bucket, Register
 from raftkv.backup.wrappers import WrappedBucket
 from raftkv.encryption import (
     FILE_HEADER,
@@ -29,7 +29,6 @@ from raftkv.encryption import (
 )
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
-REKEYS_MAX: Final = 20  # attempts; each retry means that another writer changed the register
 _KEY_SETTINGS: Final = "--backup-key-file FILE or RAFTKV_BACKUP_KEY"
 
 
@@ -128,7 +127,7 @@ class EncryptedBucket(WrappedBucket):
         """Re-encrypts an object or register with the first key. Returns False if it already uses that key or
         does not exist. Raises SnapshotDamaged.
         """
-        for _ in range(REKEYS_MAX):
+        for _ in range(CHANGES_MAX):
             try:
                 header = self._bucket.read(name, 0, FILE_HEADER.size)
             except SnapshotMissing:

@@ -23,10 +23,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.backup.catalogue import Catalogue, Pin, Retention, Upload, horizon_ms
+from raftkv.backup.catalogue import Catalogue, Pin, Upload
 from raftkv.backup.failures import unless_full
 from raftkv.backup.ranges import Range
 from raftkv.backup.restorable import raise_floor
+from raftkv.backup.retention import Retention, horizon_ms
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, Newest, StoredLog, clocks_from, head_after

@@ -12,12 +12,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.backup.catalogue import Catalogue, Extent, Upload, encode_with_locations
+from raftkv.backup.catalogue import OBJECT_BYTES_MAX, Catalogue, Extent, Upload, encode_with_locations
 from raftkv.backup.failures import unless_full
 from raftkv.backup.ranges import Range
 from raftkv.backup.schedule import Batch, next_batch
 from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore
+from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
 from raftkv.snapshot.codec import Chunk
 

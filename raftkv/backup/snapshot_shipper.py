@@ -4,10 +4,10 @@ It runs on the event loop, and passes blocking work to `run`, one job at a time.
 snapshots, so an unreachable, slow or full store never delays a write or a compaction.
 
 Only the leader publishes. The catalogue records the latest term and rejects a deposed leader
-(`catalogue.claim`, `catalogue.commit`). A new leader first reads the catalogue, and continues from there.
+(`publishing.claim`, `publishing.commit`). A new leader first reads the catalogue, and continues from there.
 
-At most every `spacing_s`, it publishes the newest local snapshot if `catalogue.is_worth_sending`. It requests
-a new snapshot after `interval_s` with writes but no snapshot, and at once after a gap in the archived log
+At most every `spacing_s`, it publishes the newest local snapshot if `publishing.is_worth_sending`. It asks
+for a new snapshot after `interval_s` with writes but no snapshot, and at once after a gap in the archived log
 or damage to the newest backup. Failures are retried with exponential backoff, from 1 s to a minute.
 """
 
@@ -19,18 +19,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from raftkv.backup.catalogue import (
-    DEFAULT_RETENTION,
-    OLD_MS,
-    Catalogue,
-    Retention,
-    Upload,
-    Window,
-    horizon_ms,
-    restorable_since_ms,
-)
+from raftkv.backup.catalogue import Catalogue, Upload, restorable_since_ms
 from raftkv.backup.failures import Failures, is_full
+from raftkv.backup.publishing import OLD_MS
 from raftkv.backup.restorable import Restorable, raise_floor
+from raftkv.backup.retention import DEFAULT_RETENTION, Retention, Window, horizon_ms
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus
 from raftkv.backup.stored_log import StoredLog

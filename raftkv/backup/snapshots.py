@@ -19,21 +19,24 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from raftkv.backup import catalogue as decisions
+from raftkv.backup import publishing, retention
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.catalogue import (
+    OBJECT_BYTES_MAX,
     Catalogue,
     Pin,
-    Retention,
     Shared,
     Upload,
     decode_with_locations,
     encode_with_locations,
+    parts_of,
+    with_damage,
     with_locations,
 )
 from raftkv.backup.failures import is_full, unless_full
 from raftkv.backup.restorable import Restorable, raise_floor
-from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore, parts_of
+from raftkv.backup.retention import Retention
+from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
@@ -115,7 +118,7 @@ class PublishedSnapshots:
             upload = self._claim(manifest, upload, should_continue)
             self._bucket.write(_objects(source, manifest, upload, should_continue))
             self._create(upload.manifest_object, encode_with_locations(manifest, upload.shared))
-            whole = self._change(lambda known: decisions.commit(known, upload)).snapshot(snapshot)
+            whole = self._change(lambda known: publishing.commit(known, upload)).snapshot(snapshot)
         except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable) as error:
             self._clean_up(upload, may_be_committed=not is_full(error))
             raise
@@ -127,7 +130,7 @@ class PublishedSnapshots:
         """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
         _, shared = self._to_share(manifest)
         upload = with_locations(self._upload(manifest, manifest.term, ""), manifest, shared)
-        return decisions.is_worth_sending(self.catalogue(), upload, log_index)
+        return publishing.is_worth_sending(self.catalogue(), upload, log_index)
 
     def copy(
         self, source: Reader, snapshot: str, should_continue: Callable[[], bool] = lambda: True
@@ -151,7 +154,7 @@ class PublishedSnapshots:
         ):
             self.confirm(self.catalogue(), other, should_continue)
             requested = upload
-        after = self._change(lambda known: decisions.claim(known, requested, self._store.now_ms()))
+        after = self._change(lambda known: publishing.claim(known, requested, self._store.now_ms()))
         shared = next(other.shared for other in after.uploads if other.name == upload.name)
         if other is not None and shared:
             self._bucket.read(other.manifest_object)  # see `_discard` for the reason
@@ -159,11 +162,11 @@ class PublishedSnapshots:
 
     def _to_share(self, manifest: Manifest) -> tuple[Upload | None, Shared]:
         """Returns an earlier snapshot to share with, and the chunks that the two have in common."""
-        other = decisions.to_share_with(self.catalogue())
+        other = publishing.to_share_with(self.catalogue())
         if other is None:
             return None, {}
         try:
-            return other, decisions.shared_chunks(
+            return other, publishing.shared_chunks(
                 manifest.chunks, other, self._manifest(other, ObjectErrors(self._bucket)).chunks
             )
         except SnapshotDamaged:
@@ -198,7 +201,7 @@ class PublishedSnapshots:
         """
         change = self._change if may_be_committed else self._discard
         with contextlib.suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
-            change(lambda known: decisions.give_up(known, upload, self._store.now_ms()))
+            change(lambda known: publishing.give_up(known, upload, self._store.now_ms()))
             self._sweep([other for other in self.catalogue().uploads if other.name == upload.name])
 
     # --- removing ----------------------------------------------------------------------------------
@@ -235,7 +238,7 @@ class PublishedSnapshots:
         uploads. With `term`, the caller is the leader of that term and has no upload in progress. The
         snapshots with the ids in `spared` stay. `step` is as for `confirm`."""
         if term is not None:
-            decisions.check_leads(self.catalogue(), term, "this node")
+            publishing.check_leads(self.catalogue(), term, "this node")
         unfinished: list[str] = []
         with unless_full():  # deleting snapshots makes room, and the next prune finishes this
             unfinished = self._remove_unfinished(term)
@@ -258,9 +261,9 @@ class PublishedSnapshots:
 
     def _remove_unfinished(self, term: int | None) -> list[str]:
         now_ms = self._store.now_ms()
-        self._discard(lambda known: decisions.give_up_abandoned(known, term, now_ms))
+        self._discard(lambda known: publishing.give_up_abandoned(known, term, now_ms))
         unfinished = [upload.name for upload in self.catalogue().uploads if upload.state == "gone"]
-        self._sweep(decisions.to_sweep(self.catalogue(), now_ms))
+        self._sweep(publishing.to_sweep(self.catalogue(), now_ms))
         return unfinished
 
     def _prunable(
@@ -271,7 +274,7 @@ class PublishedSnapshots:
         now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
         confirmed: set[str] = set()
         while True:
-            prunable, log_index = decisions.prunable(catalogue, keep, now_log_ms, self._store.now_ms())
+            prunable, log_index = retention.prunable(catalogue, keep, now_log_ms, self._store.now_ms())
             prunable = [each for each in prunable if each.upload.snapshot not in spared]
             successors = [each.successor for each in prunable]
             if any(log.expired(log_index)):
@@ -302,7 +305,7 @@ class PublishedSnapshots:
                     damage = damage or str(damaged(self, chunk.name, f"chunk {number} is gone or altered"))
         except SnapshotDamaged as error:
             damage = str(error)
-        record = partial(decisions.with_damage, upload=upload, damage=damage, chunks=bad)
+        record = partial(with_damage, upload=upload, damage=damage, chunks=bad)
         with unless_full():
             self._change(record)
         return record(catalogue)
@@ -318,7 +321,7 @@ class PublishedSnapshots:
     def _remove(self, gone: Sequence[Upload]) -> None:
         names = [upload.snapshot for upload in gone]
         if names:
-            self._discard(lambda known: decisions.delete(known, names, self._store.now_ms()))
+            self._discard(lambda known: publishing.delete(known, names, self._store.now_ms()))
             self._sweep([upload for upload in self.catalogue().uploads if upload.snapshot in names])
 
     def _discard(self, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
@@ -341,11 +344,11 @@ class PublishedSnapshots:
         gone = [upload for upload in uploads if upload.state == "gone"]
         if gone:
             lent = self._remove_objects(self.catalogue(), gone)
-            self._change(lambda known: decisions.swept(known, lent, self._store.now_ms()))
+            self._change(lambda known: publishing.swept(known, lent, self._store.now_ms()))
 
     def _remove_objects(self, catalogue: Catalogue, gone: Sequence[Upload]) -> dict[str, int]:
         """Returns how many chunks of each upload stay, because others in `catalogue` share them."""
-        needed = decisions.referenced_chunks(catalogue)
+        needed = publishing.referenced_chunks(catalogue)
         lent = {}
         for upload in gone:
             kept = needed.get(upload.name, set())

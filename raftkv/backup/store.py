@@ -10,9 +10,9 @@
     <cluster>.download     see `download.py`
 
 Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
-from the objects, and lacks nothing that was durable.
+from the objects (`rebuild.py`).
 
-Format 1 has one index for all clusters instead (`format_1.py`). A store keeps that format until a cluster
+Format 1 has one index for all clusters instead (`older/`). A store keeps that format until a cluster
 above protocol level 1 calls `identify`, which converts it. The first release then rejects the store.
 
 In format 3, snapshots share chunks. A release that doesn't know this would delete chunks that are still
@@ -22,49 +22,29 @@ needed, so it rejects the store. A store has format 2 until every member of the 
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.backup import format_1, ranges
-from raftkv.backup.bucket import RECORD, Bucket
-from raftkv.backup.catalogue import (
-    Catalogue,
-    Stretch,
-    Upload,
-    checked,
-    decode,
-    decode_with_locations,
-    encode,
-    with_locations,
-)
+from raftkv.backup.bucket import CHANGES_MAX, RECORD, Bucket
+from raftkv.backup.catalogue import Catalogue, checked, decode, encode
 from raftkv.backup.encrypted import EncryptedBucket
+from raftkv.backup.older import format_1
+from raftkv.backup.rebuild import rebuild_catalogue
 from raftkv.backup.wrappers import ObjectErrors
-from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.levels import WITH_SHARED_CHUNKS
 from raftkv.model import StoreIdentity
-from raftkv.snapshot.codec import SNAPSHOT_ID, Manifest
 
 T = TypeVar("T")
 
-# Each retry means that another process changed the same register within milliseconds, which is rare.
-CHANGES_MAX: Final = 20
 FORMAT: Final = 3
 FORMAT_WITHOUT_SHARING: Final = 2
-OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
-
-_UPLOAD_OBJECT = re.compile(
-    rf"(?P<upload>(?:(?P<cluster>[0-9a-f]{{32}})\.)?(?P<snapshot>{SNAPSHOT_ID.pattern})\.[0-9a-f]{{8}})"
-    r"\.(?:manifest|(?P<chunk>[0-9]{5,})\.[0-9]+)",
-    re.ASCII,
-)
 _CLUSTER_OBJECT = re.compile(r"([0-9a-f]{32})\.(?:.*\.(?:manifest|range)|catalogue|log)", re.ASCII)
 
 
@@ -218,9 +198,9 @@ class BackupStore:
         if record is not None:
             return record
         # Lock out writers of format 1 before reading its index for the last time.
-        self.change_format_1(lambda index: {**index, **format_1.CONVERTED})
+        format_1.change_index(self.bucket, lambda index: {**index, **format_1.CONVERTED})
         index = self.bucket.index_of_format_1()
-        old = self._format_1_catalogues(index)
+        old = format_1.read_catalogues(self.bucket, index)
         for old_catalogue in old.values():
             self.bucket.swap(f"{old_catalogue.cluster}.catalogue", encode(old_catalogue), None)
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
@@ -264,7 +244,7 @@ class BackupStore:
         if record is not None:
             return sorted(record.clusters)
         named = (_CLUSTER_OBJECT.fullmatch(name) for name in self.bucket.names(""))
-        return sorted({*self._format_1_catalogues(), *(match[1] for match in named if match)})
+        return sorted({*format_1.read_catalogues(self.bucket), *(match[1] for match in named if match)})
 
     def catalogue(self, cluster: str) -> Catalogue:
         """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
@@ -274,27 +254,25 @@ class BackupStore:
         """Returns the catalogue and its version."""
         register = self.bucket.load(f"{cluster}.catalogue")
         if register is None:
-            old = {} if self.bucket.load(RECORD) else self._format_1_catalogues()
+            old = {} if self.bucket.load(RECORD) else format_1.read_catalogues(self.bucket)
             return old.get(cluster) or self.rebuilt(cluster), None
         try:
             return decode(register.data), register.version
         except SnapshotDamaged:
             return self.rebuilt(cluster), register.version
 
+    def rebuilt(self, cluster: str) -> Catalogue:
+        return rebuild_catalogue(self.bucket, cluster, self.now_ms())
+
     def change(self, cluster: str, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
         """Applies `decide` to the catalogue. Returns the result once it is stored."""
         for _ in range(CHANGES_MAX):
             before, version = self._catalogue(cluster)
-            after = decide(before)
             if version is None and self.has_format_1():
-                index = self.bucket.index_of_format_1()
-                after = decide(self._format_1_catalogues(index).get(cluster) or Catalogue(cluster=cluster))
-                changed = format_1.with_catalogue(index, after)
-                if format_1.is_in_use(index) and (
-                    changed == index or self.bucket.swap_format_1(changed, index)
-                ):
-                    return after
+                if (changed := format_1.change_catalogue(self.bucket, cluster, decide)) is not None:
+                    return changed
                 continue
+            after = decide(before)
             if version is None:
                 self._register_cluster(cluster)
             elif after == before:
@@ -336,94 +314,6 @@ class BackupStore:
                 return True
         raise StoreUnavailable(f"the record of {self.url} keeps changing", reason="contended")
 
-    # --- rebuilding the catalogue ------------------------------------------------------------------
-
-    def rebuilt(self, cluster: str) -> Catalogue:
-        """Rebuilds the catalogue from the objects."""
-        names = self.bucket.names("")
-        uploads = list(self._uploads(cluster, names))
-        return Catalogue(
-            cluster=cluster,
-            term=max((upload.term for upload in uploads), default=0),
-            log=tuple(self._stretches(cluster, names)),
-            rebuilt=True,
-        ).with_uploads(*uploads)
-
-    def _uploads(self, cluster: str, names: list[str]) -> Iterator[Upload]:
-        by_upload: dict[str, list[re.Match[str]]] = {}
-        for name in names:
-            match = _UPLOAD_OBJECT.fullmatch(name)
-            if match and match["cluster"] in (cluster, None) and match["snapshot"].endswith(cluster[:8]):
-                by_upload.setdefault(match["upload"], []).append(match)
-        for name, objects in by_upload.items():
-            upload = self._upload(cluster, name, objects)
-            if upload is None:
-                continue
-            if upload.pin_object in names:
-                upload = replace(upload, pinned=self._pin_reason(upload))
-            yield upload
-
-    def _pin_reason(self, upload: Upload) -> str:
-        try:
-            return self.bucket.read(upload.pin_object).decode(errors="replace")
-        except SnapshotDamaged as error:
-            return str(error)
-
-    def _upload(self, cluster: str, name: str, objects: list[re.Match[str]]) -> Upload | None:
-        """Returns None if the upload belongs to another cluster with the same id prefix."""
-        parts: dict[str, int] = {}
-        for match in objects:
-            if match["chunk"]:
-                number = str(int(match["chunk"]))
-                parts[number] = parts.get(number, 0) + 1
-        rebuilt = Upload(
-            name=name,
-            snapshot=objects[0]["snapshot"],
-            term=0,
-            publisher="",
-            time_ms=self.now_ms(),
-            chunks=max(map(int, parts), default=-1) + 1,
-            parts={number: count for number, count in parts.items() if count > 1},
-            manifest_sha256="",
-        )
-        try:
-            data = self.bucket.read(rebuilt.manifest_object)
-        except SnapshotMissing:  # cut short, or being removed
-            return replace(rebuilt, state="gone", since_ms=self.now_ms())
-        except SnapshotDamaged as error:
-            return replace(rebuilt, state="whole", damage=str(error))
-        with contextlib.suppress(SnapshotDamaged):
-            if decode_with_locations(data)[0].cluster != cluster:
-                return None
-        return described(replace(rebuilt, state="whole"), data)
-
-    def _stretches(self, cluster: str, names: list[str]) -> Iterator[Stretch]:
-        """Yields the contiguous stretches of the stored log."""
-        begins = ends = 0
-        for first, last in self._range_bounds(cluster, names):
-            if first > ends + 1:
-                if begins:
-                    yield Stretch(begins, last=ends)
-                begins = first
-            ends = max(ends, last)
-        if begins:
-            yield Stretch(begins)
-
-    def _range_bounds(self, cluster: str, names: list[str]) -> Iterator[tuple[int, int]]:
-        """Yields the first and last index of each sealed range, and then of the newest range."""
-        for name in names:
-            if name.startswith(f"{cluster}.") and name.endswith(".range"):
-                first = int(name.split(".")[1])
-                try:
-                    yield first, ranges.read_head(self.bucket, cluster, first).last
-                except SnapshotDamaged:
-                    yield first, first  # a reader will report the damage
-        newest = self.bucket.load(f"{cluster}.log")
-        if newest is not None:
-            with contextlib.suppress(SnapshotDamaged):
-                head = ranges.decode_range(newest.data).head
-                yield head.first, head.last
-
     # --- format 1 ----------------------------------------------------------------------------------
 
     def has_format_1(self) -> bool:
@@ -437,54 +327,3 @@ class BackupStore:
         """Creates a store in format 1, unless the first release cannot use this kind of store."""
         self.bucket.prepare()
         self.bucket.swap_format_1(format_1.with_catalogue({}, Catalogue(cluster=cluster)), {})
-
-    def change_format_1(self, decide: Callable[[format_1.Index], format_1.Index]) -> bool:
-        """Applies `decide` to the index. Returns False if the store has been converted."""
-        for _ in range(CHANGES_MAX):
-            before = self.bucket.index_of_format_1()
-            if not format_1.is_in_use(before):
-                return False
-            after = decide(before)
-            if after == before or self.bucket.swap_format_1(after, before):
-                return True
-        raise StoreUnavailable(f"the index of {self.url} keeps changing", reason="contended")
-
-    def _format_1_catalogues(self, index: format_1.Index | None = None) -> Mapping[str, Catalogue]:
-        """Returns each cluster's catalogue, with details from the manifests that the old index lacked."""
-        catalogues = format_1.catalogues(self.bucket.index_of_format_1() if index is None else index)
-        return {
-            cluster: catalogue.with_uploads(*(self._described(snapshot) for snapshot in catalogue.snapshots))
-            for cluster, catalogue in catalogues.items()
-        }
-
-    def _described(self, upload: Upload) -> Upload:
-        if upload.bytes:  # This release wrote the entry, with all details.
-            return upload
-        try:
-            return described(upload, self.bucket.read(upload.manifest_object))
-        except SnapshotMissing:
-            return replace(upload, damage="its manifest is gone")
-
-
-def described(upload: Upload, data: bytes) -> Upload:
-    """Returns the upload, completed from its encoded manifest."""
-    try:
-        manifest, shared = decode_with_locations(data)
-    except SnapshotDamaged:
-        return replace(upload, damage="its manifest is damaged")
-    upload = replace(
-        upload,
-        term=max(upload.term, manifest.term),
-        log_time_ms=manifest.log_time_ms,
-        chunks=len(manifest.chunks),
-        parts=parts_of(manifest),
-        bytes=manifest.bytes,
-    )
-    # An older release may have written the manifest with fewer fields, so its hash is that of `data`.
-    return replace(with_locations(upload, manifest, shared), manifest_sha256=hashlib.sha256(data).hexdigest())
-
-
-def parts_of(manifest: Manifest) -> dict[str, int]:
-    """Returns the number of objects of each chunk that needs more than one."""
-    parts = {str(n): -(-chunk.bytes // OBJECT_BYTES_MAX) for n, chunk in enumerate(manifest.chunks)}
-    return {number: count for number, count in parts.items() if count > 1}

@@ -26,8 +26,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.backup import catalogue as decisions
-from raftkv.backup import ranges
+from raftkv.backup import ranges, stretches
 from raftkv.backup.catalogue import Catalogue, Extent, Section, Stretch, Upload
 from raftkv.backup.ranges import Clock, Entry, Head, Range, decode_range, encode_range, object_name
 from raftkv.backup.store import BackupStore
@@ -113,7 +112,7 @@ class StoredLog:
                 head, entries = head_after(sealed, head), entries[len(sealed.entries) :]
         ended = 0 if newest is None else newest.last
         self._store.change(
-            self.cluster, lambda catalogue: decisions.begin_stretch(catalogue, index + 1, ended)
+            self.cluster, lambda catalogue: stretches.begin_stretch(catalogue, index + 1, ended)
         )
         head = Head(
             cluster=self.cluster,
@@ -167,7 +166,7 @@ class StoredLog:
         )
         _, data = encode_range(head, source.entries[first - source.head.first : last + 1 - source.head.first])
         self._bucket.write([(object_name(self.cluster, first), data)])
-        self._store.change(self.cluster, partial(decisions.with_patch, patch=Extent(first, last)))
+        self._store.change(self.cluster, partial(stretches.with_patch, patch=Extent(first, last)))
 
     def is_beyond_recovery(self, first: int) -> bool:
         """Whether the range that begins at `first` is gone or altered, and not just inaccessible."""
@@ -254,7 +253,7 @@ class StoredLog:
         """Adds full sections of sealed ranges to the catalogue, and returns the catalogue."""
         catalogue = self._store.catalogue(self.cluster)
         while (section := self._next_section(catalogue)) is not None:
-            add = partial(decisions.add_section, section=section)
+            add = partial(stretches.add_section, section=section)
             catalogue = self._store.change(self.cluster, add)
         return catalogue
 
@@ -307,7 +306,7 @@ class StoredLog:
             pruned_ms = max(head.bounds_ms[1] for head in heads) if heads and heads[-1].last == end else 0
             rest = self._rest_of_section(catalogue, end + 1)
             self._store.change(
-                self.cluster, lambda known: decisions.drop_log(known, end + 1, pruned_ms, rest)
+                self.cluster, lambda known: stretches.drop_log(known, end + 1, pruned_ms, rest)
             )
         return len(expired)
 
@@ -330,7 +329,7 @@ class StoredLog:
 
         def record(known: Catalogue) -> Catalogue:
             was_pruned = not known.log or known.log[0].first > part.first
-            return known if was_pruned else decisions.with_lost(known, part, lost)
+            return known if was_pruned else stretches.with_lost(known, part, lost)
 
         self._store.change(self.cluster, record)
 

@@ -22,9 +22,6 @@ from raftkv.backup.wrappers import LazyBucket
 from raftkv.errors import ConfigError, StoreUnavailable
 from raftkv.model import StoreIdentity
 
-# The protocol level (`raft/protocol.py`) that lists all stores, and whose releases read a patched log. Below
-# it, the membership has only the primary, whose registers name the others.
-
 Addresses = Callable[[str], Sequence[str]]  # completes a recorded URL in every way that might lead there
 
 
@@ -52,9 +49,7 @@ class Stores:
         self._open_bucket = open_bucket or _cannot_open
         self._opened: dict[tuple[str, bool], list[BackupStore]] = {}
         self._addresses = addresses or (lambda url: [url])
-        self._ids: dict[
-            BackupStore, str
-        ] = {}  # of the routes that were found to lead to a store of the cluster
+        self._ids: dict[BackupStore, str] = {}  # of the routes that have led to a store of the cluster
         self._lock = threading.Lock()
 
     def of(self, recorded: StoreIdentity | None) -> BackupStore:

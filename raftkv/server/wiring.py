@@ -12,7 +12,7 @@ from raftkv.access.certificates import Notes
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.catalogue import Newest, Window
+from raftkv.backup.retention import Newest, Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.client.compat import Compat

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftkv.backup.catalogue import Retention
 from raftkv.backup.failures import is_full
 from raftkv.backup.mirror import Point, has_expired, identify_mirror
+from raftkv.backup.retention import Retention
 from raftkv.backup.status import MirrorStatus
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from raftkv.backup.catalogue import DEFAULT_RETENTION, Newest, Retention, Window, longest
+from raftkv.backup.retention import DEFAULT_RETENTION, Newest, Retention, Window, longest
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import NameRetention
 from raftkv.model import Membership

@@ -21,9 +21,9 @@ from typing import Any, Final, TypeVar
 
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Bucket
-from raftkv.backup.catalogue import DEFAULT_RETENTION, Retention
 from raftkv.backup.mirror import identify_mirror
 from raftkv.backup.move_record import load_move
+from raftkv.backup.retention import DEFAULT_RETENTION, Retention
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Addresses, OpenBucket, Stores
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.catalogue import Newest
+from raftkv.backup.retention import Newest
 from raftkv.errors import StoreFenced
 from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.backup_samples import open_snapshots

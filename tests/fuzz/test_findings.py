@@ -8,7 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftkv.backup import catalogue, format_1
+from raftkv.backup import catalogue
+from raftkv.backup.older import format_1
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.image import MachineState, Page, Section

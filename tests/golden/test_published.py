@@ -6,9 +6,9 @@ import json
 import shutil
 from pathlib import Path
 
-from raftkv.backup.catalogue import Newest
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.recovery import Target, recover
+from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.snapshot.directory import DirectoryStore

@@ -20,15 +20,22 @@ from unittest import mock
 
 import msgspec
 
-from raftkv.backup import catalogue, log_shipper, snapshot_shipper, snapshots, store, stored_log
+from raftkv.backup import (
+    log_shipper,
+    publishing,
+    snapshot_shipper,
+    snapshots,
+    store,
+    stored_log,
+)
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Register
-from raftkv.backup.catalogue import Window
 from raftkv.backup.log_shipper import Position
 from raftkv.backup.moments import NotRestorable, Span
 from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import History, Recovered, Target, recover
 from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
+from raftkv.backup.retention import Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, StoredLog
@@ -563,9 +570,9 @@ def small_backup_limits(rng: random.Random) -> Iterator[None]:
         (log_shipper, "SLICE_ENTRIES_MAX", rng.choice((3, 50, 4_000))),
         (log_shipper, "STATEMENT_S", rng.choice((0.5, 2.0))),
         (log_shipper, "FOLLOWER_POLL_S", 1.0),
-        (catalogue, "SMALL_BYTES", rng.choice((0, 1 << 24))),
-        (catalogue, "LOG_SHARE", rng.choice((0.5, 50.0))),
-        (catalogue, "OLD_MS", rng.choice((2_000, 86_400_000))),
+        (publishing, "SMALL_BYTES", rng.choice((0, 1 << 24))),
+        (publishing, "LOG_SHARE", rng.choice((0.5, 50.0))),
+        (publishing, "OLD_MS", rng.choice((2_000, 86_400_000))),
         (snapshot_shipper, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
         (store, "WITH_SHARED_CHUNKS", 1),  # These clusters stay at level 1.
         (snapshots, "secrets", draws),

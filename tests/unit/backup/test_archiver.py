@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup import catalogue, stored_log
-from raftkv.backup.catalogue import Window
+from raftkv.backup import publishing, stored_log
 from raftkv.backup.ranges import Clock
+from raftkv.backup.retention import Window
 from raftkv.backup.snapshot_shipper import (
     HOUSEKEEPING_S,
     STALL_TIMEOUT_S,
@@ -222,7 +222,7 @@ def test_interval_shorter_than_the_spacing_is_honored(tmp_path: Path) -> None:
 def test_large_snapshot_is_deferred_while_the_log_covers_the_changes(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue, "SMALL_BYTES", 0)
+    monkeypatch.setattr(publishing, "SMALL_BYTES", 0)
     monkeypatch.setattr(stored_log, "SEAL_BYTES", 1)
     monkeypatch.setattr(stored_log, "SECTION_RANGES", 1)
     for keys in (5, 6):  # no archived log leads to the second one
@@ -251,7 +251,7 @@ def test_large_snapshot_is_deferred_while_the_log_covers_the_changes(
 
 
 def test_large_snapshot_is_published_on_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalogue, "SMALL_BYTES", 0)
+    monkeypatch.setattr(publishing, "SMALL_BYTES", 0)
     node.snapshot(5)
     node.step()
     snapshot = node.snapshot(6)

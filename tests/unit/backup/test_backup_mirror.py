@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup import stored_log
-from raftkv.backup.catalogue import Newest, Retention, Window
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.mirror import BackupMirror, copy_mirror_identity, has_expired, identify_mirror
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target, recover
 from raftkv.backup.restorable import raise_floor
+from raftkv.backup.retention import Newest, Retention, Window
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreFenced, StoreUnavailable

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.backup import log_shipper
-from raftkv.backup.catalogue import Window
+from raftkv.backup.retention import Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy, ShipperInput
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from tests.unit.backup import test_archiver, test_log_archive

@@ -8,13 +8,15 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from raftkv.backup import catalogue, store, stored_log
-from raftkv.backup.catalogue import ABANDONED_MS, GRACE_MS, Catalogue, Newest, Run, Stretch
+from raftkv.backup import catalogue, publishing, retention, store, stored_log
+from raftkv.backup.catalogue import Catalogue, Run, Stretch
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, text_of
+from raftkv.backup.publishing import ABANDONED_MS, GRACE_MS
 from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import READS_MAX, History, Target, choose_cluster, read_history, recover
 from raftkv.backup.restorable import oldest_index
+from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.stored_log import Addition
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
@@ -286,23 +288,25 @@ def test_a_catalogue_with_an_impossible_upload_is_damaged(fields: dict) -> None:
 
 def test_an_abandoned_upload_is_swept_again_when_no_late_write_can_arrive() -> None:
     upload = replace(make_snapshot(1), state="uploading")
-    known = catalogue.claim(make_catalogue(), upload, 0)
-    assert catalogue.give_up_abandoned(known, None, ABANDONED_MS) == known
-    known = catalogue.give_up_abandoned(known, None, now_ms := ABANDONED_MS + 1)
+    known = publishing.claim(make_catalogue(), upload, 0)
+    assert publishing.give_up_abandoned(known, None, ABANDONED_MS) == known
+    known = publishing.give_up_abandoned(known, None, now_ms := ABANDONED_MS + 1)
     with pytest.raises(StoreFenced, match="abandoned by a later publisher"):
-        catalogue.commit(known, upload)
+        publishing.commit(known, upload)
 
-    assert len(catalogue.to_sweep(known, now_ms)) == 1
-    known = catalogue.swept(known, {upload.name: 0}, now_ms)
-    assert [len(catalogue.to_sweep(known, now_ms + GRACE_MS + late)) for late in (0, 1)] == [0, 1]
-    assert catalogue.swept(known, {upload.name: 0}, now_ms + GRACE_MS + 1).uploads == ()
+    assert len(publishing.to_sweep(known, now_ms)) == 1
+    known = publishing.swept(known, {upload.name: 0}, now_ms)
+    assert [len(publishing.to_sweep(known, now_ms + GRACE_MS + late)) for late in (0, 1)] == [0, 1]
+    assert publishing.swept(known, {upload.name: 0}, now_ms + GRACE_MS + 1).uploads == ()
 
 
 def test_a_commit_that_is_repeated_changes_nothing() -> None:
     upload = replace(make_snapshot(1), state="uploading")
-    committed = catalogue.commit(catalogue.claim(replace(make_catalogue(), rebuilt=True), upload, 0), upload)
+    committed = publishing.commit(
+        publishing.claim(replace(make_catalogue(), rebuilt=True), upload, 0), upload
+    )
 
-    assert catalogue.commit(committed, upload) == committed
+    assert publishing.commit(committed, upload) == committed
     assert (committed.snapshots, committed.rebuilt, committed.publisher) == ((make_snapshot(1),), False, "n1")
 
 
@@ -312,7 +316,7 @@ def test_retention_by_count_also_drops_old_snapshots_but_never_the_newest(age_s:
         *(replace(make_snapshot(n), time_ms=500 * n) for n in (0, 10, 20, 30))
     )
 
-    assert catalogue.prunable(known, Newest(3, age_s), 0, now_ms=25_000)[1] == kept_from
+    assert retention.prunable(known, Newest(3, age_s), 0, now_ms=25_000)[1] == kept_from
 
 
 def test_the_oldest_state_is_a_snapshot_or_the_start_of_the_log() -> None:
@@ -385,10 +389,10 @@ def test_the_leaders_of_a_range_are_unknown_once_it_is_lost(source: Source) -> N
 
 def test_a_deposed_leader_learns_who_has_replaced_it() -> None:
     known = replace(make_catalogue(), term=5, publisher="n2")
-    catalogue.check_leads(known, 5, "n1")
+    publishing.check_leads(known, 5, "n1")
 
     with pytest.raises(StoreFenced, match=r"^n2 publishes in term 5; n1 of term 4 has been deposed$"):
-        catalogue.check_leads(known, 4, "n1")
+        publishing.check_leads(known, 4, "n1")
 
 
 def test_consecutive_shared_chunks_are_recorded_as_one_run() -> None:
@@ -397,7 +401,7 @@ def test_consecutive_shared_chunks_are_recorded_as_one_run() -> None:
 
     other = replace(make_snapshot(1), chunks=5)
 
-    shared = catalogue.shared_chunks(chunks("xbcdya"), other, chunks("abcde"))
+    shared = publishing.shared_chunks(chunks("xbcdya"), other, chunks("abcde"))
     assert shared == {other.name: (Run(first=1, count=3, source=1), Run(first=5, count=1, source=0))}
 
 

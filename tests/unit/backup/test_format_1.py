@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftkv.backup import format_1, ranges
+from raftkv.backup import ranges
 from raftkv.backup.backup import LEVEL_WAIT_S
 from raftkv.backup.catalogue import Catalogue, Stretch
-from raftkv.backup.format_1_log import MARK_RANGES, CompatibleLog
 from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.moments import NotRestorable
+from raftkv.backup.older import format_1
+from raftkv.backup.older.format_1_log import MARK_RANGES, CompatibleLog
 from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import Target, recover
 from raftkv.backup.snapshots import PublishedSnapshots

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.backup.catalogue import Newest
+from raftkv.backup.retention import Newest
 from raftkv.errors import StoreUnavailable
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import Source, manifests, same_state

@@ -11,13 +11,15 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftkv.backup import stored_log
-from raftkv.backup.catalogue import DEFAULT_RETENTION, Catalogue, Extent, Newest, Window, longest, with_lost
+from raftkv.backup.catalogue import Catalogue, Extent
 from raftkv.backup.moments import NotRestorable
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target
 from raftkv.backup.repair import Repair
+from raftkv.backup.retention import DEFAULT_RETENTION, Newest, Window, longest
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stretches import with_lost
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.values import retention

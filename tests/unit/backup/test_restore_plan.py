@@ -8,9 +8,9 @@ import pytest
 
 from cluster.backups.restore import restore_from
 from cluster.backups.values import Destination
-from raftkv.backup.catalogue import Newest
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.recovery import Target
+from raftkv.backup.retention import Newest
 from raftkv.errors import BadRequest, MemberExists, StoreUnavailable
 from raftkv.node import restore
 from raftkv.node.restore import Restored

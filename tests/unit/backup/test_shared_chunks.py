@@ -17,9 +17,11 @@ from typing import TypeVar
 import pytest
 from msgspec.structs import replace
 
-from raftkv.backup import catalogue
+from raftkv.backup import publishing
 from raftkv.backup.bucket import Register
-from raftkv.backup.catalogue import GRACE_MS, Catalogue, Newest, Run, Upload, claim, to_share_with
+from raftkv.backup.catalogue import Catalogue, Run, Upload
+from raftkv.backup.publishing import GRACE_MS, claim, to_share_with
+from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.snapshot import store as snapshot_store
@@ -106,7 +108,7 @@ def test_a_chunk_is_uploaded_with_two_snapshots_and_then_shared(
 def test_sharing_is_limited_to_the_uploads_with_the_most_chunks(
     local: DirectoryStore, published: list[Manifest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue, "SHARED_UPLOADS_MAX", 1)
+    monkeypatch.setattr(publishing, "SHARED_UPLOADS_MAX", 1)
     bucket, store = make_store(local, published)
     first, *_, last = store.catalogue().snapshots[1::2]
     assert list(last.shared) == [first.name]
@@ -315,7 +317,7 @@ BUGS = (
     mutants.Mutant(
         "share-what-is-being-deleted",
         "an upload shares the chunks of a snapshot that was deleted since it read the catalogue",
-        (mutants.Edit(catalogue, "claim", "location not in stored", "not location"),),
+        (mutants.Edit(publishing, "claim", "location not in stored", "not location"),),
         seed=291,
     ),
     mutants.Mutant(
@@ -327,13 +329,13 @@ BUGS = (
     mutants.Mutant(
         "forget-who-is-about-to-share",
         "only complete snapshots keep the chunks of others",
-        (mutants.Edit(catalogue, "referenced_chunks", 'upload.state != "gone"', 'upload.state == "whole"'),),
+        (mutants.Edit(publishing, "referenced_chunks", 'upload.state != "gone"', 'upload.state == "whole"'),),
         seed=67,
     ),
     mutants.Mutant(
         "forget-what-is-lent",
         "the catalogue forgets a deleted snapshot whose chunks are still needed",
-        (mutants.Edit(catalogue, "swept", "gone[upload.name] or stage", "stage"),),
+        (mutants.Edit(publishing, "swept", "gone[upload.name] or stage", "stage"),),
         seed=12,
     ),
 )

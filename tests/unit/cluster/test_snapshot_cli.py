@@ -10,7 +10,6 @@ import pytest
 
 from cluster.commands import backup, long_work
 from raftkv.backup import snapshots as snapshots_module
-from raftkv.backup import store as backup_store
 from raftkv.backup import stored_log
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.directory import DirectoryBucket
@@ -245,7 +244,7 @@ def test_a_chunk_larger_than_an_object_is_fetched_once(
     snapshot: Manifest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
-    monkeypatch.setattr(backup_store, "OBJECT_BYTES_MAX", 300)
+    monkeypatch.setattr("raftkv.backup.catalogue.OBJECT_BYTES_MAX", 300)
     with node(serving(tmp_path / "local", snapshot)) as fake:
         result = run_against(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr

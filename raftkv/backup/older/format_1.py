@@ -10,19 +10,22 @@
     entry = JSON | "\\n" | first 32 hex digits of sha256(key | "\\n" | JSON)
 
 A cluster at protocol level 1 keeps writing this format, because any member may go back to the first release.
-This module translates between the index and catalogues, without I/O. `format_1_log.py` writes the log.
+This module translates between the index and catalogues. `format_1_log.py` writes the log.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from raftkv.backup.bucket import CHANGES_MAX, Bucket
 from raftkv.backup.catalogue import Catalogue, Stretch, Upload
-from raftkv.errors import BadRequest, SnapshotDamaged
+from raftkv.backup.rebuild import described
+from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 Index = Mapping[str, bytes]
 
@@ -37,6 +40,47 @@ class Chain(msgspec.Struct, frozen=True):
     cluster: str
     first: int
     marks: tuple[int, ...]
+
+
+def change_index(bucket: Bucket, decide: Callable[[Index], Index]) -> Index | None:
+    """Applies `decide` to the stored index. Returns the result, or None if the store was converted."""
+    for _ in range(CHANGES_MAX):
+        before = bucket.index_of_format_1()
+        if not is_in_use(before):
+            return None
+        after = decide(before)
+        if after == before or bucket.swap_format_1(after, before):
+            return after
+    raise StoreUnavailable(f"the index of {bucket.url} keeps changing", reason="contended")
+
+
+def change_catalogue(
+    bucket: Bucket, cluster: str, decide: Callable[[Catalogue], Catalogue]
+) -> Catalogue | None:
+    """Like `change_index`, for the entries of one cluster."""
+
+    def catalogue_in(index: Index) -> Catalogue:
+        return read_catalogues(bucket, index).get(cluster) or Catalogue(cluster=cluster)
+
+    after = change_index(bucket, lambda index: with_catalogue(index, decide(catalogue_in(index))))
+    return None if after is None else catalogue_in(after)
+
+
+def read_catalogues(bucket: Bucket, index: Index | None = None) -> Mapping[str, Catalogue]:
+    """Returns each cluster's catalogue, with details from the manifests that the old index lacked."""
+    return {
+        cluster: catalogue.with_uploads(*(_described(bucket, snapshot) for snapshot in catalogue.snapshots))
+        for cluster, catalogue in catalogues(bucket.index_of_format_1() if index is None else index).items()
+    }
+
+
+def _described(bucket: Bucket, upload: Upload) -> Upload:
+    if upload.bytes:  # This release wrote the entry, with all details.
+        return upload
+    try:
+        return described(upload, bucket.read(upload.manifest_object))
+    except SnapshotMissing:
+        return replace(upload, damage="its manifest is gone")
 
 
 def is_in_use(index: Index) -> bool:

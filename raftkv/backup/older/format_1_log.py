@@ -12,9 +12,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.backup import format_1, ranges
+from raftkv.backup import ranges
 from raftkv.backup.catalogue import Catalogue
-from raftkv.backup.format_1 import Chain, Index
+from raftkv.backup.older import format_1
+from raftkv.backup.older.format_1 import Chain, Index
 from raftkv.backup.ranges import Head, Range
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, Newest, StoredLog, head_after
@@ -100,7 +101,7 @@ class CompatibleLog(StoredLog):
         return format_1.with_chain(entries, replace(chains[-1], marks=(*chains[-1].marks, first)))
 
     def _change_index(self, decide: Callable[[Index], Index]) -> None:
-        if not self._store.change_format_1(decide):
+        if format_1.change_index(self._bucket, decide) is None:
             raise StoreFenced(f"{self.url} was converted to a newer format")
 
 

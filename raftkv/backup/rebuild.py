@@ -1,0 +1,140 @@
+"""Rebuilds a lost or damaged catalogue from the objects in the store. It lacks nothing that was durable."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from raftkv.backup import ranges
+from raftkv.backup.bucket import Bucket
+from raftkv.backup.catalogue import (
+    Catalogue,
+    Stretch,
+    Upload,
+    decode_with_locations,
+    parts_of,
+    with_locations,
+)
+from raftkv.errors import SnapshotDamaged, SnapshotMissing
+from raftkv.snapshot.codec import SNAPSHOT_ID
+
+_UPLOAD_OBJECT = re.compile(
+    rf"(?P<upload>(?:(?P<cluster>[0-9a-f]{{32}})\.)?(?P<snapshot>{SNAPSHOT_ID.pattern})\.[0-9a-f]{{8}})"
+    r"\.(?:manifest|(?P<chunk>[0-9]{5,})\.[0-9]+)",
+    re.ASCII,
+)
+
+
+def rebuild_catalogue(bucket: Bucket, cluster: str, now_ms: int) -> Catalogue:
+    names = bucket.names("")
+    uploads = list(_uploads(bucket, cluster, names, now_ms))
+    return Catalogue(
+        cluster=cluster,
+        term=max((upload.term for upload in uploads), default=0),
+        log=tuple(_stretches(bucket, cluster, names)),
+        rebuilt=True,
+    ).with_uploads(*uploads)
+
+
+def _uploads(bucket: Bucket, cluster: str, names: list[str], now_ms: int) -> Iterator[Upload]:
+    by_upload: dict[str, list[re.Match[str]]] = {}
+    for name in names:
+        match = _UPLOAD_OBJECT.fullmatch(name)
+        if match and match["cluster"] in (cluster, None) and match["snapshot"].endswith(cluster[:8]):
+            by_upload.setdefault(match["upload"], []).append(match)
+    for name, objects in by_upload.items():
+        upload = _upload(bucket, cluster, name, objects, now_ms)
+        if upload is None:
+            continue
+        if upload.pin_object in names:
+            upload = replace(upload, pinned=_pin_reason(bucket, upload))
+        yield upload
+
+
+def _pin_reason(bucket: Bucket, upload: Upload) -> str:
+    try:
+        return bucket.read(upload.pin_object).decode(errors="replace")
+    except SnapshotDamaged as error:
+        return str(error)
+
+
+def _upload(
+    bucket: Bucket, cluster: str, name: str, objects: list[re.Match[str]], now_ms: int
+) -> Upload | None:
+    """Returns None if the upload belongs to another cluster with the same id prefix."""
+    parts: dict[str, int] = {}
+    for match in objects:
+        if match["chunk"]:
+            number = str(int(match["chunk"]))
+            parts[number] = parts.get(number, 0) + 1
+    rebuilt = Upload(
+        name=name,
+        snapshot=objects[0]["snapshot"],
+        term=0,
+        publisher="",
+        time_ms=now_ms,
+        chunks=max(map(int, parts), default=-1) + 1,
+        parts={number: count for number, count in parts.items() if count > 1},
+        manifest_sha256="",
+    )
+    try:
+        data = bucket.read(rebuilt.manifest_object)
+    except SnapshotMissing:  # cut short, or being removed
+        return replace(rebuilt, state="gone", since_ms=now_ms)
+    except SnapshotDamaged as error:
+        return replace(rebuilt, state="whole", damage=str(error))
+    with contextlib.suppress(SnapshotDamaged):
+        if decode_with_locations(data)[0].cluster != cluster:
+            return None
+    return described(replace(rebuilt, state="whole"), data)
+
+
+def _stretches(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Stretch]:
+    """Yields the contiguous stretches of the stored log."""
+    begins = ends = 0
+    for first, last in _range_bounds(bucket, cluster, names):
+        if first > ends + 1:
+            if begins:
+                yield Stretch(begins, last=ends)
+            begins = first
+        ends = max(ends, last)
+    if begins:
+        yield Stretch(begins)
+
+
+def _range_bounds(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[tuple[int, int]]:
+    """Yields the first and last index of each sealed range, and then of the newest range."""
+    for name in names:
+        if name.startswith(f"{cluster}.") and name.endswith(".range"):
+            first = int(name.split(".")[1])
+            try:
+                yield first, ranges.read_head(bucket, cluster, first).last
+            except SnapshotDamaged:
+                yield first, first  # a reader will report the damage
+    newest = bucket.load(f"{cluster}.log")
+    if newest is not None:
+        with contextlib.suppress(SnapshotDamaged):
+            head = ranges.decode_range(newest.data).head
+            yield head.first, head.last
+
+
+def described(upload: Upload, data: bytes) -> Upload:
+    """Returns the upload, completed from its encoded manifest."""
+    try:
+        manifest, shared = decode_with_locations(data)
+    except SnapshotDamaged:
+        return replace(upload, damage="its manifest is damaged")
+    upload = replace(
+        upload,
+        term=max(upload.term, manifest.term),
+        log_time_ms=manifest.log_time_ms,
+        chunks=len(manifest.chunks),
+        parts=parts_of(manifest),
+        bytes=manifest.bytes,
+    )
+    # An older release may have written the manifest with fewer fields, so its hash is that of `data`.
+    return replace(with_locations(upload, manifest, shared), manifest_sha256=hashlib.sha256(data).hexdigest())

@@ -1,0 +1,122 @@
+"""Decides which snapshots, and how much of the log, a store no longer has to keep. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+from raftkv.backup.catalogue import Catalogue, Upload
+
+# A snapshot may be removed if its neighbours are no further apart than this share of its age. About fifty
+# snapshots then cover a week, and a restore of any moment reads less of the log than an eighth of that
+# moment's age.
+SPACING_SHARE: Final = 1 / 8
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """Keeps every point in the last `seconds` of log time restorable, and removes older data. The newest
+    `count` snapshots stay in any case."""
+
+    seconds: float
+    count: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.seconds:.12g}s" + (f" and {self.count} snapshots" if self.count else "")
+
+
+@dataclass(frozen=True, slots=True)
+class Newest:
+    """Keeps this many snapshots, and the log after the oldest of them. If `age_s` is not 0, snapshots older
+    than that by the wall clock are removed too, except the newest."""
+
+    count: int
+    age_s: float = 0
+
+    def __str__(self) -> str:
+        return f"{self.count} snapshots" + (f" of at most {self.age_s:.12g}s" if self.age_s else "")
+
+
+Retention = Window | Newest
+DEFAULT_RETENTION: Final = Window(7 * 86_400.0)
+
+
+def longest(retentions: Sequence[Retention]) -> Retention:
+    """Returns a retention that keeps whatever any of these keeps."""
+    count = max(keep.count for keep in retentions)
+    if seconds := [keep.seconds for keep in retentions if isinstance(keep, Window)]:
+        return Window(max(seconds), count)
+    ages_s = [keep.age_s for keep in retentions if isinstance(keep, Newest)]
+    return Newest(count, max(ages_s) if all(ages_s) else 0)
+
+
+def horizon_ms(keep: Retention, now_log_ms: int) -> int:
+    """Returns the log time before which no moment has to be restorable. It is 0 if age does not decide."""
+    seconds = keep.seconds if isinstance(keep, Window) else keep.age_s or now_log_ms / 1000
+    return now_log_ms - round(seconds * 1000)
+
+
+@dataclass(frozen=True, slots=True)
+class Superseded:
+    """`upload` may be removed once `successor`, which replaces it, was read back completely."""
+
+    upload: Upload
+    successor: Upload
+
+
+def prunable(
+    catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int = 0
+) -> tuple[list[Superseded], int]:
+    """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged
+    snapshots don't count as backups, and are removed together with older ones.
+    """
+    intact = catalogue.intact
+    if not intact:
+        return [], 0
+    thinned: list[Superseded] = []
+    match keep:
+        case Newest():
+            newest = intact[-keep.count :]
+            recent = (snapshot for snapshot in newest if now_ms - snapshot.time_ms <= keep.age_s * 1000)
+            base = next(recent, intact[-1]) if keep.age_s else newest[0]
+        case Window():
+            intact = intact[: max(len(intact) - keep.count, 0) + 1]
+            before = sum(snapshot.log_time_ms <= horizon_ms(keep, now_log_ms) for snapshot in intact)
+            thinned = _thinned(catalogue, intact[max(before - 1, 0) :], now_log_ms)
+            if not before:
+                return thinned, 0
+            base = intact[before - 1]
+    old = [
+        Superseded(snapshot, base)
+        for snapshot in catalogue.snapshots
+        if not snapshot.pinned
+        and (snapshot.index < base.index or (snapshot.damage and snapshot.index == base.index))
+    ]
+    return [*old, *thinned], base.index
+
+
+def _thinned(catalogue: Catalogue, intact: Sequence[Upload], now_log_ms: int) -> list[Superseded]:
+    """Returns the snapshots to thin out. The first and the last of `intact` are always kept."""
+    superseded: list[Superseded] = []
+    before = intact[0]
+    for snapshot, after in pairwise(intact[1:]):
+        spacing_ms = (now_log_ms - snapshot.log_time_ms) * SPACING_SHARE
+        close = after.log_time_ms - before.log_time_ms <= spacing_ms
+        if close and not snapshot.pinned and _log_covers(catalogue, before.index, snapshot.index):
+            superseded.append(Superseded(snapshot, before))
+        else:
+            before = snapshot
+    return superseded
+
+
+def _log_covers(catalogue: Catalogue, index: int, to: int) -> bool:
+    """Whether the log has every entry after `index` up to `to`. Also true if no log is kept, because
+    snapshots are then independent and may be thinned out too.
+    """
+    if catalogue.has_lost(index + 1, to):
+        return False
+    return not catalogue.log or any(
+        stretch.first <= index + 1 and (stretch.last == 0 or stretch.last >= to) for stretch in catalogue.log
+    )
