@@ -82,7 +82,8 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     time_ms: int  # when it began; Unix time
     chunks: int
     manifest_sha256: str
-    log_time_ms: int = 0  # of the snapshot's state
+    log_time_ms: int = 0  # of the snapshot's last command
+    sent_log_ms: int = 0  # the log time at which a leader began to upload it, or 0 if unknown
     bytes: int = 0
     parts: dict[str, int] = {}
     shared: Shared = {}

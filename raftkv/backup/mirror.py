@@ -158,7 +158,7 @@ class BackupMirror:
 
         source = PublishedSnapshots(self._store, self._cluster)
         try:
-            return self.snapshots.copy(source, upload.snapshot, should_continue)
+            return self.snapshots.copy(source, upload.snapshot, should_continue, upload.sent_log_ms)
         except (SnapshotDamaged, SnapshotMissing):
             with contextlib.suppress(SnapshotMissing):
                 source.verify(upload.snapshot)  # This records the damage, so that the leader replaces it.

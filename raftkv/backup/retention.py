@@ -83,7 +83,7 @@ def prunable(
             base = next(recent, intact[-1]) if keep.age_s else newest[0]
         case Window():
             intact = intact[: max(len(intact) - keep.count, 0) + 1]
-            before = sum(snapshot.log_time_ms <= horizon_ms(keep, now_log_ms) for snapshot in intact)
+            before = _count_until(intact, horizon_ms(keep, now_log_ms))
             thinned = _thinned(catalogue, intact[max(before - 1, 0) :], now_log_ms)
             if not before:
                 return thinned, 0
@@ -95,6 +95,15 @@ def prunable(
         and (snapshot.index < base.index or (snapshot.damage and snapshot.index == base.index))
     ]
     return [*old, *thinned], base.index
+
+
+def _count_until(snapshots: Sequence[Upload], log_time_ms: int) -> int:
+    """Returns how many of the oldest snapshots are known to have no entry from after that time.
+
+    Only commands carry a time. An election or a change of members may follow the last one much later, so
+    what counts is when the snapshot was sent."""
+    times_ms = (max(snapshot.log_time_ms, snapshot.sent_log_ms) for snapshot in snapshots)
+    return max((count for count, time_ms in enumerate(times_ms, 1) if time_ms <= log_time_ms), default=0)
 
 
 def _thinned(catalogue: Catalogue, intact: Sequence[Upload], now_log_ms: int) -> list[Superseded]:

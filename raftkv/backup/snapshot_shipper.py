@@ -300,6 +300,7 @@ class SnapshotShipper:
                 target.id,
                 term=term,
                 publisher=self._node,
+                sent_log_ms=self._log_time_ms,
                 should_continue=lambda: self._should_continue(term),
             )
         seconds = self._clock() - started_at

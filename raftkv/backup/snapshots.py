@@ -101,6 +101,7 @@ class PublishedSnapshots:
         *,
         term: int,
         publisher: str,
+        sent_log_ms: int = 0,
         should_continue: Callable[[], bool] = lambda: True,
     ) -> Upload:
         """Copies a snapshot from `source`, unless the store already has it.
@@ -113,7 +114,7 @@ class PublishedSnapshots:
         for existing in self.catalogue().intact:
             if existing.snapshot == snapshot and not self.verify(snapshot):
                 return existing
-        upload = self._upload(manifest, term, publisher)
+        upload = replace(self._upload(manifest, term, publisher), sent_log_ms=sent_log_ms)
         try:
             upload = self._claim(manifest, upload, should_continue)
             self._bucket.write(_objects(source, manifest, upload, should_continue))
@@ -133,14 +134,25 @@ class PublishedSnapshots:
         return publishing.is_worth_sending(self.catalogue(), upload, log_index)
 
     def copy(
-        self, source: Reader, snapshot: str, should_continue: Callable[[], bool] = lambda: True
+        self,
+        source: Reader,
+        snapshot: str,
+        should_continue: Callable[[], bool] = lambda: True,
+        sent_log_ms: int = 0,
     ) -> Upload:
         """Publishes a snapshot from another store, without being the leader. It uses the last publisher's
         term if that is later than the snapshot's. This may abort an upload by the leader, which retries it.
         """
         self._store.identify(self.cluster, None)
         term = max(source.manifest(snapshot).term, self.catalogue().term)
-        return self.publish(source, snapshot, term=term, publisher="copy", should_continue=should_continue)
+        return self.publish(
+            source,
+            snapshot,
+            term=term,
+            publisher="copy",
+            sent_log_ms=sent_log_ms,
+            should_continue=should_continue,
+        )
 
     def _claim(self, manifest: Manifest, upload: Upload, should_continue: Callable[[], bool]) -> Upload:
         """Registers the upload in the catalogue, and returns it with the chunks that it shares."""

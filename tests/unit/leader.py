@@ -125,6 +125,12 @@ class Leader:
         self.machine.advance(index)
         return result
 
+    def append_no_op(self) -> int:
+        index = self._journal[-1][1] + 1
+        self._journal.append((b"\1", index, 1))
+        self.machine.advance(index)
+        return index
+
     def upload(self, key: bytes, value: bytes = b"value", number: int = 0, url: str = OLD) -> int:
         """Writes a value into an object of its own, and returns the object's number."""
         number = number or self.apply(ReserveObject(len(value), 60_000)).object

@@ -358,3 +358,16 @@ def test_the_record_of_lost_entries_equals_a_set(reports: list[list[int]]) -> No
         lost = lost - set(range(low, high + 1)) | set(range(first, last + 1))
 
     assert [index for first, last in catalogue.lost for index in range(first, last + 1)] == sorted(lost)
+
+
+async def test_entries_without_a_time_stay_for_a_whole_window_after_a_quiet_one(tmp_path: Path) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR)
+    leader.now_s += 2 * KEEP.seconds
+    elections = [leader.append_no_op() for _ in range(2)]
+    leader.take_snapshot()
+
+    for passed_s, is_kept in ((KEEP.seconds * 9 // 10, True), (KEEP.seconds, False)):
+        leader.now_s += passed_s
+        leader.restart(OLD, MIRROR)
+        await run_jobs(leader)
+        assert [elections[0] in offered(leader.store(url)) for url in (OLD, MIRROR)] == [is_kept] * 2
