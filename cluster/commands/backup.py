@@ -143,6 +143,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "move_finished": move.is_finished,
         "move_finished_at": text_of(move.finished_ms) if move.is_finished else None,
         "move_took_backups": move.took_backups,
+        "move_unreadable": list(move.unreadable),
         "move_left_behind": list(move.left_behind),
     }
 
@@ -197,7 +198,9 @@ def _print_move(document: dict[str, Any], url: str) -> None:
     click.echo(f"The move from {previous} {state}.")
     if document["move_finished"]:  # A store that was down when the cluster left it still says so.
         click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
-    if not document["move_took_backups"]:
+    if unreadable := ", ".join(document["move_unreadable"]):
+        click.echo(f"These backups were not copied, because they can't be read there: {unreadable}.")
+    elif not document["move_took_backups"]:
         click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
     if url in document["moved_from"]:
         click.echo("That store has the same URL as this one, but is in another place, such as another Ceph.")

@@ -12,7 +12,7 @@ snapshot from after it (`Catalogue.damaged_index`).
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from itertools import chain
 from typing import Final, Literal, NamedTuple, TypeVar
@@ -205,6 +205,9 @@ class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
     last: int = 0
     pruned_ms: int = 0  # the Unix time by which the entries before `first` were written, or 0 if unknown
 
+    def covers(self, index: int) -> bool:
+        return self.first <= index <= (self.last or index)
+
     @property
     def unsectioned(self) -> int:
         """The first index that is in no section yet. From there, each range's end leads to the next range."""
@@ -246,12 +249,7 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     @property
     def losses(self) -> tuple[str, ...]:
         """Names everything that is known to be unreadable."""
-        snapshots = (
-            f"{'pinned ' if each.pinned else ''}snapshot {each.snapshot}"
-            for each in self.snapshots
-            if each.damage
-        )
-        return (*snapshots, *(f"log entries {first} to {last}" for first, last in self.lost))
+        return names_of((each for each in self.snapshots if each.damage), self.lost)
 
     def has_lost(self, first: int, last: int) -> bool:
         return any(extent.overlaps(first, last) for extent in self.lost)
@@ -269,6 +267,11 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return replace(
             self, uploads=tuple(sorted(by_name.values(), key=lambda upload: (upload.snapshot, upload.name)))
         )
+
+
+def names_of(snapshots: Iterable[Upload], log: Iterable[Extent]) -> tuple[str, ...]:
+    names = (f"{'pinned ' if each.pinned else ''}snapshot {each.snapshot}" for each in snapshots)
+    return (*names, *(f"log entries {first} to {last}" for first, last in log))
 
 
 def restorable_since_ms(catalogue: Catalogue) -> int:

@@ -15,7 +15,7 @@ or what somebody has deleted there, stays in the mirror until it expires.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -23,7 +23,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.backup.catalogue import Catalogue, Pin, Upload
+from raftkv.backup.any_copy import AnyCopy
+from raftkv.backup.catalogue import Catalogue, Pin, Upload, names_of
 from raftkv.backup.failures import unless_full
 from raftkv.backup.ranges import Range
 from raftkv.backup.restorable import raise_floor
@@ -142,26 +143,36 @@ class BackupMirror:
             reason="other_history",
         )
 
-    def copy(self, point: Point) -> None:
-        """What is unreadable in the store is left out."""
+    def copy(self, point: Point, spares: Sequence[BackupStore] = ()) -> None:
+        """What is unreadable in the store is left out, unless it is a snapshot that the `spares` complete."""
         self._copy_log(point)
+        copies = AnyCopy([self._store, *spares], self._cluster)
         present = {upload.snapshot: upload for upload in point.mirrored.intact}
-        for upload in point.catalogue.intact:  # oldest first, so that they share chunks as in the store
-            copied = present.get(upload.snapshot) or self._copy_snapshot(upload)
+        # The oldest comes first, so that they share chunks as in the store.
+        for upload in point.catalogue.snapshots if spares else point.catalogue.intact:
+            copied = present.get(upload.snapshot) or self._copy_snapshot(upload, copies)
             if copied is not None:
                 self._copy_pin(upload, copied)
 
-    def _copy_snapshot(self, upload: Upload) -> Upload | None:
+    def left_out(self) -> tuple[str, ...]:
+        """Names the backups that the store lists, and that `copy` could not read."""
+        listed, copied = (each.catalogue(self._cluster) for each in (self._store, self._mirror))
+        present = {upload.snapshot for upload in copied.intact}
+        return names_of(
+            (upload for upload in listed.snapshots if upload.snapshot not in present),
+            (extent for extent in copied.lost if any(stretch.covers(extent.last) for stretch in listed.log)),
+        )
+
+    def _copy_snapshot(self, upload: Upload, copies: AnyCopy) -> Upload | None:
         def should_continue() -> bool:
             self._step()
             return True
 
-        source = PublishedSnapshots(self._store, self._cluster)
         try:
-            return self.snapshots.copy(source, upload.snapshot, should_continue, upload.sent_log_ms)
+            return self.snapshots.copy(copies, upload.snapshot, should_continue, upload.sent_log_ms)
         except (SnapshotDamaged, SnapshotMissing):
-            with contextlib.suppress(SnapshotMissing):
-                source.verify(upload.snapshot)  # This records the damage, so that the leader replaces it.
+            with contextlib.suppress(SnapshotMissing):  # This records the damage, for the leader to repair.
+                PublishedSnapshots(self._store, self._cluster).verify(upload.snapshot)
             return None
 
     def _copy_pin(self, upload: Upload, copied: Upload) -> None:

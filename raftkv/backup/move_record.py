@@ -27,7 +27,8 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
     previous: tuple[StoreIdentity, ...] = ()
     is_finished: bool = False
     finished_ms: int = 0  # Unix time
-    took_backups: bool = False  # whether those of the previous store were copied
+    took_backups: bool = False  # whether all those of the previous store were copied
+    unreadable: tuple[str, ...] = ()  # the backups that were left there because they could not be read
     left_behind: tuple[str, ...] = ()  # the other clusters in the previous stores, which did not move
     attempt: str = ""  # random, to tell whether two URLs lead to the same place
     former_url: str = ""  # another URL of this very store, which the cluster has used until now

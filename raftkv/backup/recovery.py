@@ -379,10 +379,7 @@ class History:
 
     def _stretch(self, index: int) -> Stretch | None:
         """Returns the stretch that has this entry, or will have it next."""
-        for stretch in reversed(self.catalogue.log):
-            if stretch.first <= index and (not stretch.last or index <= stretch.last):
-                return stretch
-        return None
+        return next((stretch for stretch in reversed(self.catalogue.log) if stretch.covers(index)), None)
 
     # --- changes -----------------------------------------------------------------------------------
 

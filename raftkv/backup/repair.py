@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
+from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.catalogue import OBJECT_BYTES_MAX, Catalogue, Extent, Upload, encode_with_locations
 from raftkv.backup.failures import unless_full
 from raftkv.backup.ranges import Range
@@ -19,7 +21,7 @@ from raftkv.backup.schedule import Batch, next_batch
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
-from raftkv.snapshot.codec import Chunk
+from raftkv.errors import SnapshotDamaged, SnapshotMissing
 
 ROUND_BYTES_MAX: Final = 64 << 20  # The mirror gets nothing new while it is being read.
 _REST: Final = 0  # the scrub's number for the ranges that are in no section
@@ -80,42 +82,32 @@ class Repair:
                 self._log.verify(part, self._step)
 
     def restore_snapshots(self, sources: Sequence[BackupStore]) -> None:
-        """A chunk is known by its hash, so any snapshot may have a copy of it, also in this very store."""
-        readers = [
-            self._snapshots,
-            *(PublishedSnapshots(each.with_object_errors(), self._cluster) for each in sources),
-        ]
+        copies = AnyCopy([self._store, *sources], self._cluster)
         for snapshot in self._snapshots.catalogue().snapshots:
             if snapshot.damage:
-                self._store.bucket.write(self._replacements(snapshot, readers))
+                self._store.bucket.write(self._replacements(snapshot, copies))
                 self._snapshots.confirm(self._snapshots.catalogue(), snapshot, self._step)
 
-    def _replacements(
-        self, snapshot: Upload, readers: Sequence[PublishedSnapshots]
-    ) -> Iterator[tuple[str, bytes]]:
-        copies = [(reader, upload, manifest) for reader in readers for upload, manifest in reader.manifests()]
-        manifest = next((manifest for _, _, manifest in copies if manifest.id == snapshot.snapshot), None)
-        if manifest is None:
+    def _replacements(self, snapshot: Upload, copies: AnyCopy) -> Iterator[tuple[str, bytes]]:
+        """Yields the objects that `copies` can replace. They keep their names, as others may share them."""
+        try:
+            manifest = copies.manifest(snapshot.snapshot)
+        except SnapshotMissing:
             return
-
-        def find(chunk: Chunk) -> bytes | None:
-            for reader, upload, other in copies:
-                for number, candidate in enumerate(other.chunks):
-                    if candidate.sha256 == chunk.sha256 and (
-                        data := reader.sound_chunk(upload, number, chunk)
-                    ):
-                        return data
-            return None
-
         for number, chunk in enumerate(manifest.chunks):
             self._step()
-            if not self._snapshots.sound_chunk(snapshot, number, chunk) and (data := find(chunk)):
-                for part, name in enumerate(snapshot.chunk_objects(number)):
-                    yield name, data[part * OBJECT_BYTES_MAX :][:OBJECT_BYTES_MAX]
-        encoded = encode_with_locations(manifest, snapshot.shared)
-        has_manifest = any(upload.name == snapshot.name for _, upload, _ in copies)
-        if not has_manifest and hashlib.sha256(encoded).hexdigest() == snapshot.manifest_sha256:
-            yield snapshot.manifest_object, encoded
+            if not self._snapshots.sound_chunk(snapshot, number, chunk):
+                with suppress(SnapshotMissing):
+                    data = copies.read_chunk(manifest.id, number)
+                    for part, name in enumerate(snapshot.chunk_objects(number)):
+                        yield name, data[part * OBJECT_BYTES_MAX :][:OBJECT_BYTES_MAX]
+        try:
+            with suppress(SnapshotMissing):  # It has been deleted meanwhile.
+                self._snapshots.manifest(manifest.id)
+        except SnapshotDamaged:
+            encoded = encode_with_locations(manifest, snapshot.shared)
+            if hashlib.sha256(encoded).hexdigest() == snapshot.manifest_sha256:
+                yield snapshot.manifest_object, encoded
 
     def restore_log(self, sources: Sequence[BackupStore]) -> None:
         """The `sources` must have this store's history."""

@@ -389,12 +389,6 @@ class PublishedSnapshots:
                 listed.append(Listed(_partial_manifest(upload, self.cluster), str(error)))
         return listed
 
-    def manifests(self) -> Iterator[tuple[Upload, Manifest]]:
-        """Yields the snapshots whose manifest can be read."""
-        for upload in self.catalogue().snapshots:
-            with contextlib.suppress(SnapshotDamaged):
-                yield upload, self._manifest(upload)
-
     def manifest(self, snapshot: str) -> Manifest:
         return self._manifest(self._upload_of(snapshot))
 

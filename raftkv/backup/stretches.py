@@ -61,7 +61,7 @@ def with_lost(catalogue: Catalogue, within: Extent, lost: Sequence[Extent]) -> C
 def with_patch(catalogue: Catalogue, patch: Extent) -> Catalogue:
     """Records that lost entries are back. If they lie between stretches, they join their neighbours."""
     log = list(catalogue.log)
-    is_inside = any(each.first <= patch.last <= (each.last or patch.last) for each in log)
+    is_inside = any(each.covers(patch.last) for each in log)
     if catalogue.has_lost(*patch) and not is_inside:
         before = next((each for each in log if each.last == patch.first - 1), Stretch(patch.first))
         after = next((each for each in log if each.first == patch.last + 1), None)

@@ -32,7 +32,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.mirror import copy_mirror_identity
+from raftkv.backup.mirror import BackupMirror, copy_mirror_identity
 from raftkv.backup.move_record import Loss, MoveRecord, load_move, save_move
 from raftkv.backup.status import MoveStatus
 from raftkv.backup.store import BackupStore
@@ -259,7 +259,7 @@ class Move:
             cluster, target, record.previous, await self._copy(cluster, target, sources, backups)
         )
         next_number = self._member.machine.objects.next_number
-        await self._job.call(partial(self._note_switch, cluster, next_number, backups is not None))
+        await self._job.call(partial(self._note_switch, cluster, next_number, backups))
         self._needed = record.previous
 
     def _begin(
@@ -294,12 +294,12 @@ class Move:
             save_move(target, cluster, record, version)
         return record
 
-    def _note_switch(self, cluster: str, next_number: int, took_backups: bool) -> None:
+    def _note_switch(self, cluster: str, next_number: int, backups: BackupStore | None) -> None:
         target = self._stores.own
         record, version = load_move(target, cluster)
-        save_move(
-            target, cluster, replace(record, inherited_below=next_number, took_backups=took_backups), version
-        )
+        unreadable = () if backups is None else BackupMirror(backups, target, cluster).left_out()
+        record = replace(record, took_backups=backups is not None and not unreadable, unreadable=unreadable)
+        save_move(target, cluster, replace(record, inherited_below=next_number), version)
         target.set_successor(cluster, "")
 
     async def _pause(self, backup: Backup, *, wait: bool) -> None:
@@ -327,7 +327,9 @@ class Move:
         if not sources and target is not self._stores.of(self._values.recorded):
             # With nothing to repair from, reading every object would only prolong an outage. Step 4 does it.
             return await job.call(partial(inventory.absent_from, Objects(target.bucket, cluster)))
-        return await replica.catch_up(sources, inventory, point)
+        # An earlier store may be unencrypted, so only the mirror is trusted with manifests.
+        spares = [each for each in sources if each is self._stores.mirror]
+        return await replica.catch_up(sources, inventory, point, spares)
 
     async def _check_loss(
         self, cluster: str, target: BackupStore, previous: Sequence[StoreIdentity], missing: Iterable[int]

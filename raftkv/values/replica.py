@@ -81,10 +81,14 @@ class Replica:
         return await self._job.call(partial(self.backups.read, lambda: self._member.machine.applied_index))
 
     async def catch_up(
-        self, sources: Sequence[BackupStore], inventory: Inventory, point: Point | None
+        self,
+        sources: Sequence[BackupStore],
+        inventory: Inventory,
+        point: Point | None,
+        spares: Sequence[BackupStore] = (),
     ) -> list[int]:
         """Copies the values, and the origin's backups up to `point`, which must be older than `inventory`.
-        Returns the objects that no store has."""
+        Returns the objects that no store has. See `BackupMirror.copy` for `spares`."""
 
         def copy() -> list[int]:
             needed = inventory if point is None else self._pinned.with_pinned(inventory, point.catalogue)
@@ -92,7 +96,7 @@ class Replica:
                 needed.sizes, [Objects(each.bucket, self._objects.cluster) for each in sources]
             )
             if point is not None:
-                self.backups.copy(point)
+                self.backups.copy(point, spares)
             return [number for number in missing if number in inventory.sizes]
 
         return await self._job.call(copy)

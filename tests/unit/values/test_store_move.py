@@ -468,3 +468,28 @@ async def test_a_move_that_began_below_level_7_is_finished_from_its_record(leade
 
     assert await leader.read(b"a") == b"value"
     assert (await status_after_round(leader), leader.numbers_in(NEW)) == (None, [early])
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+@pytest.mark.parametrize("mirror", [None, MIRROR])
+async def test_a_damaged_snapshot_moves_from_the_mirror_or_is_named(tmp_path: Path, mirror, is_known) -> None:
+    leader = Leader(tmp_path, mirror=mirror)
+    snapshots, pinned = PublishedSnapshots(leader.store(OLD), CLUSTER), leader.take_snapshot()
+    snapshots.pin(pinned, "audit")
+    leader.upload(b"a")
+    leader.take_snapshot()
+    if mirror:
+        await leader.run("mirror")
+    leader.buckets[OLD].lost.update(snapshots.catalogue().snapshot(pinned).objects())
+    if is_known:
+        assert snapshots.verify(pinned)
+    leader.restart(NEW, mirror)
+
+    assert [await status_after_round(leader) for _ in range(2)] == [FINISHING, None]
+
+    record, pins = (
+        record_in(leader, NEW),
+        [each.pinned for each in leader.store(NEW).catalogue(CLUSTER).intact],
+    )
+    expected = (["audit", ""], True, ()) if mirror else ([""], False, (f"pinned snapshot {pinned}",))
+    assert (pins, record.took_backups, record.unreadable) == expected
