@@ -78,8 +78,7 @@ class Repair:
         for snapshot in filter(snapshots, catalogue.snapshots):
             self._snapshots.confirm(catalogue, snapshot, self._step)
         for part in filter(parts, self._log.sealed(catalogue)):
-            with unless_full():
-                self._log.verify(part, self._step)
+            self._log.verify(part, self._step)
 
     def restore_snapshots(self, sources: Sequence[BackupStore]) -> None:
         copies = AnyCopy([self._store, *sources], self._cluster)

@@ -305,8 +305,8 @@ class PublishedSnapshots:
     def confirm(
         self, catalogue: Catalogue, upload: Upload, step: Callable[[], object] = lambda: None
     ) -> Catalogue:
-        """Reads a snapshot back, and records the result unless the store is full. Returns `catalogue` with
-        that result in any case. `step` is called before each read."""
+        """Reads a snapshot back, records the result, and returns `catalogue` with it. `step` is called before
+        each read."""
         damage, bad = "", set()
         try:
             locations = upload.locations()
@@ -318,8 +318,7 @@ class PublishedSnapshots:
         except SnapshotDamaged as error:
             damage = str(error)
         record = partial(with_damage, upload=upload, damage=damage, chunks=bad)
-        with unless_full():
-            self._change(record)
+        self._store.record_finding(self.cluster, upload.name, record)
         return record(catalogue)
 
     def sound_chunk(self, upload: Upload, number: int, chunk: Chunk) -> bytes | None:

@@ -25,7 +25,7 @@ from __future__ import annotations
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Final, TypeVar
 
 import msgspec
@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from raftkv.backup.bucket import CHANGES_MAX, RECORD, Bucket
 from raftkv.backup.catalogue import Catalogue, checked, decode, encode
 from raftkv.backup.encrypted import EncryptedBucket
+from raftkv.backup.failures import is_full
 from raftkv.backup.older import format_1
 from raftkv.backup.rebuild import rebuild_catalogue
 from raftkv.backup.wrappers import ObjectErrors
@@ -42,6 +43,7 @@ from raftkv.levels import WITH_SHARED_CHUNKS
 from raftkv.model import StoreIdentity
 
 T = TypeVar("T")
+Decision = Callable[[Catalogue], Catalogue]
 
 FORMAT: Final = 3
 FORMAT_WITHOUT_SHARING: Final = 2
@@ -68,6 +70,8 @@ class BackupStore:
         self.bucket = bucket
         self._clock = clock
         self._converted = False
+        # The findings that a full store had no room for, by cluster and by what was read.
+        self._unrecorded: dict[str, dict[Hashable, Decision]] = {}
 
     @property
     def url(self) -> str:
@@ -83,7 +87,9 @@ class BackupStore:
 
     def with_object_errors(self) -> BackupStore:
         """Returns this store for a reader that goes on without an unreadable object. See `ObjectErrors`."""
-        return BackupStore(ObjectErrors(self.bucket), self._clock)
+        view = BackupStore(ObjectErrors(self.bucket), self._clock)
+        view._unrecorded = self._unrecorded
+        return view
 
     def load(self, name: str, kind: type[T]) -> tuple[T | None, str | None]:
         """Returns a register's document and its version. The document is None if it is missing or damaged."""
@@ -248,7 +254,10 @@ class BackupStore:
 
     def catalogue(self, cluster: str) -> Catalogue:
         """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
-        return self._catalogue(cluster)[0]
+        return _after(self._findings(cluster).values(), self._catalogue(cluster)[0])
+
+    def _findings(self, cluster: str) -> dict[Hashable, Decision]:
+        return self._unrecorded.get(cluster, {}).copy()  # Other threads may add to them.
 
     def _catalogue(self, cluster: str) -> tuple[Catalogue, str | None]:
         """Returns the catalogue and its version."""
@@ -264,7 +273,7 @@ class BackupStore:
     def rebuilt(self, cluster: str) -> Catalogue:
         return rebuild_catalogue(self.bucket, cluster, self.now_ms())
 
-    def change(self, cluster: str, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
+    def change(self, cluster: str, decide: Decision) -> Catalogue:
         """Applies `decide` to the catalogue. Returns the result once it is stored."""
         for _ in range(CHANGES_MAX):
             before, version = self._catalogue(cluster)
@@ -272,17 +281,38 @@ class BackupStore:
                 if (changed := format_1.change_catalogue(self.bucket, cluster, decide)) is not None:
                     return changed
                 continue
+            findings = self._findings(cluster)
+            before = _after(findings.values(), before)
             after = decide(before)
             if version is None:
                 self._register_cluster(cluster)
             elif after == before:
                 return after
             if self.bucket.swap(f"{cluster}.catalogue", encode(after), version) is not None:
+                for subject in findings:
+                    self._unrecorded[cluster].pop(subject, None)
                 return after
         raise StoreUnavailable(
             f"the catalogue of {self.url} changed {CHANGES_MAX} times during an update",
             reason="contended",
         )
+
+    def record_finding(self, cluster: str, subject: Hashable, finding: Decision) -> None:
+        """Records whether `subject` could be read back. If the store is full, the finding counts in this
+        process anyway, and is stored with the next change."""
+        now_ms, unrecorded = self.now_ms(), self._unrecorded.setdefault(cluster, {})
+
+        def dated(before: Catalogue) -> Catalogue:
+            after = finding(before)
+            return replace(after, damaged_ms=now_ms) if set(after.losses) - set(before.losses) else after
+
+        unrecorded.pop(subject, None)
+        try:
+            self.change(cluster, dated)
+        except StoreUnavailable as error:
+            if not is_full(error):
+                raise
+            unrecorded[subject] = dated
 
     def _register_cluster(self, cluster: str) -> None:
         """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
@@ -327,3 +357,9 @@ class BackupStore:
         """Creates a store in format 1, unless the first release cannot use this kind of store."""
         self.bucket.prepare()
         self.bucket.swap_format_1(format_1.with_catalogue({}, Catalogue(cluster=cluster)), {})
+
+
+def _after(decisions: Iterable[Decision], catalogue: Catalogue) -> Catalogue:
+    for decide in decisions:
+        catalogue = decide(catalogue)
+    return catalogue

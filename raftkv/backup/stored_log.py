@@ -331,7 +331,7 @@ class StoredLog:
             was_pruned = not known.log or known.log[0].first > part.first
             return known if was_pruned else stretches.with_lost(known, part, lost)
 
-        self._store.change(self.cluster, record)
+        self._store.record_finding(self.cluster, part, record)
 
     # --- reading -----------------------------------------------------------------------------------
 

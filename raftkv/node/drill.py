@@ -49,6 +49,7 @@ class Request(msgspec.Struct, frozen=True):
     expected: Manifest
     memory_bytes: int
     keys: tuple[bytes, ...] = ()
+    since_ms: int = 0  # the Unix time at which the last drill ended
 
 
 def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], None] = time.sleep) -> str:
@@ -76,6 +77,15 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     if affects_keys(recovered.machine, objects, lost):
         return describe_lost(recovered.machine, objects, lost)
     return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
+
+
+def new_losses(store: BackupStore, cluster: str, since_ms: int) -> str:
+    """The leader replaces a damaged backup within seconds, which would hide from drills that the store loses
+    data. So damage that could not be repaired fails one drill, too."""
+    catalogue = store.catalogue(cluster)
+    if not catalogue.losses or catalogue.damaged_ms <= since_ms:
+        return ""
+    return f"the newest state can be restored, but {store.url} has lost {', '.join(catalogue.losses)}"
 
 
 def _drill(store: BackupStore, expected: Manifest) -> str:
@@ -118,7 +128,9 @@ def main() -> None:
     threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
     try:
         store = BackupStore(open_bucket(request.url, os.environ, request.keys))
-        problem = _drill(store, request.expected)
+        problem = _drill(store, request.expected) or new_losses(
+            store, request.expected.cluster, request.since_ms
+        )
     except MemoryError:
         problem = f"a restore needs more than the {request.memory_bytes >> 20} MiB of memory that it may have"
     except RaftkvError as error:

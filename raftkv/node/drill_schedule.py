@@ -58,6 +58,7 @@ class Drills:
         self._settings = settings
         self._engine = engine
         self._status = DrillStatus(settings.interval_s)
+        self._ended_ms = 0  # the Unix time at which this node's last drill ended
         self._first_delay_s = min(FIRST_DELAY_S, settings.interval_s)
         self._due_at = time.monotonic() + self._first_delay_s
 
@@ -73,6 +74,7 @@ class Drills:
         elif time.monotonic() >= self._due_at:
             self._due_at = time.monotonic() + interval_s
             await self._drill()
+            self._ended_ms = int(time.time() * 1000)
         return min(POLL_INTERVAL_S, interval_s)
 
     async def _drill(self) -> None:
@@ -101,7 +103,7 @@ class Drills:
         """Runs the drill process. Returns the problem that it found, or ""."""
         available = self._settings.memory_available()
         memory_bytes = MEMORY_BYTES_MAX if available is None else int(available * MEMORY_SHARE)
-        request = Request(self._settings.url, expected, memory_bytes, self._settings.keys)
+        request = Request(self._settings.url, expected, memory_bytes, self._settings.keys, self._ended_ms)
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", "raftkv.node.drill"),  # -P: no module from the current directory
             stdin=asyncio.subprocess.PIPE,

@@ -66,7 +66,10 @@ class Replica:
         self._pinned = BackedUp(PublishedSnapshots((origin or store).with_object_errors(), cluster))
         self._repair = Repair(store, cluster, job.step)
         self._made_at = time.monotonic()
-        self._tried: object = None  # the losses that the last repair left, and its sources
+        self._has_listed = False
+        # A repair is not repeated while nothing has changed that could help it.
+        self._beyond_repair: tuple[tuple[str, ...], Sequence[BackupStore]] | None = None  # losses and sources
+        self._full_with: Catalogue | None = None  # Another catalogue shows that the store takes writes again.
 
     @property
     def is_stale(self) -> bool:
@@ -124,20 +127,24 @@ class Replica:
 
     def heal(self, sources: Sequence[BackupStore], interval_s: float, level: int) -> Healed:
         """Blocks. The `sources` must have this cluster's history. `level` is its protocol level."""
-        if self._tried is None:
+        if not self._has_listed:
             self._repair.verify_unlisted()
+            self._has_listed = True
         catalogue = self._catalogue()
         scrubbed = self._repair.scrub(catalogue, int(interval_s * 1000))
         found = left = (self._catalogue() if scrubbed.numbers else catalogue).losses
-        if found and self._tried != (found, sources):
+        if found and (found, sources) != self._beyond_repair and catalogue != self._full_with:
+            self._full_with = catalogue
             with unless_full():
                 self._repair.restore_snapshots(sources)
                 self._repair.restore_log(sources if level >= WITH_STORE_LIST else ())
+                self._beyond_repair, self._full_with = (self._catalogue().losses, sources), None
             left = self._catalogue().losses
             log.warning(
                 "backup_damaged store=%s found=%s left=%d", self.store.url, ", ".join(found), len(left)
             )
-        self._tried = left, sources
+        if not left:
+            self._beyond_repair = None
         return Healed(scrubbed, left)
 
     def _catalogue(self) -> Catalogue:

@@ -22,6 +22,7 @@ from raftkv.backup.store import BackupStore
 from raftkv.backup.stretches import with_lost
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
+from raftkv.node.drill import new_losses
 from raftkv.values import retention
 from raftkv.values.retention import AgreedRetention
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, same_state
@@ -371,3 +372,47 @@ async def test_entries_without_a_time_stay_for_a_whole_window_after_a_quiet_one(
         leader.restart(OLD, MIRROR)
         await run_jobs(leader)
         assert [elections[0] in offered(leader.store(url)) for url in (OLD, MIRROR)] == [is_kept] * 2
+
+
+async def test_damage_in_a_full_store_is_reported_at_once_and_repaired_when_there_is_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> None:
+        raise StoreUnavailable("it is full", reason="full")
+
+    leader = Leader(tmp_path, mirror=MIRROR)
+    await write_history(leader)
+    bucket, snapshots = leader.buckets[OLD].intact, PublishedSnapshots(leader.store(OLD), CLUSTER)
+    older, newest = snapshots.catalogue().snapshots
+    for upload in (older, newest):
+        spoil(bucket.objects, upload.chunk_objects(0)[0], "removed")
+    leader.now_s += 100
+    with monkeypatch.context() as patch:
+        patch.setattr(bucket, "write", full)
+        patch.setattr(bucket, "swap", full)
+        await leader.run("scrub")
+        assert (newest.snapshot in leader.values.backup.status().damage, snapshots.catalogue().losses) == (
+            True,
+            (),
+        )
+
+    leader.now_s += 100
+    leader.back_up()
+    await leader.run("scrub")
+    assert (leader.values.backup.status().lost, snapshots.verify(older.snapshot)) == ((), "")
+
+
+@pytest.mark.parametrize("mirror", [None, MIRROR])
+async def test_damage_fails_one_drill_unless_it_was_repaired(tmp_path: Path, mirror: str | None) -> None:
+    leader = Leader(tmp_path, mirror=mirror)
+    await write_history(leader)
+    store, is_reported = leader.store(OLD), []
+    spoil(leader.buckets[OLD].intact.objects, object_name(CLUSTER, 2), "removed")
+
+    for _ in range(2):
+        last_drill_ms = store.now_ms()
+        leader.now_s += 100
+        await run_jobs(leader)
+        is_reported.append("has lost log entries 2 to" in new_losses(store, CLUSTER, last_drill_ms))
+
+    assert is_reported == [mirror is None, False]
