@@ -3,7 +3,7 @@
 Any node serves a transfer itself, so the bytes never pass between members. An upload has these steps:
 
 1. The pipeline has authorized the key. Whatever else can be rejected without the body is rejected now.
-2. The node reserves an object through the log, and writes the body into it.
+2. The node reserves an object through the log, and writes the body into it, in the store and the mirror.
 3. It commits a reference to the object, with the client's condition and idempotency key.
 
 Only the last step changes the key, so after any earlier failure the outcome is `not_applied`. The request's
@@ -38,6 +38,7 @@ from raftkv.service.reservations import Reservation, across_elections, reserve
 from raftkv.system.clock import deadline_in, seconds_until
 from raftkv.values.cache import store_timed_out
 from raftkv.values.objects import PART_BYTES
+from raftkv.values.second_copy import SecondCopy
 from raftkv.values.store import ValueStore
 from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, read_range, write_object
 from raftkv.wire.conditions import WriteConditions
@@ -99,7 +100,8 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tu
         async with reserve(service, size, deadline=request.deadline) as reserved:
             parts = Parts(_pieces(request, earlier, reserved))
             left_s = seconds_until(request.deadline)
-            await write_object(values.transfers, reserved.object, parts)
+            copy = SecondCopy(values, reserved.object, left_s)
+            await write_object(values.transfers, reserved.object, parts, copy)
             request.restart_deadline(left_s)
             reference = Reference(reserved.object, 0, parts.length, parts.digest)
             command = PutReference.of_put(put, reference)

@@ -12,6 +12,7 @@ its value or a reference to it, and the node that responds to a client resolves 
     store.py      runs those calls in bounded thread pools, for the event loop
     cache.py      this node's cache of cold values
     resolver.py   replaces references with values in records, changes and results, for every read path
+    transfer.py   streams large values in and out; `second_copy.py` writes them to the mirror too
     mover.py      the leader moves values from memory into packs, out of sparse packs, and back
     garbage.py    the leader deletes the objects that nothing needs
     copying.py    copies and verifies a state's values, for restores and drills

@@ -103,8 +103,8 @@ class Maintenance:
         return wanted if membership.level >= WITH_STORE_LIST else StoreList(wanted.primary)
 
     def _copies(self, listed: StoreList) -> tuple[StoreIdentity, ...]:
-        if self._mirror is not None:
-            return self._mirror.copies_of(listed.primary) or listed.copies
+        if (mirror := self._mirror) is not None:
+            return () if mirror.has_other_history else mirror.copies_of(listed.primary) or listed.copies
         return listed.copies if self._values.missing_mirrors(self._member.machine.objects) else ()
 
     async def _step(self, job: Job, one_round: Callable[[], Awaitable[bool]], period_s: float) -> float:

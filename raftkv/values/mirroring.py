@@ -12,6 +12,7 @@ from raftkv.backup.mirror import Point, has_expired, identify_mirror
 from raftkv.backup.retention import Retention
 from raftkv.backup.status import MirrorStatus
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import OTHER_HISTORY
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.values.backed_up import BackedUp
@@ -46,6 +47,7 @@ class Mirroring:
         self._member = member
         self._job = job
         self._known: _Known | None = None
+        self.has_other_history = False  # according to the last round
         self._mirrored_at: float | None = None  # when the last complete round began; monotonic
 
     def status(self) -> MirrorStatus:
@@ -65,7 +67,7 @@ class Mirroring:
         membership, values = self._member.committed_membership(), self._values
         if self._job.term is None or membership is None or membership.stores is None:
             self._known, self._mirrored_at, values.unmirrored_bytes = None, None, 0
-            values.mirror_is_failing = False
+            values.mirror_is_failing = self.has_other_history = False
             return False
         if values.stores.mirror_of(membership.store) is None:
             return False  # The alarm about this node's flags says why.
@@ -73,7 +75,9 @@ class Mirroring:
             return await self._round(membership.cluster, membership.stores)
         except Exception as error:
             self._known = None
-            values.mirror_is_failing |= isinstance(error, StoreUnavailable)
+            if isinstance(error, StoreUnavailable):
+                values.mirror_is_failing = True
+                self.has_other_history = error.reason == OTHER_HISTORY
             raise
 
     async def _round(self, cluster: str, listed: StoreList) -> bool:
@@ -96,7 +100,7 @@ class Mirroring:
             await job.call(partial(self._mirror.set_successor, cluster, ""))
         known.index = max(point.mirrored_index, known.replica.backups.copied_index)
         values.unmirrored_bytes -= unmirrored_bytes
-        values.mirror_is_failing = False
+        values.mirror_is_failing = self.has_other_history = False
         self._known, self._mirrored_at = known, began
         healed = await job.call(partial(known.replica.heal, [store], self._scrub_interval_s, values.level))
         known.losses = healed.losses

@@ -247,7 +247,7 @@ class Mover:
         ):
             return  # It has failed since this batch was chosen.
         if has_mirror and not skips_mirror:
-            await self._store.check_mirror()
+            await self._store.check_mirror(lambda: self._machine().applied_index)
         size = sum(record.value_length(found) for _, found in pairs)
         reserved = await self._propose(reserving(size, RESERVATION_MS, self._store.level))
         if not isinstance(reserved, ObjectReserved):  # The mode has changed.

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Bucket
-from raftkv.backup.mirror import identify_mirror
+from raftkv.backup.mirror import BackupMirror, identify_mirror
 from raftkv.backup.move_record import load_move
 from raftkv.backup.retention import DEFAULT_RETENTION, Retention
 from raftkv.backup.store import BackupStore
@@ -73,12 +73,15 @@ class ValueStore:
         self.own_store_id = ""  # of the store at this node's `--snapshots`, if it has found one
         self.mirror_is_failing = False
         self.unmirrored_bytes = 0  # of the packs that were written without the mirror
+        # Writes to the mirror that an upload has stopped waiting for. Until they end, uploads skip it.
+        self.overdue_copies: set[asyncio.Future[None]] = set()
         self._membership = membership
         self.reads = Pool("values-read", READ_THREADS, run, self._bind)
         self.transfers = Pool("values-transfer", TRANSFER_THREADS, run, self._bind)
         self.background = Pool("values-background", BACKGROUND_THREADS, run, self._bind)
         # A mirror or an old store that hangs must not take the threads of the cluster's store.
         self.mirrors = Pool("values-mirror", 1, run, self._bind)
+        self._copies = Pool("values-copy", TRANSFER_THREADS, run, self._bind)
         self.probes = Pool("values-probe", 1, run, self._bind)
         self.cache = Cache(self.reads.submit, cache_bytes_max)
         self._known: Membership | None = None  # for the threads, which must not read the engine's state
@@ -161,22 +164,41 @@ class ValueStore:
     async def reach_all(self, identities: Iterable[StoreIdentity]) -> list[BackupStore]:
         return [store for each in identities if (store := await self.reach(each)) is not None]
 
+    @property
+    def has_listed_mirror(self) -> bool:
+        membership = self._membership()
+        return bool(membership and membership.copies and self.stores.mirror_of(membership.store))
+
+    def mirror_part(self, number: int, part: int, data: bytearray) -> asyncio.Future[None]:
+        """Writes a part of an upload to the mirror. A follower can't compare histories, so it relies on the
+        cluster's list, which names only a mirror that a leader has compared."""
+
+        def write(objects: Objects) -> None:
+            mirror, copies = self.stores.mirror, self._known_membership().copies
+            if mirror is None or mirror.id() not in (each.id for each in copies):
+                raise StoreUnavailable("this node's --mirror is not the cluster's", reason="other_store")
+            Objects(mirror.bucket, objects.cluster).write_part(number, part, data)
+
+        return self._copies.submit(write)
+
     async def mirror_pack(self, number: int, pack: bytes) -> None:
         """Writes a pack to the mirror too. Raises StoreUnavailable, and then `mirror_is_failing`."""
-        await self._in_mirror(lambda mirror: mirror.write(number, pack))
+        await self._in_mirror(lambda _, mirror, cluster: Objects(mirror.bucket, cluster).write(number, pack))
 
-    async def check_mirror(self) -> None:
-        """Raises like `mirror_pack`."""
-        await self._in_mirror(lambda mirror: None)
+    async def check_mirror(self, applied_index: Callable[[], int]) -> None:
+        """Raises like `mirror_pack`, also if the mirror has another history than this leader."""
+        await self._in_mirror(
+            lambda store, mirror, cluster: BackupMirror(store, mirror, cluster).read(applied_index)
+        )
 
-    async def _in_mirror(self, job: Callable[[Objects], None]) -> None:
+    async def _in_mirror(self, job: Callable[[BackupStore, BackupStore, str], object]) -> None:
         def checked(objects: Objects) -> None:
             listed = self._check_store(self._known_membership())
-            mirror = self.stores.mirror_of(listed.primary)
+            store, mirror = self.stores.of(listed.primary), self.stores.mirror_of(listed.primary)
             if mirror is None:
                 raise StoreUnavailable("this node's --mirror is the cluster's store", reason="other_store")
-            identify_mirror(self.stores.of(listed.primary), listed, mirror, objects.cluster)
-            job(Objects(mirror.bucket, objects.cluster))
+            identify_mirror(store, listed, mirror, objects.cluster)
+            job(store, mirror, objects.cluster)
 
         try:
             await self.mirrors.submit(checked)

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from raftkv.model import Reference
 from raftkv.values.objects import PART_BYTES, Objects
+from raftkv.values.second_copy import SecondCopy
 from raftkv.values.store import Pool
 
 WRITES_IN_FLIGHT: Final = 2
@@ -66,7 +67,7 @@ class Parts:
             yield part
 
 
-async def write_object(pool: Pool, number: int, parts: AsyncIterable[bytearray]) -> None:
+async def write_object(pool: Pool, number: int, parts: AsyncIterable[bytearray], copy: SecondCopy) -> None:
     """Returns once all parts are durable. Raises StoreUnavailable, or the error of `parts`. It removes
     nothing after a failure: the garbage collector does that when the reservation has ended."""
     writes: deque[asyncio.Future[None]] = deque()
@@ -75,12 +76,16 @@ async def write_object(pool: Pool, number: int, parts: AsyncIterable[bytearray])
         async for part in parts:
             if len(writes) == WRITES_IN_FLIGHT:
                 await writes.popleft()
+                await copy.wait()
             writes.append(pool.submit(_write_job(number, index, part)))
+            copy.write(index, part)
             index += 1
         while writes:
             await writes.popleft()
+            await copy.wait()
     finally:
         _discard(writes)
+        copy.close()
 
 
 async def read_range(pool: Pool, reference: Reference, offsets: range) -> AsyncGenerator[bytes, None]:

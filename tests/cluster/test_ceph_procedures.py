@@ -119,6 +119,8 @@ def test_a_cluster_moves_between_two_cephs_and_survives_the_loss_of_one(tmp_path
         for number in range(3):
             site.put(f"load/{number}", COLD_BYTES)
         with under_writes(site, COLD_BYTES):
+            for number in range(3):  # No round of the mirror has time to copy all of these.
+                site.put(f"just before the loss/{number}")
             doomed.run("kill-osd")
             doomed.run("kill-mon")
             site.restart(("--snapshots", lasting))

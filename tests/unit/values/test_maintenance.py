@@ -200,7 +200,7 @@ async def test_a_pack_that_the_mover_has_mirrored_is_not_copied_again(mirrored: 
     assert written == [mirrored.objects(MIRROR).part_name(number, 0)]
     mirrored.buckets[MIRROR].intact.objects.clear()
     with pytest.raises(StoreUnavailable, match="is the right file system mounted"):
-        await mirrored.values.check_mirror()
+        await mirrored.values.check_mirror(lambda: mirrored.machine.applied_index)
     assert mirrored.values.mirror_is_failing
 
 
