@@ -175,7 +175,7 @@ class ValueStore:
 
         def write(objects: Objects) -> None:
             mirror, copies = self.stores.mirror, self._known_membership().copies
-            if mirror is None or mirror.id() not in (each.id for each in copies):
+            if mirror is None or mirror.id() not in {each.id for each in copies}:
                 raise StoreUnavailable("this node's --mirror is not the cluster's", reason="other_store")
             Objects(mirror.bucket, objects.cluster).write_part(number, part, data)
 
