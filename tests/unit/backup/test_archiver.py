@@ -265,8 +265,9 @@ def test_retention_and_cleanup_run_without_new_snapshots(node: Node) -> None:
     for keys in range(5, 12):
         node.snapshot(keys)
         node.step(100)
-    assert len(node.listed) == 3
+    assert len(node.listed) == 4  # those that were sent within the window, and the one before
     assert node.step(HOUSEKEEPING_S) == 1
+    assert len(node.listed) == 1
 
 
 def test_failures_are_retried_with_backoff_until_caught_up(

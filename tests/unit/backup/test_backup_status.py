@@ -43,6 +43,7 @@ def test_the_status_of_snapshots_follows_an_upload_a_failure_and_a_step_down(
 
     second = node.snapshot(9)
     node.step(400)
+    node.step(400)  # The first one goes a window after the second was sent.
     expected = replace(expected, uploads=2, bytes=first.bytes + second.bytes)
     assert caplog.messages[-1] == "snapshots_pruned node=n1 snapshots=1 unfinished=0"
 
