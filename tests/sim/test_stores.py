@@ -19,6 +19,7 @@ EXPECTED_VIOLATIONS = {
     "mirror-reflects-the-store": "recoverability",
     "old-disks-reuse-numbers": "other history",
     "mover-ignores-the-mirror": "recoverability|no progress: waiting for (the alarms to end|small/)",
+    "upload-skips-the-mirror": "recoverability",
     "leader-forgets-the-mirror": "recoverability",
     "one-node-moves-the-cluster": "store",
     "unreadable-part-is-an-outage": "no progress: waiting for the (alarms to end|repairs)",

@@ -71,6 +71,13 @@ MUTANTS: tuple[Mutant, ...] = (
         seed=25,
     ),
     Mutant(
+        "upload-skips-the-mirror",
+        "a large value is acknowledged while only the store has it",
+        (Edit(store.ValueStore, "has_listed_mirror", "membership.copies", "False"),),
+        episode="lose_the_store",
+        seed=0,
+    ),
+    Mutant(
         "leader-forgets-the-mirror",
         "a node without --mirror takes no notice of the other members' mirror",
         (Edit(store.ValueStore, "missing_mirrors", "self.stores.mirror is not None", "True"),),

@@ -314,8 +314,20 @@ class StoreOperator(User):
         await self.alarm("store_mismatch")
         await self.restart(world.flags)
 
+    async def _upload_to_both(self) -> None:
+        """Without a fault, a listed mirror has a large value by the time its write is acknowledged."""
+        world, mirror, key = self.cluster, self.cluster.flags.mirror, LARGE_KEYS[0]
+        mirror_id, machine = world.oracle.store_at(mirror).id(), world.committed_log.machine
+        await self.until(lambda: [each.id for each in world.committed.copies] == [mirror_id], "the list")
+        first = machine.objects.next_number
+        await self.until(lambda: self.write(key), "an upload")
+        if not self._has(mirror, [each.number for each in machine.objects.scan(first - 1)]):
+            raise Violation("recoverability", f"{key} was acknowledged before {mirror.url} had it")
+
     async def lose_the_store(self) -> None:
         world, flags = self.cluster, self.cluster.flags
+        if not (world.schedule or flags.mirror.is_down):
+            await self._upload_to_both()
         world.oracle.store_is_lost(flags.store, flags.mirror)
         flags.store.destroy()
         flags.mirror.is_down = False

@@ -138,6 +138,7 @@ class StoreWorld(World):
         self.pauses_uploads = False
         self.pauses_customer = False
         self.checked_operations = 0
+        self.schedule = self._schedule()
         self.oracle = self.committed_log.values = Recoverability(self, self.committed_log.machine)
         for name, node in self.nodes.items():
             self.nodes[name] = StoreNode(self, node.host, joining=False)
@@ -185,7 +186,7 @@ class StoreWorld(World):
                 node.start()
             self.start_client("customer", Customer)
             self.start_client("operator", StoreOperator)
-            self.faults.begin(self._schedule())
+            self.faults.begin(self.schedule)
             while not self.stopping:
                 if self.scheduler.now > RUN_S_MAX:
                     raise Violation("no progress", f"the operator is not done: {self._describe()}")
