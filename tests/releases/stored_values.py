@@ -40,17 +40,21 @@ def settings(directory: Path, store: str = "store", mirror: str = "mirror") -> l
 def record_values(build: Build, directory: Path, archive: Path, *, encrypted: bool) -> None:
     arguments = settings(directory) + (write_backup_key(directory) if encrypted else [])
     with MixedCluster(directory, build, nodes=1, extra_args=arguments) as cluster:
-        cluster.start_all()
-        cluster.wait_ready()
-        cluster.wait_level()
-        wait_until(lambda: (cluster.status("n1")["values"] or {}).get("enabled"))
-        with SyncClient(cluster.api_urls(), timeout_s=100) as client:
-            _write_and_wait_for_moves(client, cluster, "snapshot")
-            client.create_snapshot()
-            _write_and_wait_for_moves(client, cluster, "log")
-        wait_until_shipped(cluster)
-        _wait_until_mirrored(cluster)
+        start_and_write_values(cluster)
     archive_cluster(cluster, archive)
+
+
+def start_and_write_values(cluster: MixedCluster) -> None:
+    cluster.start_all()
+    cluster.wait_ready()
+    cluster.wait_level()
+    wait_until(lambda: (cluster.status("n1")["values"] or {}).get("enabled"))
+    with SyncClient(cluster.api_urls(), timeout_s=100) as client:
+        _write_and_wait_for_moves(client, cluster, "snapshot")
+        client.create_snapshot()
+        _write_and_wait_for_moves(client, cluster, "log")
+    wait_until_shipped(cluster)
+    _wait_until_mirrored(cluster)
 
 
 def _write_and_wait_for_moves(client: SyncClient, cluster: MixedCluster, prefix: str) -> None:

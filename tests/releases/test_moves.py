@@ -1,0 +1,77 @@
+"""A move to another store that a release has begun is finished by today's code, and loses nothing."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.releases.history import RELEASES, TODAY, MixedCluster, Release, checkout
+from tests.releases.stored_values import settings, start_and_write_values
+from tests.releases.test_stored_data import raftkv
+from tests.releases.test_stored_values import assert_has_every_value, wait_mirrored
+from tests.waiting import wait_until
+
+WITH_MOVES = RELEASES[3:]  # Earlier ones switched at once, and copied nothing.
+
+
+def status_of(store: Path) -> dict:
+    return json.loads(raftkv("backup", "status", "--from", store.as_uri(), "-o", "json"))
+
+
+@pytest.mark.soak
+@pytest.mark.needs("git history")
+@pytest.mark.parametrize("stage", ["copying", "switched"])
+@pytest.mark.parametrize("release", WITH_MOVES, ids=str)
+def test_a_move_that_a_release_began_is_finished(release: Release, stage: str, tmp_path: Path) -> None:
+    old, new, mirror = (tmp_path / name for name in ("store", "new", "mirror"))
+    with MixedCluster(tmp_path, checkout(release), nodes=1) as cluster:
+        cluster.own_args["n1"] = settings(tmp_path)
+        start_and_write_values(cluster)
+        before = status_of(old)
+        cluster.own_args["n1"] = settings(tmp_path, store="new")
+        (stop_while_copying if stage == "copying" else stop_after_the_switch)(cluster)
+        assert list(new.glob("objects/values.*"))
+        assert not status_of(new)["move_finished"]
+
+        cluster.builds["n1"] = TODAY
+        assert_has_every_value(cluster)
+        wait_until(lambda: status_of(new)["move_finished"], "the move")
+        shutil.rmtree(old)
+        wait_mirrored(cluster, mirror)
+
+    for store in (new, mirror):
+        (span,) = status_of(store)["restorable"]
+        assert span["from"] == before["restorable"][0]["from"]
+        for snapshot in (*before["bytes_of"], "latest"):
+            raftkv("snapshot", "verify", snapshot, "--from", store.as_uri())
+
+
+def stop_while_copying(cluster: MixedCluster) -> None:
+    """The move can't switch while no store has the values of some key."""
+    cluster.stop("n1")
+    largest = max(cluster.data_dir.glob("store/objects/values.*"), key=lambda path: path.stat().st_size)
+    hidden = {path: path.read_bytes() for path in cluster.data_dir.glob(f"*/objects/{largest.name}")}
+    for path in hidden:
+        path.unlink()
+    cluster.start("n1")
+    cluster.wait_ready()
+    wait_until(lambda: "lacks the values" in cluster.status("n1")["store_move"]["error"])
+    cluster.kill("n1")
+    for path, data in hidden.items():
+        path.write_bytes(data)
+
+
+def stop_after_the_switch(cluster: MixedCluster) -> None:
+    """The last step of a move marks the old store. It hangs if a pipe takes the place of that mark."""
+    cluster.stop("n1")
+    (catalogue,) = cluster.data_dir.glob("store/**/*.catalogue")
+    os.mkfifo(mark := catalogue.with_suffix(".superseded"))
+    cluster.start("n1")
+    cluster.wait_ready()
+    wait_until(lambda: cluster.status("n1")["store_move"]["store"].endswith("/new"))
+    cluster.kill("n1")
+    mark.unlink()
