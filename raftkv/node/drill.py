@@ -85,7 +85,8 @@ def new_losses(store: BackupStore, cluster: str, since_ms: int) -> str:
     catalogue = store.catalogue(cluster)
     if not catalogue.losses or catalogue.damaged_ms <= since_ms:
         return ""
-    return f"the newest state can be restored, but {store.url} has lost {', '.join(catalogue.losses)}"
+    cause = next((f": {each.damage}" for each in catalogue.snapshots if each.damage), "")
+    return f"the newest state can be restored, but {store.url} has lost {', '.join(catalogue.losses)}{cause}"
 
 
 def _drill(store: BackupStore, expected: Manifest) -> str:
