@@ -75,7 +75,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a large value is acknowledged while only the store has it",
         (Edit(store.ValueStore, "has_listed_mirror", "membership.copies", "False"),),
         episode="lose_the_store",
-        seed=0,
+        seed=68,
     ),
     Mutant(
         "leader-forgets-the-mirror",
