@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
 from raftkv.backup.failures import CONFLICTS_MAX
+from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.status import ArchiveStatus, MirrorStatus, MoveStatus, ScrubStatus
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Addresses, OpenBucket
-from raftkv.errors import StoreFenced
+from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_STORE_LIST
-from raftkv.model import StoreIdentity, StoreList
+from raftkv.model import Membership, StoreIdentity, StoreList
 from raftkv.system.supervisor import Supervisor
 from raftkv.values.jobs import Job, Member, find_users, take_inventory
 from raftkv.values.mirroring import Mirroring
@@ -145,7 +147,7 @@ class Maintenance:
             objects,
             None if mirror is None else Objects(mirror.bucket, cluster),
             job.step,
-            repairs_mirror=self._is_mirrored(membership.store),
+            repairs_mirror=partial(self._has_this_history, mirror, membership),
         )
         listed_for, self._listed_for = self._listed_for, None  # After an error, the store may be another.
         await job.call(partial(store.check, cluster, membership.store))
@@ -168,6 +170,19 @@ class Maintenance:
 
     def _is_mirrored(self, primary: StoreIdentity) -> bool:
         return self._mirror is not None and bool(self._mirror.copies_of(primary))
+
+    def _has_this_history(self, mirror: BackupStore | None, membership: Membership) -> bool:
+        """Blocks. A new leader's scrub may come before its first round of the mirror, and then compares for
+        itself. Otherwise the damage that it finds there would stay for another interval."""
+        if mirror is None or membership.store is None:
+            return False
+        if self._is_mirrored(membership.store):
+            return True
+        with suppress(StoreUnavailable):
+            backups = BackupMirror(self._values.stores.of(membership.store), mirror, membership.cluster)
+            backups.read(lambda: self._member.machine.applied_index)
+            return mirror.id() in {each.id for each in membership.copies}
+        return False
 
     async def _heal(self, primary: Replica, identity: StoreIdentity) -> bool:
         values, mirror = self._values, self._settings.mirror

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Final
 
 import msgspec
@@ -76,8 +77,8 @@ class Scrub:
     """Its methods block, and raise StoreUnavailable if the store fails. A failing mirror only prevents
     repairs. `step` is called before each transfer, and aborts the round by raising.
 
-    Without `repairs_mirror`, the mirror is only read. It may then hold another history of the cluster, whose
-    objects have the same numbers and would look damaged."""
+    `repairs_mirror` is asked once, and only if something is due. If it says no, the mirror is only read. It
+    may hold another history of the cluster, whose objects have the same numbers and would look damaged."""
 
     def __init__(
         self,
@@ -85,11 +86,11 @@ class Scrub:
         mirror: Objects | None,
         step: Callable[[], None] = lambda: None,
         *,
-        repairs_mirror: bool = True,
+        repairs_mirror: Callable[[], bool] = lambda: True,
     ) -> None:
         self._store = store
         self._mirror = mirror
-        self._repairs_mirror = repairs_mirror
+        self._repairs_mirror = cache(repairs_mirror)
         self._step = step
         self._register = f"{store.cluster}.scrub"
 
@@ -134,7 +135,7 @@ class Scrub:
         stored, mirrored = _Copy(self._store, Digests(records)), None
         try:
             if self._mirror is not None:
-                sources = [self._store] if self._repairs_mirror else []
+                sources = [self._store] if self._repairs_mirror() else []
                 mirrored = self._supply(_Copy(self._mirror, Digests(records)), sources, number, size)
         except StoreUnavailable:
             self._mirror = None  # Don't wait for it at every object. Mirroring raises the alarm.
@@ -142,7 +143,7 @@ class Scrub:
         if mirrored is not None:
             mirrored.defects.discard("missing")  # It may just not have been copied yet, which is no damage.
             self._settle(stored, mirrored, number, size)
-            if self._repairs_mirror:
+            if self._repairs_mirror():
                 with contextlib.suppress(StoreUnavailable):
                     self._settle(mirrored, stored, number, size)
         done.bytes += stored.bytes

@@ -333,3 +333,14 @@ async def test_the_mirror_keeps_a_deleted_value_for_its_window_and_its_pins(
     await mirrored.run("mirror")
     assert mirrored.numbers_in(MIRROR) == [pinned, kept]
     assert mirrored.maintenance.mirror_status().error == ("it is full" if is_full else "")
+
+
+async def test_the_first_scrub_of_a_new_leader_repairs_the_mirror(mirrored: Leader) -> None:
+    number = mirrored.upload(b"a")
+    await mirrored.run("mirror")
+    mirrored.objects(MIRROR).write(number, b"other")
+    mirrored.restart(OLD, MIRROR)
+
+    await mirrored.run("scrub")
+
+    assert mirrored.objects(MIRROR).read(number, 0, 5) == b"value"
