@@ -13,9 +13,13 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from raftkv.client import SyncClient
+from raftkv.levels import WITH_HISTORY
+from raftkv.snapshot.directory import DirectoryStore
+from raftkv.snapshot.loader import load_machine
 from tests.releases import replicated_objects
 from tests.releases.history import RELEASES, TODAY, MixedCluster, Release
 from tests.releases.stored_data import SIGN_IN, Session
+from tests.unit.snapshot_samples import dump, publish
 
 ARCHIVES = [release.golden / f"{kind}.tar.xz" for release in RELEASES for kind in release.data_kinds]
 
@@ -97,6 +101,19 @@ def assert_responds_as_recorded(cluster: MixedCluster, recording: Path, *, resto
         if actual != expected:
             differences.append(f"{check['request']}\n  was {expected}\n  is  {actual}")
     assert not differences, "\n".join(differences)
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if each.level >= WITH_HISTORY], ids=str)
+def test_a_history_survives_being_saved_in_the_newest_format(
+    release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = DirectoryStore.open(
+        extract(release.golden / "plain.tar.xz", tmp_path, monkeypatch) / "n1/snapshots"
+    )
+    machine = load_machine(store, store.list()[-1].id)
+    saved = publish(store, machine)
+    assert saved.shared_bytes
+    assert dump(load_machine(store, saved.id)) == dump(machine)
 
 
 def test_the_data_directory_opens(recording: Path) -> None:
