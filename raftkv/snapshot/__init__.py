@@ -10,7 +10,7 @@ doesn't exist.
 
 **Where to start.**
 
-    codec.py       the format of chunks and of the manifest
+    codec.py       the format of chunks and of the manifest; `older_formats.py` is for older releases
     store.py       `SnapshotWriter`, and the interfaces for reading and writing snapshots
     directory.py   the directory in which a node keeps its snapshots
     encrypted.py   encrypts the files of that directory

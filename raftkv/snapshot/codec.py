@@ -17,14 +17,11 @@ Where a chunk ends depends only on the records near its end (`chunk_ends`). So t
 wherever they have equal records, even if records before them were added or deleted. `backup/` sends such a
 chunk only once. A reader accepts any chunk boundaries.
 
-Sections are in the order of their numbers. Each snapshot uses the lowest format that can hold it, so that as
-many releases as possible can read it: format 1 has the sections up to QUEUE, 2 adds TOKENS, 3 has all of
-them. 4 has tokens that a cluster below level 4 of the protocol doesn't know. From level 5 on, the lowest is
-format 5, whose leases and history bounds have more fields. From level 7 on, a snapshot with a history has
-format 6, in which the items leave out the records that the history has.
+Sections are in the order of their numbers. In format 6, the items leave out the records that the history has.
+`older_formats.py` lists the others.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
-produce the same raw bytes if their `cutting` is the same, so this hash can be compared between them.
+produce the same raw bytes if their `cutting` and `format` agree, so they can compare this hash.
 
     id = index (16 digits) - term (8 digits) - r revision - time (UTC, ms) - first 8 characters of the cluster
          0000000000004711-00000003-r4502-20260102T030405.678Z-1f0c2a77
@@ -41,7 +38,7 @@ import re
 import struct
 import sys
 from array import array
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 from zlib import crc32
@@ -52,14 +49,10 @@ import zstandard
 from raftkv.errors import SnapshotDamaged, SnapshotTooNew
 from raftkv.kv.image import Layout, MachineState, Page, Section
 from raftkv.model import Membership
+from raftkv.snapshot.older_formats import FIRST_FORMAT
 
-FORMAT: Final = 1
-FORMAT_WITH_TOKENS: Final = 2
-FORMAT_WITH_HISTORY: Final = 3
-FORMAT_WITH_ROLES: Final = 4  # written from the level of the protocol with the same number on
-FORMAT_WITH_RENEWALS: Final = 5  # likewise
 FORMAT_WITH_SHARED_RECORDS: Final = 6
-FORMATS: Final = range(FORMAT, FORMAT_WITH_SHARED_RECORDS + 1)
+FORMATS: Final = range(FIRST_FORMAT, FORMAT_WITH_SHARED_RECORDS + 1)
 CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
 CUTTING: Final = 2
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average
@@ -106,7 +99,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     raw_bytes: int
     sha256: str
     chunks: tuple[Chunk, ...]
-    format: int = FORMAT
+    format: int = FIRST_FORMAT
     state_hash: str = ""  # in hex; see `kv.state_hash`. Empty if the writer did not know it
     cutting: int = 1  # the version of the rule for chunk and page boundaries; 2 is `chunk_ends`
     # The part of `data_bytes` that only the history holds. Older formats lack the field, and must not gain it
@@ -203,8 +196,8 @@ def decode_manifest(data: bytes) -> Manifest:
         written = msgspec.json.decode(_decode_format(text)["format"], type=int)
         if written not in FORMATS:
             raise SnapshotTooNew(
-                f"the manifest has format {written}, this release reads formats {FORMAT} to {FORMATS[-1]}: "
-                "start the release that wrote it, or a newer one"
+                f"the manifest has format {written}, this release reads formats {FIRST_FORMAT} to "
+                f"{FORMATS[-1]}: start the release that wrote it, or a newer one"
             )
         manifest = _decode_json(text)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError) as error:
@@ -225,18 +218,6 @@ def _check(manifest: Manifest) -> None:
             raise SnapshotDamaged(f"the manifest gives chunk {number} an impossible size")
     if manifest.bytes != sum(chunk.bytes for chunk in manifest.chunks):
         raise SnapshotDamaged("the manifest's chunks don't add up to its size")
-
-
-def format_of(sections: Collection[Section], level: int) -> int:
-    """Returns the lowest format that can hold these sections at the cluster's protocol `level`."""
-    if level >= FORMAT_WITH_RENEWALS:
-        return FORMAT_WITH_RENEWALS
-    if Section.TOKENS in sections and level >= FORMAT_WITH_ROLES:
-        return FORMAT_WITH_ROLES
-    last = max(sections, default=Section.ITEMS)
-    if last <= Section.TOKENS:
-        return FORMAT if last < Section.TOKENS else FORMAT_WITH_TOKENS
-    return FORMAT_WITH_HISTORY
 
 
 # --- chunks --------------------------------------------------------------------------------------------

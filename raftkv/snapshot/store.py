@@ -33,9 +33,9 @@ from raftkv.snapshot.codec import (
     chunk_name,
     compress,
     encode_page,
-    format_of,
     snapshot_id,
 )
+from raftkv.snapshot.older_formats import format_of
 
 _ID_COLLISIONS_MAX = 1_000  # more snapshots of one index within a second mean a stopped clock, or a bug
 
