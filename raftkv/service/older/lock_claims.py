@@ -30,7 +30,9 @@ from raftkv.service.lock_claims import Claim, ClaimState, LockRequest
 
 def claim_for(service: KVService, request: LockRequest) -> Claim:
     """Returns a claim that every member understands."""
-    is_upgraded = min(service.machine.level, service.leadership.level) >= WITH_REPEATABLE_CLAIMS
+    is_upgraded = (
+        service.machine.level >= WITH_LOCK_CLAIMS and service.leadership.level >= WITH_REPEATABLE_CLAIMS
+    )
     return Claim(service, request) if is_upgraded else _OlderClaim(service, request)
 
 
