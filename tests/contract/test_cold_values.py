@@ -13,12 +13,12 @@ import pytest
 
 from raftkv.backup.store import BackupStore
 from raftkv.config.limits import Limits
-from raftkv.errors import RaftkvError, StoreUnavailable
+from raftkv.errors import InFlight, Overloaded, RaftkvError, StoreUnavailable
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd import ranges
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
-from raftkv.kv.operations import Delete, DeletePrefix, GrantLease, LeasedPut, Put
+from raftkv.kv.operations import Append, Delete, DeletePrefix, GrantLease, LeasedPut, Put
 from raftkv.kv.operations.values import (
     Move,
     MoveValues,
@@ -29,6 +29,8 @@ from raftkv.kv.operations.values import (
 )
 from raftkv.model import Membership, Reference
 from raftkv.service import cold_writes
+from raftkv.service.cold_writes import ColdWrites
+from raftkv.service.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from raftkv.values import cache, resolver
 from raftkv.values.objects import Objects
@@ -503,3 +505,36 @@ async def test_status_and_metrics_report_bytes_by_location(node):
     assert (values["cache"]["hits"], values["cache"]["misses"]) == (2, 1)
     metrics = (await node.http("GET", "/metrics")).body.decode().splitlines()
     assert {f"raftkv_values_store_bytes {live}.0", "raftkv_values_cache_hits_total 2.0"} <= set(metrics)
+
+
+async def test_a_pipelined_write_that_needs_a_cold_value_is_not_applied_after_the_next_one():
+    async with running_node() as node:
+        outcomes = []
+        for command in (Append(b"k/01", b"first", 1 << 20), Put(b"k/01", b"second")):
+            node.service.write_soon([command], outcomes.append, deadline=deadline_in(60), pipelined=True)
+        await until(lambda: len(outcomes) == 2)
+        assert (node.service.machine.get(b"k/01").value, node.store.reads) == (b"second", 0)
+
+
+async def test_the_writes_that_wait_for_the_store_are_bounded():
+    async with running_node() as node:
+        service, node.store.paused = node.service, True
+        cold = ColdWrites(lambda: service.machine, service.writes.keys, service.resolver, bytes_max=1)
+        first, second = (
+            asyncio.create_task(cold.attach(Append(key, b"!", 1 << 20), deadline_in(60)))
+            for key in (b"k/01", b"k/02")
+        )
+        await until(lambda: node.store.held)
+        node.store.resume()
+        assert (await first).values
+        with pytest.raises(Overloaded):
+            await second
+
+
+async def test_a_failed_fetch_does_not_deny_that_an_earlier_attempt_may_commit():
+    async with running_node() as node:
+        command = keyed(Append(b"k/01", b"!", 1 << 20), b"key")
+        node.store.down, node.consensus.abandoned = True, 9
+        node.service.writes.keys.note_doubt([command.idempotency])
+        with pytest.raises(InFlight):
+            await write(node, command)

@@ -845,3 +845,13 @@ async def test_an_abandoned_batch_leaks_no_memory(node: Node, monkeypatch: pytes
     for commands, callback in proposed:
         callback([Applied(1, Written(1, created=True))] * len(commands))
         await until(lambda: node.api.memory.taken == 0)
+
+
+async def test_no_request_runs_after_a_last_response_that_preceded_its_body(node: Node) -> None:
+    rejected = request("PUT", "/v1/kv/a?nothing", [("Connection", "close")], b"body")
+    async with node.http.connect() as connection:
+        connection.send(rejected[:-1])
+        assert (await connection.reply()).status == 400
+        connection.send(rejected[-1:] + request("PUT", "/v1/kv/b", [], b"v"))
+        assert await connection.closed()
+    assert node.consensus.proposed == []

@@ -1,4 +1,4 @@
-"""Locks and leases (`service/locks.py`, `service/leases.py`) at level 5, across cluster outages."""
+"""Locks and leases (`service/locks.py`, `service/leases.py`) at levels 5 and 6, across outages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,16 @@ from typing import Any
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.errors import CommitTimeout, LockHeld, NoLeader, NoSuchLease, NotReady, Overloaded
+from raftkv.errors import (
+    CommitTimeout,
+    Draining,
+    LockHeld,
+    NoLeader,
+    NoSuchLease,
+    NotReady,
+    Overloaded,
+    Unauthenticated,
+)
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.kv.operations import (
@@ -26,19 +35,22 @@ from raftkv.kv.operations import (
     RenewLeases,
 )
 from raftkv.service import locks, watches
-from raftkv.service.lock_claims import Comeback, LockRequest
+from raftkv.service.lock_claims import Claim, Comeback, LockRequest
+from raftkv.service.older.lock_claims import claim_for
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
+from tests.unit.service.test_service import make_service
 from tests.waiting import until
 
 
-@pytest.fixture
-async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+@pytest.fixture(params=[5, 6], ids="level {}".format)
+async def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(locks, "RECHECK_S", 0.01)
     monkeypatch.setattr(locks, "RETRY_S", 0.001)
     node = await start_node(Limits(), other=etcd_api())
     await write(node, BeginTerm(1_000, 1 << 20, 10**9, 0), *(GrantLease(60_000, n) for n in (1, 2, 3)))
+    node.consensus.leadership = replace(node.consensus.leadership, level=request.param)
     yield node
     await node.close()
 
@@ -260,3 +272,77 @@ async def test_a_slow_release_frees_only_its_own_claim(
     monkeypatch.setattr(node.service, "write", write_after_others)
     reply = await node.http("DELETE", f"/v1/locks/jobs?token={token}")
     assert (reply.json["released"], queue(node)) == (True, remaining)
+
+
+async def test_a_waiter_on_a_stale_node_does_not_get_a_lock_whose_lease_has_ended(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def catch_up(*_: Any, **__: Any) -> None:
+        await write(node, EndLease(2))
+
+    await start_acquire(node, 1)
+    second = await enqueue_waiter(node, 2)
+    monkeypatch.setattr(node.service, "read_barrier", catch_up)
+    await write(node, Delete(b"jobs/1"))
+    with pytest.raises(NoSuchLease):
+        await second
+
+
+async def test_a_waiter_whose_token_is_revoked_does_not_get_the_lock(node: Node) -> None:
+    def recheck_token() -> None:
+        if b"jobs/1" not in queue(node):
+            raise Unauthenticated("revoked", presented=True)
+
+    await start_acquire(node, 1)
+    client = locks.Client(lambda: False, recheck_token, lambda seconds: None)
+    second = asyncio.create_task(locks.acquire(node.service, lock_request(2), client))
+    await until(lambda: node.service.watches.count)
+    await write(node, Delete(b"jobs/1"))
+    with pytest.raises(Unauthenticated):
+        await second
+    assert queue(node) == []
+
+
+def requeue(node: Node, lease: int) -> None:
+    """Deletes a claim and makes it again in one entry, so that no waiter sees it missing."""
+    key = b"jobs/%x" % lease
+    node.service.write_soon(
+        [Delete(key), LeasedPut(key, b"", lease=lease)], lambda _: None, deadline=deadline_in(20)
+    )
+
+
+async def test_a_holder_that_queues_again_is_behind_those_who_waited(node: Node) -> None:
+    await start_acquire(node, 1)
+    second = await enqueue_waiter(node, 2, wait_s=60)
+    requeue(node, 1)
+    assert (await second).item.key == b"jobs/2"
+
+
+async def test_a_waiter_does_not_take_a_newer_claim_under_its_key_for_its_own(node: Node) -> None:
+    """By its old position it would get the lock, and so would the third."""
+    await start_acquire(node, 1)
+    second, third = [await enqueue_waiter(node, lease, comeback=Comeback.ALWAYS) for lease in (2, 3)]
+    requeue(node, 2)
+    await write(node, Delete(b"jobs/1"))
+    assert (await third).item.key == b"jobs/3"
+    with pytest.raises(NoSuchLease):
+        await second
+
+
+async def test_a_claim_uses_the_newest_command_that_every_member_knows(node: Node) -> None:
+    await start_acquire(node, 1)
+    level = node.consensus.leadership.level
+    assert node.consensus.proposed[-1].since == level
+    assert (type(claim_for(node.service, lock_request(1))) is Claim) == (level == 6)
+
+
+async def test_a_removal_that_could_hit_a_newer_claim_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Below level 5, a removal does not name its request."""
+    monkeypatch.setattr("raftkv.service.lock_claims.RETRY_S", 0)
+    consensus, service = make_service()
+    consensus.keep_history()
+    claim = claim_for(service, lock_request(1, ttl_ms=60_000))
+    await claim.write()
+    consensus.commit_error = Draining("the leader hands over")
+    await claim.remove()
+    assert consensus.proposed.count(EndLease(1)) == 1

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -171,8 +172,12 @@ async def test_a_journal_that_has_used_its_part_can_still_record_the_next_snapsh
 
 
 @asynccontextmanager
-async def started(directory: Path, members: tuple[Member, ...]) -> AsyncIterator[RaftNode]:
-    node = RaftNode(NodeSettings("n1", directory, members, (SECRET,), ("127.0.0.1", 0)), on_fatal=pytest.fail)
+async def started(
+    directory: Path, members: tuple[Member, ...], on_fatal: Any = pytest.fail, **options: Any
+) -> AsyncIterator[RaftNode]:
+    node = RaftNode(
+        NodeSettings("n1", directory, members, (SECRET,), ("127.0.0.1", 0)), on_fatal=on_fatal, **options
+    )
     try:
         await node.start()
         yield node

@@ -19,6 +19,7 @@ from raftkv.raft import catch_up, core, link_window, log_catch_up
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.entries import COMMANDS
 from raftkv.raft.membership import encode_membership
+from raftkv.raft.messages import SnapshotOffer
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.disk import Crash, MemoryDisk
 from tests.unit.core_bench import membership_of
@@ -159,6 +160,28 @@ def test_the_old_state_is_freed_before_the_new_one_is_loaded(monkeypatch: pytest
     trio.wait(2)
 
     assert lagging.fatals == []
+    assert lagging.engine.machine.get(b"000").value == VALUE.upper()
+
+
+def test_a_complete_transfer_is_not_abandoned_while_it_waits_for_a_local_snapshot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It would still free the state afterwards, beside the transfer that has taken its place."""
+    trio, leader, lagging = lagging_follower()
+    waiting = []
+    monkeypatch.setattr(catch_up, "DISCARD_FIRST_BYTES", 0)
+    monkeypatch.setattr(lagging.engine.compaction, "suspend", waiting.append)
+    trio.reconnect()
+    trio.wait(2)
+    offer = next(message for _, _, message in reversed(trio.seen) if isinstance(message, SnapshotOffer))
+    [next_leader] = trio.nodes.keys() - {leader.name, lagging.name}
+    lagging.engine.catch_up.on_offer(next_leader, offer)
+    assert not lagging.jobs, "a second transfer has begun"
+
+    [local_snapshot_ended] = waiting
+    local_snapshot_ended()
+    trio.wait(2)
+    assert (lagging.fatals, lagging.engine.catch_up.installed) == ([], 1)
     assert lagging.engine.machine.get(b"000").value == VALUE.upper()
 
 

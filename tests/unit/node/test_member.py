@@ -1,0 +1,221 @@
+"""What a real member promises while it forms, runs and stops. Each test depends on one rule alone."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv.backup.store import BackupStore
+from raftkv.errors import (
+    BadRequest,
+    Draining,
+    Fatal,
+    JournalDamaged,
+    NotReady,
+    Overloaded,
+    RaftkvError,
+    TransferFailed,
+)
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Put
+from raftkv.model import Identity, Membership
+from raftkv.node import running_member
+from raftkv.node.raft_node import RaftNode
+from raftkv.node.store_probe import StoreProbe
+from raftkv.peers.handshake import DUPLICATE, AdmissionState, Refusal
+from raftkv.peers.identity import FILE as IDENTITY_FILE
+from raftkv.peers.transport import Limits
+from raftkv.raft.membership import Remove, changed
+from raftkv.raft.messages import Marks, Removed
+from raftkv.system.clock import deadline_in, now_s
+from tests.sim.bucket import MemoryBucket
+from tests.unit.node.test_node import UNREACHABLE, form, started
+from tests.unit.node.test_witness import Inline
+from tests.unit.raft_port import Node, instance_of
+from tests.waiting import until
+
+ALONE = UNREACHABLE[:1]
+N2 = SimpleNamespace(name="n2", instance=instance_of("n2"))  # as much of its Hello as a message needs
+
+
+@pytest.fixture
+def fatals() -> list[Fatal]:
+    return []
+
+
+@pytest.fixture
+async def leader(tmp_path: Path, fatals: list[Fatal]) -> AsyncIterator[RaftNode]:
+    async with started(tmp_path, ALONE, on_fatal=fatals.append) as node:
+        await node.wait_ready()
+        yield node
+
+
+@asynccontextmanager
+async def with_silent_peer(directory: Path, fatals: list[Fatal]) -> AsyncIterator[tuple[RaftNode, Node]]:
+    """Yields n1, and n2, which it has reached but which never sends anything."""
+    async with Node("n2") as n2:
+        members = (*ALONE, n2.member)
+        founding = Membership("c" * 32, members, tuple((name, instance_of(name)) for name in ("n1", "n2")))
+        form(directory, "n1", founding)
+        n2.admission_state = AdmissionState(Identity("n2", N2.instance, founding.cluster), founding, members)
+        async with started(directory, members, on_fatal=fatals.append) as n1:
+            await until(lambda: "n2" in n1._links.known.reached)
+            yield n1, n2
+
+
+def put(node: RaftNode, timeout_s: float = 60) -> list[Any]:
+    outcome: list[Any] = []
+    node.propose_soon([Put(b"a", b"1")], outcome.append, deadline=deadline_in(timeout_s))
+    return outcome
+
+
+async def test_a_forming_node_rejects_requests_and_names_whom_it_waits_for(tmp_path: Path) -> None:
+    async with started(tmp_path, UNREACHABLE) as node:
+        for request in (node.check_formed, lambda: put(node)):
+            with pytest.raises(NotReady, match="waits for n3"):
+                request()
+        status = node.status()
+        assert (status.ready, status.started, status.protocol_level) == (False, False, 0)
+
+
+async def test_a_node_that_began_to_stop_while_it_was_forming_accepts_no_write(tmp_path: Path) -> None:
+    async with started(tmp_path, ALONE) as node:
+        assert node.engine_if_formed() is None
+        node.drain()
+        await until(lambda: node.leadership.role == "leader")
+        with pytest.raises(Draining):
+            put(node)
+
+
+@pytest.mark.parametrize("end", [RaftNode.drain, RaftNode.halt])
+async def test_a_node_that_drains_or_has_halted_accepts_no_write(leader: RaftNode, end: Any) -> None:
+    end(leader)
+    with pytest.raises(Draining):
+        put(leader)
+
+
+async def test_a_node_finishes_its_accepted_writes_before_it_leaves(leader: RaftNode) -> None:
+    outcome = put(leader)
+    await leader.leave(timeout_s=60)
+    [[applied]] = outcome
+    assert applied.result.revision == leader.machine.revision
+
+
+async def test_a_write_whose_time_is_up_is_rejected_instead_of_left_unknown(leader: RaftNode) -> None:
+    with pytest.raises(Overloaded):
+        put(leader, timeout_s=0)
+
+
+async def test_a_write_wakes_those_who_wait_for_its_revision(leader: RaftNode) -> None:
+    put(leader)
+    await leader.wait_revision(leader.machine.revision + 1, deadline=deadline_in(60))
+    assert leader.machine.get(b"a").value == b"1"
+
+
+async def test_subscribers_see_the_state_that_a_snapshot_has_brought(leader: RaftNode) -> None:
+    engine, seen = leader.engine_if_formed(), []
+    leader.halt()
+    leader.on_applied(lambda: seen.append(leader.machine))
+    engine.machine = Machine()
+    engine.on_applied()
+    assert seen == [engine.machine]
+
+
+async def test_a_leader_whose_removal_is_refused_does_not_try_to_hand_over(leader: RaftNode) -> None:
+    with pytest.raises(RaftkvError) as refusal:
+        await leader.change_membership(Remove("n1"), deadline=deadline_in(60))
+    assert not isinstance(refusal.value, TransferFailed)
+
+
+async def test_changes_get_the_right_time_after_the_clock_is_set(leader: RaftNode, monkeypatch) -> None:
+    engine, tomorrow = leader.engine_if_formed(), time.time() + 86_400
+    monkeypatch.setattr(running_member, "time", SimpleNamespace(time=lambda: tomorrow))
+    engine._unix_time = lambda: tomorrow
+    await until(lambda: leader.machine.history.unix_ms(leader.log_time_ms()) > (tomorrow - 3600) * 1000)
+
+
+async def test_a_node_stops_when_it_could_not_restart(leader, fatals, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(running_member, "VERIFY_DISK_TICKS", 1)
+    (tmp_path / IDENTITY_FILE).unlink()
+    await until(lambda: fatals)
+    assert IDENTITY_FILE in str(fatals[0])
+
+
+async def test_the_snapshot_that_a_restart_needs_is_kept_or_written_again(
+    leader, fatals, monkeypatch
+) -> None:
+    manifest = await leader.snapshots.create()
+    with pytest.raises(BadRequest, match="starts from"):
+        await leader.snapshots.delete(manifest.id)
+    store, compaction = leader._disk.opened.store, leader.engine_if_formed().compaction
+    taken = compaction.snapshots_taken
+    await leader._executors.call("snapshot", lambda: store.delete(manifest.id))
+    monkeypatch.setattr(running_member, "VERIFY_DISK_TICKS", 1)
+    await until(lambda: compaction.snapshots_taken > taken)
+    assert not fatals
+
+
+async def test_the_journal_keeps_what_the_backup_lacks(tmp_path: Path) -> None:
+    async with started(tmp_path, ALONE, remote=BackupStore(MemoryBucket("file:///store"))) as node:
+        await node.wait_ready()
+        assert node.engine_if_formed().compaction.archived() <= node.last_index
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+async def test_an_empty_place_is_an_error_only_where_the_cluster_has_its_store(is_recorded: bool) -> None:
+    store = BackupStore(MemoryBucket("file:///store"))
+    probe = StoreProbe(store, Inline(), lambda _: is_recorded, lambda: False, "probe")
+    await probe.step()
+    assert ("is the right file system mounted" in probe.error) == is_recorded
+
+
+async def test_only_the_leader_can_tell_a_node_that_it_was_removed(tmp_path: Path, fatals) -> None:
+    async with with_silent_peer(tmp_path, fatals) as (n1, _):
+        engine = n1.engine_if_formed()
+        removed = Removed(changed(engine.membership, Remove("n1"), term=1, index=2))
+        n1._links._on_message(N2, removed)
+        assert not fatals
+        engine.core.leader = "n2"
+        n1._links._on_message(N2, removed)
+        assert "n1 was removed" in str(fatals[0])
+
+
+@pytest.mark.parametrize(("proven", "is_admitted"), [(True, False), (True, True), (False, False)])
+async def test_a_node_stops_as_a_duplicate_only_on_proof_and_if_nobody_admits_it(
+    tmp_path: Path, fatals, monkeypatch, proven: bool, is_admitted: bool
+) -> None:
+    async with with_silent_peer(tmp_path, fatals) as (n1, _):
+        links, refusal = n1._links, Refusal(DUPLICATE, "it runs twice", proven)
+        if not is_admitted:
+            links.known.unlinked("n2")
+        links._stop_if_duplicate("n3", refusal)
+        assert not fatals
+        monkeypatch.setattr("raftkv.node.links.now_s", lambda: now_s() + Limits().handshake_seconds_max + 1)
+        links._stop_if_duplicate("n3", refusal)
+        assert bool(fatals) == (proven and not is_admitted)
+
+
+async def test_a_member_hears_its_mark_when_it_is_reached_again(tmp_path: Path, fatals) -> None:
+    async with with_silent_peer(tmp_path, fatals) as (n1, n2):
+        marks = Marks({N2.instance: 9})
+        n1._links._on_message(N2, marks)
+        n1._links.transport.set_members(())
+        await until(lambda: not n1._links.known.reached)
+        n1._links.transport.set_members(n1._links.known.dialed)
+        await until(lambda: ("n1", marks) in n2.messages)
+
+
+async def test_a_restart_does_not_help_an_older_copy_of_a_disk(tmp_path: Path, fatals) -> None:
+    async with with_silent_peer(tmp_path, fatals) as (n1, n2):
+        members = (*ALONE, n2.member)
+        n1._links._on_message(N2, Marks({instance_of("n1"): n1.last_index + 1}))
+        assert isinstance(fatals[0], JournalDamaged)
+    with pytest.raises(JournalDamaged, match="older copy"):
+        async with started(tmp_path, members):
+            pass
