@@ -15,7 +15,9 @@ methods are the application's code, so copies can diverge; that must never go un
     replica.py         `Replica`: sends this process's calls, applies the log, and writes checkpoints
     log.py             the keys of the log and of checkpoints, and why a repeated append does no harm
     consumers.py       intercepts and applies `@replicated` methods; the only module that knows PySyncObj
-    hooks.py           makes the call of a change hook take effect once, however many processes make it
+    hooks.py           what a change hook is, and whether this process's entries have any
+    nesting.py         tells a method's own code from a hook
+    origins.py         names a hook's call, so that it takes effect once, however many processes make it
     outbox.py          this process's calls, until they have their results
     results.py         the futures that calls return
     attributes.py      which attributes of an object are its state

@@ -34,8 +34,9 @@ from raftkv.errors import Outcome, reduce_error
 from raftkv.objects.attributes import Attributes
 from raftkv.objects.checkpoints import Checkpoints
 from raftkv.objects.codec import Codec
-from raftkv.objects.hooks import Hooks, Method, Origins
 from raftkv.objects.log import ReplicaError
+from raftkv.objects.nesting import Method, OwnCode
+from raftkv.objects.origins import Origins
 from raftkv.objects.results import Home, Result, is_program_exit
 from raftkv.system.clock import now_s
 from raftkv.system.threads import STALE_AFTER_FORK
@@ -124,6 +125,16 @@ class Sender(Protocol):
     def submit(self, encoded: bytes, call: Call, origin: str | None) -> None: ...
 
 
+@dataclasses.dataclass(slots=True)
+class _Applying:
+    """The call from the log that is running. Other threads may make calls of their own meanwhile."""
+
+    thread: int
+    version: int  # for its nested calls
+    origins: Origins | None  # None if its entry has no hooks
+    missing_version: ReplicaError | None = None  # kept here, because the method may catch it
+
+
 class Consumers:
     """The objects of one replica, by name. `version` is the newest version of a method that its calls use."""
 
@@ -146,16 +157,11 @@ class Consumers:
             for name, consumer in self._consumers.items()
         }
         self.checkpoints = Checkpoints(self._attributes, codec)
-        self._hooks = Hooks((*kinds, *codec.types))
+        self._own_code = OwnCode((*kinds, *codec.types))
         self._sender: Sender
         self.is_loading = False  # whether the entries are from before the replica started
         self._warned: set[tuple[str, str, type]] = set()  # about exceptions while loading
-
-        # These describe the call that is being applied.
-        self._applying_thread: int | None = None
-        self._applying_version = 0
-        self._origins: Origins | None = None  # None if its entry has no hooks
-        self._missing_version: ReplicaError | None = None
+        self._applying: _Applying | None = None
         for consumer in self._consumers.values():
             consumer._syncObj = _NOT_STARTED
 
@@ -191,9 +197,8 @@ class Consumers:
         call = self._decode(encoded)
         name, method, args, kwargs = call
         consumer, function = self._consumer(name), self._method(name, method)
-        self._applying_thread = threading.get_ident()
-        self._applying_version = max(function.ver, self.version if version is None else version)
-        self._origins = origins
+        version = max(function.ver, self.version if version is None else version)
+        self._applying = applying = _Applying(threading.get_ident(), version, origins)
         result, error = None, None
         try:
             result = _body_of(function)(consumer, *args, **kwargs)
@@ -205,9 +210,9 @@ class Consumers:
                 raise ReplicaError(f"{name}.{method} raised {type(raised).__name__}") from raised
             error = raised
         finally:
-            self._applying_thread = None
-        if self._missing_version is not None:
-            raise self._missing_version
+            self._applying = None
+        if applying.missing_version is not None:
+            raise applying.missing_version
         if isinstance(error, TypeError) and not _fits(_body_of(function), len(args), *kwargs):
             if isinstance(call, list):  # only then is it certain that the parameters have changed
                 raise ReplicaError(
@@ -248,10 +253,14 @@ class Consumers:
             log.warning("replayed_call_raised method=%s.%s error=%s", name, method, type(error).__name__)
 
     def _is_applying(self) -> bool:
-        return self._applying_thread == threading.get_ident()
+        return self._applying_here() is not None
+
+    def _applying_here(self) -> _Applying | None:
+        applying = self._applying
+        return applying if applying is not None and applying.thread == threading.get_ident() else None
 
     def _is_inside(self, frame: types.FrameType) -> bool:
-        return self._is_applying() or self._hooks.is_in_class(frame)
+        return self._is_applying() or self._own_code.is_in_class(frame)
 
     def _warn_at_first_read(self) -> None:
         """In a forked process the objects stay as they are. That suits a pool's worker, not a server's."""
@@ -313,11 +322,11 @@ class Consumers:
             sync = kwargs.pop("sync", sync_by_default) and callback is None
             is_local = kwargs.pop("_doApply", False)
             origins = None
-            if self._is_applying():
-                origins = None if is_local else self._origins
-                hook = [] if origins is None else self._hooks.running_hook(Consumers.apply.__code__)
+            if (applying := self._applying_here()) is not None:
+                origins = None if is_local else applying.origins
+                hook = [] if origins is None else self._own_code.running_hook(Consumers.apply.__code__)
                 if origins is None or not (is_hook or hook):
-                    return _body_of(self._nested(name, versions))(consumer, *args, **kwargs)
+                    return _body_of(self._nested(applying, name, versions))(consumer, *args, **kwargs)
                 sync = False  # a hook can't wait, and an error would cut the method short here only
             elif is_local:
                 return _body_of(chosen)(consumer, *args, **kwargs)
@@ -333,7 +342,7 @@ class Consumers:
                 call.fail(CallFailed(DISCARDED, "a hook made this call for a change from before the start"))
                 call.exception()
             else:
-                callers = hook or [sys._getframe(1).f_code]
+                callers = hook or [sys._getframe(1)]
                 origin = origins.next_for(callers, (name, method.origName, args, kwargs))
                 self._sender.submit(encoded, call, origin)
             return call.result() if sync else call
@@ -353,17 +362,17 @@ class Consumers:
         self._codec.decode(encoded)
         return encoded
 
-    def _nested(self, name: str, versions: Mapping[int, Any]) -> Any:
+    def _nested(self, applying: _Applying, name: str, versions: Mapping[int, Any]) -> Any:
         """Returns the version of a method that the writer of the current call would have run."""
-        version = self._applying_version
+        version = applying.version
         method = _choose(versions, version)
         # PySyncObj's own ReplList has a method that only ever had version 1.
         was_removed = version < method.ver <= self.version and method.__module__ != ReplList.__module__
         if was_removed or version > self._version_max:
-            self._missing_version = ReplicaError(  # kept, because the calling method may catch it
+            applying.missing_version = ReplicaError(
                 f"the log calls {name}.{method.origName} with code version {version}, which is missing here"
             )
-            raise self._missing_version
+            raise applying.missing_version
         return method
 
     def _awaitable(self, manager: Any, method: str) -> Callable[..., Any]:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from raftkv.client import BadRequest, Client, ClientError, SyncClient
 from raftkv.client.compat import Compat
@@ -29,8 +29,9 @@ from raftkv.client.watching import Update, follow
 from raftkv.objects.checkpoints import Capture
 from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, Call, CallFailed, Consumers
-from raftkv.objects.hooks import HookRule, Origins
+from raftkv.objects.hooks import HookRule
 from raftkv.objects.log import APPEND_OPERATIONS, NO_HOOKS, QUIET_CHECKPOINT, Chunk, Entry, Log, ReplicaError
+from raftkv.objects.origins import Origins
 from raftkv.objects.outbox import Applied, Batch, Outbox, Outgoing
 from raftkv.objects.results import Home, Refresh, Result
 from raftkv.system.futures import Completion, raising_in_block
@@ -62,6 +63,25 @@ class _Comparison:
 
     own: Capture | Exception
     chunks: dict[int, bytes] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Fill:
+    """How much of the open segment this process has applied."""
+
+    entries: int = 0
+    size_bytes: int = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self.entries >= SEGMENT_ENTRIES_MAX or self.size_bytes >= SEGMENT_BYTES_MAX
+
+
+class _Dispute(NamedTuple):
+    """How this process's state differs from the checkpoint before `segment`."""
+
+    segment: int
+    reason: str
 
 
 class Replica:
@@ -114,13 +134,14 @@ class Replica:
 
         self._revision: int | None = None  # up to which the log has been applied
         self._last_entry = ""
-        self._segment = self._segment_entries = self._segment_bytes = 0
+        self._segment = 0  # the open one, or 0 if the log is empty
+        self._fill = _Fill()
         self._log_bytes = 0  # since the last checkpoint
         self._checkpoint_bytes = 0
         self._checkpoints: set[asyncio.Task[None]] = set()
         self._own_checkpoint = 0  # the last one that this process has written or loaded
         self._comparisons: dict[int, _Comparison] = {}
-        self._dispute: tuple[int, str] | None = None  # the segment and the reason
+        self._dispute: _Dispute | None = None  # written to the log as this replica stops
 
         self._outbox = Outbox(QUEUED_CALLS_MAX, lambda: self._loop.call_soon_threadsafe(self._notify))
         self._changed = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
@@ -204,13 +225,10 @@ class Replica:
             detail = f"the objects under {self._log.prefix!r} did not catch up in time"
             raise Unavailable(transient("deadline", detail)) from None
 
-    # --- for the objects, on any thread ---------------------------------------------------------------------
-
     def submit(self, encoded: bytes, call: Call, origin: str | None = None) -> None:
+        """Queues a call for the sender. The objects call this, on any thread."""
         self.home.check_not_forked()
         self._outbox.add(Outgoing(encoded, call, origin))
-
-    # --- starting and stopping ------------------------------------------------------------------------------
 
     async def _read_limits(self) -> None:
         limits = {limit["name"]: limit["value"] for limit in (await self._client.limits())["limits"]}
@@ -294,8 +312,6 @@ class Replica:
             self._follower = self._tasks.create_task(self._follow())
         return 2 * timeout_s
 
-    # --- the follower ---------------------------------------------------------------------------------------
-
     async def _follow(self) -> None:
         while True:
             try:
@@ -314,7 +330,7 @@ class Replica:
     def _update(self, update: Update) -> None:
         # This comes first, because the chunks and disputes that a revert brings back mean nothing.
         changes = () if update.is_listing else update.changes
-        entry = self._log.appended_by(changes, self._segment, self._segment_entries)
+        entry = self._log.appended_by(changes, self._segment, self._fill.entries)
         for segment, reason in self._log.disputes_in(update.changes):
             self._comparisons.pop(segment, None)
             if segment == self._own_checkpoint:
@@ -360,10 +376,10 @@ class Replica:
         elif compares and entry.starts_checkpoint:
             self._begin_comparison(entry.segment)
         if entry.segment != self._segment:
-            self._segment, self._segment_entries, self._segment_bytes = entry.segment, 0, 0
+            self._segment, self._fill = entry.segment, _Fill()
         size = sum(map(len, entry.calls)) + ENTRY_OVERHEAD_BYTES
-        self._segment_entries += 1
-        self._segment_bytes += size
+        self._fill.entries += 1
+        self._fill.size_bytes += size
         self._log_bytes += size
         self._last_entry = entry.id
         version, has_hooks = entry.version, entry.has_hooks
@@ -377,8 +393,6 @@ class Replica:
                 applied = Applied(result, error, origins.given)
                 self._outbox.call_applied(call, entry.origins.get(number), applied)
         self._outbox.entry_applied(entry)
-
-    # --- checkpoints ----------------------------------------------------------------------------------------
 
     def _begin_comparison(self, segment: int) -> None:
         try:
@@ -398,7 +412,7 @@ class Replica:
             del self._comparisons[chunk.segment]
             checkpoint = b"".join(data for _, data in sorted(comparison.chunks.items()))
             if reason := self._consumers.checkpoints.difference(comparison.own, checkpoint):
-                self._dispute = chunk.segment, reason
+                self._dispute = _Dispute(chunk.segment, reason)
                 raise self._diverged(reason)
 
     def _diverged(self, reason: str) -> ReplicaError:
@@ -431,8 +445,6 @@ class Replica:
 
         self._checkpoints.add(task := self._tasks.create_task(save()))
 
-    # --- the sender -----------------------------------------------------------------------------------------
-
     async def _send(self) -> None:
         while True:
             await self._until(lambda: not self._outbox.is_empty and self._revision is not None)
@@ -445,7 +457,7 @@ class Replica:
         """Returns when the batch is finished, or when its entry can no longer appear: the open segment has
         closed without it, or another process has appended one of its calls."""
         open_segment = self._segment
-        is_full = self._segment_entries >= SEGMENT_ENTRIES_MAX or self._segment_bytes >= SEGMENT_BYTES_MAX
+        is_full = self._fill.is_full
         batch.segment = open_segment + 1 if is_full or not open_segment else open_segment
         # Waiting until the log is as large as the state keeps the cost per call constant.
         ratio = LOG_PER_LARGE_STATE if self._checkpoint_bytes > VALUE_BYTES else 1

@@ -1,9 +1,10 @@
 """Hosts replicas of generated programs, with the client of whichever build runs it.
 
-    python -m tests.releases.object_host URL
+    python -m tests.releases.object_host URL DIRECTORY
 
 Each line of input is a JSON array: a method of `Host` and its arguments. Each line of output is the result.
 Every replica gets its own copy of the program's module, so they share as little as processes do.
+The copies have different paths and line numbers, as while a new version of an application is rolled out.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from __future__ import annotations
 import json
 import sys
 from contextlib import ExitStack
+from pathlib import Path
+from tempfile import mkdtemp
 from types import ModuleType
 
 from raftkv.client import SyncClient
@@ -20,13 +23,16 @@ SEGMENT_ENTRIES = 16  # so that a short program passes several checkpoints
 
 
 class Host:
-    def __init__(self, client: SyncClient) -> None:
+    def __init__(self, client: SyncClient, directory: str) -> None:
+        self._directory = directory
         self._client = client
         self._banks, self._replicas, self._stacks = {}, {}, {}
 
     def start(self, name: str, prefix: str, source: str) -> None:
         module = sys.modules[f"program_{name}"] = ModuleType(f"program_{name}")
-        exec(source.replace("THIS_MODULE", module.__name__), vars(module))
+        file = Path(mkdtemp(dir=self._directory), "program.py")
+        file.write_text("\n" * ord(name) + source.replace("THIS_MODULE", module.__name__))
+        exec(compile(file.read_text(), file, "exec"), vars(module))
         self._banks[name], self._stacks[name] = module.Bank(name), ExitStack()
         self._replicas[name] = Replica(self._client, prefix, {"bank": self._banks[name]})
         self._stacks[name].enter_context(self._replicas[name])
@@ -50,7 +56,7 @@ class Host:
 if __name__ == "__main__":
     replica.SEGMENT_ENTRIES_MAX, replica.DISPUTE_S = SEGMENT_ENTRIES, 0
     with SyncClient(sys.argv[1], timeout_s=100) as client:
-        host = Host(client)
+        host = Host(client, sys.argv[2])
         for line in sys.stdin:
             command, *arguments = json.loads(line)
             try:

@@ -14,6 +14,7 @@ class Idiom:
     statement: str  # in a replicated method with the parameter `n`
     early: str = "pass"  # in `__init__`, before `super().__init__()`
     read: str = "None"  # an expression that shows its effect
+    outside: str = ""  # at the top level of the module
 
 
 def _nested(*calls: str) -> list[Idiom]:
@@ -21,7 +22,18 @@ def _nested(*calls: str) -> list[Idiom]:
     return [Idiom(f"self.items.append({call})") for call in calls]
 
 
+def _one_each(attribute: str, *hooks: str) -> Idiom:
+    """A lambda in the class itself would be its own code, so the hooks are made outside."""
+    return Idiom(
+        f"self.{attribute}(n)",
+        f"self.{attribute} = make_{attribute}(self)['abc'.index(name)]",
+        outside=f"def make_{attribute}(self): return {', '.join(hooks)}",
+    )
+
+
 _INDIRECT = (
+    "LAMBDAS[n % 2](self, n)",
+    "self.closure(n)",
     "RULES['bonus'](self, n)",
     "renamed(self, n)",
     "Gold().apply(self, n)",
@@ -59,6 +71,16 @@ THEMES = {
         Idiom("[hook(self, n) for hook in HOOKS]", "HOOKS.extend([bonus, bonus] if name == 'b' else [])"),
         Idiom("self.confirm()", "self.confirm = functools.partial(bonus, self, 1000 * ord(name))"),
     ],
+    # Each replica has a hook of its own, and their calls are equal.
+    "hooks that look alike": [
+        _one_each("twin", *["lambda n: self.credit(n)"] * 3),
+        _one_each(
+            "helped", "lambda n: bonus(self, n)", "lambda n: bonus(self, n)", "lambda n: renamed(self, n)"
+        ),
+        _one_each("wrapped", *["logged(lambda n: self.credit(n))"] * 3),
+        _one_each("looping", *["lambda n: [self.credit(n) for _ in range(2)]"] * 3),
+        Idiom("self.branch(n)", "self.branch = hook_for(name, self)"),
+    ],
     "early state": [
         Idiom("self.count += n", "self.count = 0", "self.count"),
         Idiom("self.log.append(n)", "self.log = []", "self.log"),
@@ -77,6 +99,24 @@ def dispatched(n, bank): ...
 
 dispatched.register(int, lambda n, bank: bank.credit(n))
 
+def logged(hook):
+    return lambda n: hook(n)
+
+def closure_for(name, bank):
+    return lambda n: name and bank.credit(n)
+
+def hook_for(name, bank):
+    if name == 'a':
+        def hook(n): bank.credit(n)
+    elif name == 'b':
+        def hook(n): bank.credit(n)
+    else:
+        def hook(n): pass
+    return hook
+
+LAMBDAS = lambda bank, n: bank.credit(n), lambda bank, n: bank.credit(n)
+{outside}
+
 class Policy:
     def apply(self, bank, n):
         return bank.credit(n)
@@ -88,7 +128,7 @@ from THIS_MODULE import bonus as renamed
 
 class Bank(SyncObjConsumer):
     def __init__(self, name):
-        self.name, self.policy = name, Policy()
+        self.name, self.policy, self.closure = name, Policy(), closure_for(name, self)
         {early}
         super().__init__()
         self.balance, self.items, self.table = 0, [], dict()
@@ -123,7 +163,9 @@ def generate(theme: str, seed: int, replicas: str, phases: int) -> Program:
     """The program has each idiom of the theme, among common ones."""
     random, idioms = Random(f"{theme} {seed}"), THEMES[theme]
     source = _TEMPLATE.format(
-        early="; ".join(idiom.early for idiom in idioms), reads=", ".join(idiom.read for idiom in idioms)
+        outside="\n".join(idiom.outside for idiom in idioms),
+        early="; ".join(idiom.early for idiom in idioms),
+        reads=", ".join(idiom.read for idiom in idioms),
     )
     statements = [idiom.statement for idiom in (*idioms, *random.choices(COMMON, k=2 * METHODS))]
     random.shuffle(statements)

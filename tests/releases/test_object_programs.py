@@ -40,7 +40,7 @@ THEMES = {
         "local data",
         "local resources",
     ),
-    "0.3.0": ("wrong arguments", "hooks", "early state", "local resources"),
+    "0.3.0": ("wrong arguments", "hooks", "hooks that look alike", "early state", "local resources"),
 }
 # Only stored objects show that a program is one of 0.2.0. See "Nested calls and hooks" in docs/embedded.md.
 NEEDS_AN_OPTION = ("results of indirect calls", "without stored objects")
@@ -53,10 +53,12 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @pytest.fixture(scope="module")
-def host_of(node: Node) -> Iterator[Callable[[Build], Host]]:
+def host_of(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Build], Host]]:
     @cache
     def start(build: Build) -> Host:
-        command = build.python("-m", "tests.releases.object_host", node.url)
+        command = build.python(
+            "-m", "tests.releases.object_host", node.url, str(tmp_path_factory.mktemp("programs"))
+        )
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         stack.enter_context(process)
 

@@ -1,0 +1,125 @@
+"""The *origin* of a hook's call: a name that is the same in every process that makes this call.
+
+The log takes each origin once. Calls of two processes have the same origin if all of these are the same:
+
+    the cause        the entry, and the call in it, that ran the hook
+    the code         the `Definition` of the hook, and of each function between it and the call
+    the call         its object, method and arguments
+    the repetition   how many such calls the process has made before
+
+What a hook has captured, such as its `self`, doesn't count. It usually includes something of its own process,
+so no two calls would ever be the same.
+"""
+
+from __future__ import annotations
+
+import linecache
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import takewhile
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Final, NamedTuple
+
+from raftkv.objects.fingerprints import fingerprint
+
+# Processes may run different versions of Python, and only 3.11 makes a function of a comprehension.
+_COMPREHENSIONS: Final = frozenset(("<listcomp>", "<dictcomp>", "<setcomp>"))
+
+
+class Origins:
+    """Names the calls that hooks make during call `number` of an entry. `given` has the names so far."""
+
+    def __init__(self, entry_id: str, number: int) -> None:
+        self.given: list[str] = []
+        self._cause = entry_id, number
+        self._counts: dict[str, int] = {}
+
+    def next_for(self, callers: Iterable[FrameType], call: object) -> str:
+        """Only equal calls are numbered, because others may come from hooks that some processes lack."""
+        code = [_digest_of(frame) for frame in callers if frame.f_code.co_name not in _COMPREHENSIONS]
+        digest = fingerprint((*self._cause, code, call)).removeprefix("#")
+        self._counts[digest] = self._counts.get(digest, 0) + 1
+        self.given.append(f"{digest}-{self._counts[digest]}")
+        return self.given[-1]
+
+
+class Definition(NamedTuple):
+    """Identifies a `def` or a `lambda`. Paths, line numbers and bytecode would not do: they differ while a
+    new version of the application or of Python is rolled out, and a call would then count for each."""
+
+    module: str
+    name: str  # with the enclosing classes and functions
+    words: frozenset[str]  # the globals and attributes that it uses, since two programs may share both names
+    twin: int | _Position  # which one it is, of the module's functions with this name and these words
+
+
+class _Position(NamedTuple):
+    line: int
+    column: int
+
+
+def _digest_of(frame: FrameType) -> str:
+    imported_as = getattr(frame.f_globals.get("__spec__"), "name", None)
+    return _digest(frame.f_code, frame.f_code.co_qualname, imported_as, frame.f_code.co_filename)
+
+
+@lru_cache(maxsize=1024)
+def _digest(code: CodeType, qualname: str, imported_as: str | None, file: str) -> str:
+    """Equal code objects may differ in their `qualname` and `file`, so the cache's key includes those."""
+    module = imported_as or _module_of_script(Path(file))
+    return fingerprint(tuple(Definition(module, _name(qualname), _words_of(code), _twin_of(code))))
+
+
+def _module_of_script(path: Path) -> str:
+    """Returns the name under which another process would import the script."""
+    if path.name.startswith("<"):
+        return ""
+    packages = takewhile(lambda folder: (folder / "__init__.py").exists(), path.parents)
+    return ".".join(reversed([path.stem, *(package.name for package in packages)]))
+
+
+def _name(qualname: str) -> str:
+    return ".".join(scope for scope in qualname.split(".") if scope not in {"<locals>", *_COMPREHENSIONS})
+
+
+def _words_of(code: CodeType) -> frozenset[str]:
+    """Leaves out constants and special names, which differ between versions of Python."""
+    words = {word for word in code.co_names if not word.startswith("__")}
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType) and inner.co_name in _COMPREHENSIONS:
+            words |= _words_of(inner)
+    return frozenset(words)
+
+
+def _twin_of(code: CodeType) -> int | _Position:
+    """Counts the twins before this function. Python drops a module's code once it has run, so that takes the
+    source. Code without a file, as that of `python -c`, is identified by its position instead."""
+    file, position = code.co_filename, _position_of(code)
+    if file.startswith("<"):
+        return position
+    try:
+        module = compile("".join(linecache.getlines(file)), file, "exec", dont_inherit=True)
+    except (SyntaxError, ValueError):
+        return 0
+    name, words = _name(code.co_qualname), _words_of(code)
+    twins = {
+        _position_of(each)
+        for each in _functions_in(module)
+        if _name(each.co_qualname) == name and _words_of(each) == words
+    }
+    # If the file has been replaced since it was loaded, 0 is still right for any function without a twin.
+    return sorted(twins).index(position) if position in twins else 0
+
+
+def _position_of(code: CodeType) -> _Position:
+    """Only lambdas can share a line."""
+    ends = [end or 0 for *_, end in code.co_positions()] if code.co_name == "<lambda>" else []
+    return _Position(code.co_firstlineno, max(ends, default=0))
+
+
+def _functions_in(code: CodeType) -> Iterator[CodeType]:
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield inner
+            yield from _functions_in(inner)
