@@ -27,9 +27,11 @@ M = TypeVar("M", bound=Message)
 
 DEPTH_MAX: Final = 100  # of nested messages, as in protobuf's binary parser
 WRAPPED_LINE_MIN: Final = 60  # Encoders wrap base64 after 60, 64 or 76 characters.
+UTF8_BYTES_MIN: Final = 9  # Fewer bytes are too often valid UTF-8 by chance.
 
 # An object becomes a tuple of its members, so that a repeated name can be noticed.
 _DECODER: Final = json.JSONDecoder(object_pairs_hook=tuple, parse_float=Decimal)
+_SURROUNDINGS: Final = "\"',;\ufeff"  # what a script leaves around base64 that it cuts out of a file
 _NOT_BLANK: Final = re.compile(r"[^ \t\r\n]")
 
 
@@ -87,6 +89,7 @@ def _fields(message: Any, members: Any, depth: int) -> dict[str, Any]:
         raise RecursionError(f"messages are nested more than {DEPTH_MAX} deep")
     known = _fields_by_name(message)
     groups: dict[str, tuple[str, Any]] = {}
+    names: set[str] = set()
     for name, value in members:
         field = known.get(name)
         if field is None or value is None:
@@ -95,8 +98,12 @@ def _fields(message: Any, members: Any, depth: int) -> dict[str, Any]:
             argument = field.name, _field(field, value, depth)
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from None
-        if groups.setdefault(field.group, argument) != argument:
+        earlier = groups.get(field.group, argument)
+        # Of a field's two spellings, such as `prevKv` and `prev_kv`, the later one counts.
+        if earlier != argument and (name in names or field.group != field.name):
             raise ValueError(f"{name}: contradicts an earlier member of the object")
+        groups[field.group] = argument
+        names.add(name)
     return dict(groups.values())
 
 
@@ -156,13 +163,29 @@ def _base64(value: Any) -> bytes:
     if (digits or not text) and all(len(line) >= WRAPPED_LINE_MIN for line in lines[:-1]):
         with suppress(ValueError):
             return binascii.a2b_base64(digits + "=" * (-len(digits) % 4), strict_mode=True)
-    # Quotes, short groups and mixed alphabets suggest plain text, unless the padding is exactly an encoder's.
-    padded = "".join(lines).strip("\"'").replace("-", "+").replace("_", "/")
     with suppress(ValueError):
-        decoded = binascii.a2b_base64(padded, strict_mode=True)
-        if padded.endswith("=") and binascii.b2a_base64(decoded, newline=False).decode() == padded:
-            return decoded
+        return _untidy_base64(text)
     raise ValueError("must be encoded in base64")
+
+
+def _untidy_base64(text: str) -> bytes:
+    """Decodes base64 that has quotes, blanks or both alphabets. Plain text such as `some text` has that form
+    too, so this takes evidence of an encoder: exact padding, or a result that is itself text."""
+    tidy = "".join(text.split()).strip(_SURROUNDINGS).replace("-", "+").replace("_", "/")
+    digits = tidy.rstrip("=")
+    padded = digits + "=" * (-len(digits) % 4)
+    decoded = binascii.a2b_base64(padded, strict_mode=True)
+    if not decoded or binascii.b2a_base64(decoded, newline=False).decode() != padded:
+        raise ValueError("no encoder writes this")
+    has_exact_padding = tidy == padded and tidy.endswith("=")
+    if not has_exact_padding and not _is_text(decoded):
+        raise ValueError("this may be plain text")
+    return decoded
+
+
+def _is_text(decoded: bytes) -> bool:
+    text = decoded.decode("utf-8" if len(decoded) >= UTF8_BYTES_MIN else "ascii", "surrogateescape")
+    return re.sub(r"[\t\r\n]", "", text).isprintable()
 
 
 _SCALARS: Final[dict[int, Callable[[Any], Any]]] = {
