@@ -22,8 +22,6 @@ class Administration:
 
     _requests: Requests
 
-    # --- nodes --------------------------------------------------------------------------------------
-
     async def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Returns the state of one node, in the format of `GET /v1/status`.
 
@@ -69,8 +67,6 @@ class Administration:
     async def _get_document(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).json()
 
-    # --- values in the store ------------------------------------------------------------------------
-
     async def values_in_store(self, *, timeout_s: float | None = None) -> Json:
         """Returns whether the cluster keeps values in the store, in the format of `GET /v1/cluster/values`.
 
@@ -88,8 +84,6 @@ class Administration:
         """
         request = json_request("PUT", _VALUES, {"in_store": in_store})
         return (await self._requests.send_to_leader(request, timeout_s)).json()
-
-    # --- members ------------------------------------------------------------------------------------
 
     async def add_member(
         self,
@@ -145,8 +139,6 @@ class Administration:
         request = json_request("POST", "/v1/cluster/leader", {} if to is None else {"to": to})
         return (await self._requests.send_to_leader(request, timeout_s)).json()
 
-    # --- tokens -------------------------------------------------------------------------------------
-
     async def create_token(
         self,
         name: str,
@@ -181,7 +173,8 @@ class Administration:
             "expires_in_seconds": expires_in_s,
         }
         if identity is not None:
-            document["identity"] = {"issuer": identity[0], "subject": identity[1]}
+            issuer, subject = identity
+            document["identity"] = {"issuer": issuer, "subject": subject}
         return await self._write_once(json_request("POST", "/v1/tokens", document), timeout_s)
 
     async def tokens(self, *, timeout_s: float | None = None) -> Sequence[Json]:
@@ -224,8 +217,6 @@ class Administration:
         """
         request = Request("DELETE", f"/v1/roles/{quote(name, safe='')}")
         return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
-
-    # --- snapshots ----------------------------------------------------------------------------------
 
     async def snapshots(
         self, endpoint: str | None = None, *, timeout_s: float | None = None

@@ -85,8 +85,6 @@ class Batch:
         if self._source_error is not None:
             raise self._source_error
 
-    # --- from the source ----------------------------------------------------------------------------
-
     async def _read(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
         """Runs in its own task, so that a broken stream doesn't end the source, which may be a generator."""
         try:
@@ -122,8 +120,6 @@ class Batch:
         if not self._has_responded:
             deadline = min(deadline, self.requests.deadline())
         return _Line(number, _key_of(operation), body, attempts, deadline)
-
-    # --- to the nodes -------------------------------------------------------------------------------
 
     async def _send_all(self) -> None:
         """Opens one stream after another until every line has its result."""

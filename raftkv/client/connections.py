@@ -266,9 +266,6 @@ def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:
     return {name.lower(): value for name, value in response.headers.items()}
 
 
-# --- tracking whether a request was sent -------------------------------------------------------------------
-
-
 class Link:
     """Records whether an attempt got a connection. Until then, no node can have received the request."""
 
@@ -324,9 +321,6 @@ def _pacing() -> aiohttp.TraceConfig:
     turn, tracing = asyncio.Lock(), aiohttp.TraceConfig()
     tracing.on_connection_create_start.append(take_turn)
     return tracing
-
-
-# --- closing -----------------------------------------------------------------------------------------------
 
 
 class _Connector(aiohttp.TCPConnector):

@@ -17,6 +17,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
@@ -206,6 +207,13 @@ def fence(lock: Fence | None) -> dict[str, str | int]:
     return {} if lock is None else {"lock": lock.name, "token": lock.token}
 
 
+class _State(Enum):
+    IDLE = auto()  # Only now may a block enter the lock.
+    WAITING = auto()
+    GRANTED = auto()  # It may have expired since.
+    RELEASING = auto()
+
+
 class Lock:
     """A lock that is held inside its `async with` block. `token` is its fencing token. If the lock is lost,
     the block is cancelled and raises LockLost."""
@@ -229,8 +237,7 @@ class Lock:
         self.token = 0
         self.lease = ""
         self.lost = False
-        self._released = False
-        self._in_use = False  # also true while waiting
+        self._state = _State.IDLE
         self._held_until = 0.0  # the lock is certainly held until then, by `now_s`
         self._keepalive_task: asyncio.Task[None] | None = None
         self._holder: asyncio.Task[Any] | None = None
@@ -239,14 +246,14 @@ class Lock:
     @property
     def held(self) -> bool:
         """Whether the lock is held, by this client's clock."""
-        return bool(self.token) and not self.lost and not self._released and now_s() < self._held_until
+        return self._state is _State.GRANTED and not self.lost and now_s() < self._held_until
 
     async def __aenter__(self) -> Self:
-        if self._in_use:
+        if self._state is not _State.IDLE:
             raise RuntimeError("this Lock is in use; call `client.lock` for each block that needs one")
-        self._in_use = True
+        self._state = _State.WAITING
         self.lease = f"{secrets.randbits(62) + 1:x}"
-        self.token, self.lost, self._released = 0, False, False
+        self.token, self.lost = 0, False
         deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
         # The lease's TTL counts from the request, so a late response leaves less of it.
         attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
@@ -260,7 +267,7 @@ class Lock:
                     if now_s() >= deadline:
                         raise
                     continue
-                self.token = int(response["token"])
+                self._state, self.token = _State.GRANTED, int(response["token"])
                 self._held_until = sent_at + self._ttl_s
                 if not self.held:
                     late_since = min(late_since, now_s())
@@ -307,7 +314,7 @@ class Lock:
         if was_held:
             await self._release()
             return
-        self._in_use = False
+        self._state = _State.IDLE
         cancelled_by_loss = self.lost and self._holder.uncancel() <= self._cancelled
         if isinstance(error, Exception | None) or (
             cancelled_by_loss and isinstance(error, asyncio.CancelledError)
@@ -318,11 +325,11 @@ class Lock:
 
     async def _release(self, *, is_late: bool = False) -> None:
         """Releases the lock, or leaves the queue of waiters."""
-        self._released = True
+        self._state = _State.RELEASING
         try:
             await self._client._release_lease(self.lease, self._ttl_s, is_late=is_late)
         finally:
-            self._in_use = False
+            self._state = _State.IDLE
 
     async def _keep_alive(self) -> None:
         """A renewal is due by when the last one was sent, because a slow response has used up its time."""

@@ -442,8 +442,6 @@ class Keys:
             await self._requests.write(request, idempotency_key=idempotency_key, timeout_s=timeout_s)
         )
 
-    # --- requests for one key -----------------------------------------------------------------------
-
     async def _read_key(
         self, key: str, query: Query, *, headers: dict[str, str] | None = None, timeout_s: float | None
     ) -> Response:

@@ -181,6 +181,7 @@ class Mirror:
                         self._watch.leave_if_still_at(progress)
                         patience_s *= 2
         except TimeoutError:
+            self._watch.note_timeout(now_s(), PATIENCE_S)
             late = f"has not reached revision {revision}" if self.ready else "has not been loaded"
             raise self._unavailable(f"{late} in time") from self.error
         return self._current

@@ -81,7 +81,7 @@ class Requests:
         self.nodes = nodes
         self.connections = connections
         self.cache = cache
-        self._client_id = (os.getpid(), secrets.token_hex(8))
+        self._pid, self._client_id = os.getpid(), secrets.token_hex(8)
         self.random = random or Random()
         self.timeout_s = _checked_timeout(timeout_s)
         self.idempotent = idempotent
@@ -95,11 +95,9 @@ class Requests:
     def client_id(self) -> str:
         """Is unique per process. If forked processes shared one id, the cluster would mistake a write of one
         for a retry of the other's, and drop it."""
-        if self._client_id[0] != os.getpid():
-            self._client_id = (os.getpid(), secrets.token_hex(8))
-        return self._client_id[1]
-
-    # --- kinds of requests --------------------------------------------------------------------------
+        if self._pid != os.getpid():
+            self._pid, self._client_id = os.getpid(), secrets.token_hex(8)
+        return self._client_id
 
     async def read(
         self,
@@ -187,8 +185,6 @@ class Requests:
         allowed_s = self.timeout_s if timeout_s is None else _checked_timeout(timeout_s)
         return asyncio.get_running_loop().time() + allowed_s
 
-    # --- attempts -----------------------------------------------------------------------------------
-
     async def _race(self, attempts: Attempts, request: Request, deadline: float, **options: Any) -> Response:
         """Like `_run`, but an attempt that is overdue stays open beside the next."""
         with closing(Race(self.connections, deadline)) as race:
@@ -229,11 +225,7 @@ class Requests:
             try:
                 response, step = await self._attempt(attempts, request, origin, timeout_s, race)
             except asyncio.CancelledError:
-                # Otherwise a caller whose own timeout is shorter than an attempt would never leave this node.
-                if remaining_s - (deadline - loop.time()) >= SUSPECT_SECONDS:
-                    self.nodes.skip_node(origin)
-                    if is_prompt:
-                        self.nodes.note_silence(origin, loop.time())
+                self._note_cancellation(origin, deadline - remaining_s, is_prompt=is_prompt)
                 raise
             match step:
                 case Accept():
@@ -249,6 +241,14 @@ class Requests:
                     await asyncio.sleep(min(delay_s, max(0.0, deadline - loop.time())))
                     if not attempts.repeatable and deadline - loop.time() < last_attempt_s:
                         raise attempts.out_of_time()  # One that is cut off would leave the outcome unknown.
+
+    def _note_cancellation(self, origin: str, sent_at: float, *, is_prompt: bool) -> None:
+        """Without this, a caller whose timeout is shorter than an attempt would never leave a paused node."""
+        now = asyncio.get_running_loop().time()
+        if now - sent_at >= SUSPECT_SECONDS:
+            self.nodes.skip_node(origin)
+            if is_prompt:
+                self.nodes.note_silence(origin, now)
 
     async def _attempt(
         self, attempts: Attempts, request: Request, origin: str, timeout_s: float, race: Race | None
@@ -269,8 +269,6 @@ class Requests:
         if leader is not None:
             self.nodes.note_leader(leader, asyncio.get_running_loop().time())
 
-    # --- streams ------------------------------------------------------------------------------------
-
     async def open(
         self, path: str, query: Query, *, accept: str | None = None, deadline: float | None = None
     ) -> tuple[aiohttp.ClientResponse, str]:
@@ -284,7 +282,12 @@ class Requests:
             if remaining_s <= 0:
                 raise attempts.out_of_time()
             timeout_s = min(remaining_s, attempt_timeout_s)
-            response, step = await self.open_stream(attempts, request, None, origin, timeout_s=timeout_s)
+            sent_at = loop.time()
+            try:
+                response, step = await self.open_stream(attempts, request, None, origin, timeout_s=timeout_s)
+            except asyncio.CancelledError:
+                self._note_cancellation(origin, sent_at, is_prompt=True)
+                raise
             match step:
                 case Accept():
                     assert response is not None

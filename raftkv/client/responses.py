@@ -27,9 +27,6 @@ _T = TypeVar("_T")
 Json = dict[str, Any]
 
 
-# --- results -------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
 class Value:
     """The value of a key. `revision` is that of its last write, for use as `if_revision`. `age_ms` bounds the
@@ -118,9 +115,6 @@ class TransactionResult:
     revision: int
     responses: tuple[Any, ...]
     replayed: bool = False
-
-
-# --- errors --------------------------------------------------------------------------------------------
 
 
 def _accept_legacy_argument_order(cls: type[_T]) -> type[_T]:
@@ -220,9 +214,6 @@ class StreamCut(ClientError):
 
 class NotARaftkv(ClientError):
     """The server at this URL is not a raftkv node."""
-
-
-# --- responses -----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

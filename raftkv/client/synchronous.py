@@ -113,9 +113,6 @@ class _Block(Generic[T]):
                 )
 
 
-# --- blocking wrappers -------------------------------------------------------------------------------------
-
-
 def _blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, writes: bool = True
 ) -> Callable[Concatenate[_Synchronous, P], T]:
@@ -208,9 +205,6 @@ def _with_signature_of(
     method: Callable[Concatenate[Any, P], None],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     return wraps(method)
-
-
-# --- the clients -------------------------------------------------------------------------------------------
 
 
 class ValueFile(io.BufferedReader):

@@ -66,6 +66,8 @@ class OpenWatch:
 
     def __init__(self) -> None:
         self.response: aiohttp.ClientResponse | None = None
+        self._stalled_at: object = None  # the `progress` at the latest timeout
+        self._stalled_since = 0.0  # the time of the first timeout with that progress
 
     @property
     def progress(self) -> object:
@@ -75,6 +77,13 @@ class OpenWatch:
     def leave_if_still_at(self, progress: object) -> None:
         if self.response is not None and self.progress == progress:
             self.response.close()
+
+    def note_timeout(self, now: float, patience_s: float) -> None:
+        """Leaves a node that stays silent through several waits, each too short to judge it."""
+        if self.progress != self._stalled_at:
+            self._stalled_at, self._stalled_since = self.progress, now
+        elif now - self._stalled_since >= patience_s:
+            self.leave_if_still_at(self._stalled_at)
 
 
 @dataclass(frozen=True, slots=True)

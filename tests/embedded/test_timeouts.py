@@ -11,7 +11,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import aclosing, closing, contextmanager, suppress
 
 import pytest
 from pysyncobj.batteries import ReplCounter
@@ -168,7 +168,25 @@ def test_a_watch_fails_over_within_the_timeout(raftkv_node, frozen_url: str, mon
         assert mirror.ready
 
 
-async def test_a_mirror_that_is_waited_for_leaves_a_frozen_node(client: Client, monkeypatch) -> None:
+async def test_a_watch_that_is_polled_leaves_a_frozen_node(
+    client: Client, frozen_url: str, monkeypatch
+) -> None:
+    monkeypatch.setattr("raftkv.client.requests.SUSPECT_SECONDS", 0)
+    await client.put("app/colour", "blue")
+    async with (
+        Client([frozen_url, *client.endpoints]) as reading,
+        aclosing(reading.watch(prefix="app/", initial=True)) as changes,
+    ):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(changes), 0.01)
+        assert reading.node != frozen_url
+        assert (await anext(changes)).value == b"blue"
+
+
+@pytest.mark.parametrize("polls", [False, True])
+async def test_a_mirror_that_is_waited_for_leaves_a_frozen_node(
+    client: Client, monkeypatch, polls: bool
+) -> None:
     async def list_and_freeze(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             await reader.readuntil(b"\r\n\r\n")
@@ -181,6 +199,10 @@ async def test_a_mirror_that_is_waited_for_leaves_a_frozen_node(client: Client, 
         urls = [f"http://127.0.0.1:{frozen.sockets[0].getsockname()[1]}", *client.endpoints]
         async with Client(urls, timeout_s=100) as reading, reading.mirror("app/") as mirror:
             written = await client.put("app/colour", "blue")
+            async with asyncio.timeout(HANG_S):
+                while polls and reading.node == urls[0]:
+                    with suppress(Unavailable):
+                        await mirror.wait(written.revision, timeout_s=0.001)
             assert await mirror.wait(written.revision) == {"colour": b"blue"}
 
 
