@@ -16,6 +16,8 @@ from raftkv.raft.disk_stages import (
     Disk,
     Stage,
     Usage,
+    compressed_snapshot_bytes,
+    counts_on_compression,
     snapshot_gain_bytes_min,
     stage_of,
     usable_bytes,
@@ -29,7 +31,6 @@ class _Mark(NamedTuple):
     """The node's sizes at one moment."""
 
     appended_bytes: int
-    image_bytes: int
     journal_bytes: int
     snapshot: Manifest | None
 
@@ -38,16 +39,19 @@ class DiskSpace:
     def __init__(self, directory: DataDirectory, engine: Engine) -> None:
         self._directory = directory
         self._engine = engine
-        self._measured = self._mark()  # as of the latest `measure`
+        # These three are as of the latest `measure`.
+        self._measured = self._mark()
+        self._room_bytes_min = 0
+        self._next_snapshot_bytes = engine.machine.image_bytes
 
     async def measure(self, room_bytes_min: int) -> Room:
         """Adjusts the reserve, and saves space if little more than `room_bytes_min` is left. Raises OSError.
         A hung disk blocks only an executor thread."""
         engine, mark = self._engine, self._mark()
         replaceable = engine.compaction.replaceable_bytes
-        needed = engine.machine.image_bytes - replaceable
-        room = await asyncio.to_thread(self._measure, needed)
-        self._measured = mark
+        snapshot_bytes = self._estimate_snapshot(mark, room_bytes_min)
+        room = await asyncio.to_thread(self._measure, snapshot_bytes - replaceable)
+        self._measured, self._room_bytes_min, self._next_snapshot_bytes = mark, room_bytes_min, snapshot_bytes
         engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
         return room
 
@@ -81,7 +85,10 @@ class DiskSpace:
 
     def usage(self) -> Usage:
         """Like the room, this counts the writes since `measure`, but not the files deleted since."""
-        machine, snapshot = self._engine.machine, self._measured.snapshot
+        return self._usage_since(self._measured)
+
+    def _usage_since(self, mark: _Mark) -> Usage:
+        machine, snapshot = self._engine.machine, mark.snapshot
         return Usage(
             image_bytes=machine.image_bytes,
             data_bytes=machine.bytes,
@@ -89,22 +96,28 @@ class DiskSpace:
             snapshot_bytes=0 if snapshot is None else snapshot.bytes,
             snapshot_raw_bytes=0 if snapshot is None else snapshot.raw_bytes,
             snapshot_shared_bytes=0 if snapshot is None else snapshot.shared_bytes or 0,
-            journal_bytes=self._measured.journal_bytes + self._appended_since_measured(),
+            journal_bytes=mark.journal_bytes + self._appended_since(mark),
         )
 
     def used_since_measured(self) -> int:
         """How much less room there is than `measure` found. One second of writes can take more than is
         left."""
-        return self._appended_since_measured() + self._engine.machine.image_bytes - self._measured.image_bytes
+        snapshot_bytes = self._estimate_snapshot(self._measured, self._room_bytes_min)
+        return self._appended_since(self._measured) + snapshot_bytes - self._next_snapshot_bytes
 
-    def _appended_since_measured(self) -> int:
-        return self._engine.wal.appended_bytes - self._measured.appended_bytes
+    def _estimate_snapshot(self, mark: _Mark, room_bytes_min: int) -> int:
+        if counts_on_compression(room_bytes_min):
+            return compressed_snapshot_bytes(self._usage_since(mark))
+        return self._engine.machine.image_bytes
+
+    def _appended_since(self, mark: _Mark) -> int:
+        return self._engine.wal.appended_bytes - mark.appended_bytes
 
     def _mark(self) -> _Mark:
         wal, compaction = self._engine.wal, self._engine.compaction
         # Just after a snapshot, few entries follow it, but the segments before it are still on the disk.
         journal_bytes = max(compaction.journal_bytes, wal.closed_bytes)
-        return _Mark(wal.appended_bytes, self._engine.machine.image_bytes, journal_bytes, compaction.manifest)
+        return _Mark(wal.appended_bytes, journal_bytes, compaction.manifest)
 
     def _measure(self, needed_bytes: int) -> Room:
         held, disk = self._directory.reserve, self._directory.journal

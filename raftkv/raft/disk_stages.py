@@ -113,6 +113,19 @@ def stage_of(disk: Disk, shortage: Shortage | None = None) -> Stage:
     return Stage.RECLAIMING if before is Stage.RECLAIMING and lasted_s < RECLAIMING_S_MAX else Stage.LOW
 
 
+def counts_on_compression(room_bytes_min: int) -> bool:
+    """Only a snapshot's size before compression is a strict bound. But an operator who has waived the minimum
+    wants all of the volume, so then the room allows only for `compressed_snapshot_bytes`."""
+    return room_bytes_min <= ROOM_BYTES_MIN
+
+
+def compressed_snapshot_bytes(usage: Usage) -> int:
+    """Estimates the next snapshot, if the data of the latest one compresses as it did there."""
+    # New values may not compress at all, and may have replaced others that did.
+    new_bytes = max(usage.image_bytes - usage.snapshot_raw_bytes, (COPIES_ON_DISK - 1) * usage.journal_bytes)
+    return min(usage.image_bytes, usage.snapshot_bytes + new_bytes)
+
+
 def clear_level(minimum: int) -> int:
     return minimum + minimum // CLEAR_DIVISOR
 

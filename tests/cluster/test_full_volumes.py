@@ -96,6 +96,22 @@ def test_keys_and_updates_fill_a_volume(
         assert_deleting_is_enough(cluster, written)
 
 
+def test_without_a_minimum_a_volume_holds_more_data_that_compresses(tmp_path: Path) -> None:
+    written = {
+        f"text/{number}": os.urandom(VALUE_BYTES // 16) * 16 for number in range(24 * MIB // VALUE_BYTES)
+    }
+    with cluster_on_volumes(tmp_path, [24], "--disk-free-bytes-min", "0") as cluster:
+        with client_of(cluster) as client:
+            for key, value in written.items():
+                wait_until(partial(is_accepted, client.put, key, value))
+            for key in written:  # The data keeps its size, but stops compressing.
+                if not is_accepted(client.put, key, value := os.urandom(VALUE_BYTES)):
+                    break
+                written[key] = value
+        restart(cluster)
+        assert_deleting_is_enough(cluster, written)
+
+
 @pytest.mark.soak  # The responses take minutes to expire.
 @pytest.mark.advice("no_room")
 def test_restarting_a_client_frees_the_volume_of_its_stored_responses(tmp_path: Path) -> None:
