@@ -27,6 +27,7 @@ umask 022
 cd /
 
 say() { echo "$name: $*"; }
+warn() { echo "install.sh: warning: $*" >&2; }
 refuse() { echo "install.sh: $* Nothing was changed." >&2; exit 2; }
 fail() { echo "install.sh: $*" >&2; exit 1; }
 
@@ -82,7 +83,7 @@ storage_fault() {
         [ "$(setting $setting_name "$here/raftkv.toml")" = "$(setting $setting_name $etc/raftkv.toml 2>/dev/null)" ] ||
             [ "$force" = yes ] || refuse "$* To go on anyway, add --force."
     done
-    echo "install.sh: warning: $*" >&2
+    warn "$@"
 }
 
 # The node would accept both of these mistakes, and a single member would then run without its data.
@@ -168,7 +169,13 @@ check_host() {
         check
     elif ! passes --check-storage; then
         check
-        storage_fault "$name can't use its store or its data directory. $as_checked"
+        fault="$name can't use its store or its data directory. $as_checked"
+        # Ceph or S3 may only be down, and the node catches up once it is back.
+        if [ -z "$(store_directories)" ] && [ -n "$(setting snapshots "$here/raftkv.toml")" ]; then
+            warn "$fault"
+        else
+            storage_fault "$fault"
+        fi
     fi
 }
 

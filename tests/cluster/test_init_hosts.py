@@ -237,6 +237,20 @@ def test_what_would_fail_only_in_the_service_is_not_reported_as_a_success(tmp_pa
 
 
 @pytest.mark.soak
+def test_a_single_member_is_installed_while_its_remote_store_is_down(tmp_path: Path) -> None:
+    with workstation(tmp_path, ["kv1"]) as admin:
+        admin.run("raftkv init --dir prod --snapshots s3://backup/prod kv1.example.com")
+        admin.append(
+            "prod/kv1/raftkv.service",
+            "[Service]",
+            "Environment=AWS_ENDPOINT_URL=http://127.0.0.1:1 AWS_EC2_METADATA_DISABLED=true",
+            "Environment=AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test",
+        )
+        assert "warning: kv1 can't use its store" in admin.run("prod/kv1/install.sh")
+        admin.run("raftkv put hello world --timeout 1m")
+
+
+@pytest.mark.soak
 def test_a_store_that_appears_after_the_start_is_writable(tmp_path: Path) -> None:
     with workstation(tmp_path, ["kv1"]) as admin:
         admin.run("raftkv init --dir prod --snapshots file:///srv/share/kv kv1.example.com")
