@@ -107,6 +107,12 @@ store can't be reached, 1 this state can't be restored, or anything else."""
 )
 @skip_lost_option
 @short_revisions_option
+@click.option(
+    "--long-revisions",
+    is_flag=True,
+    help="Give revisions 16 digits, as raftkv 0.3.0 did. Pass it if that release has restored the same file "
+    "of etcd before, and clients remember its revisions.",
+)
 def restore(
     url: str,
     target: Target,
@@ -119,6 +125,7 @@ def restore(
     snapshots: str | None,
     skip_lost: bool,
     short_revisions: bool,
+    long_revisions: bool,
 ) -> None:
     """Restore a backup into the data directories of a new cluster.
 
@@ -131,6 +138,8 @@ def restore(
         raise click.UsageError(
             "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
         )
+    if short_revisions and long_revisions:
+        raise click.UsageError("--short-revisions and --long-revisions exclude each other")
     if only is not None and not members:
         raise click.UsageError("--only needs --member for all members")
     if only is not None and len(members) > 1 and not new_cluster_id:
@@ -151,7 +160,7 @@ def restore(
             keys=disk_keys(),
             new_cluster=new_cluster_id,
             values=values,
-            revisions="short" if short_revisions else "auto",
+            revisions="short" if short_revisions else "long" if long_revisions else "auto",
             report=click.echo,
         )
         return snapshots_argument(recovered.machine, values) if members or snapshots else ""

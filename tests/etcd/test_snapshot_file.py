@@ -259,8 +259,8 @@ def etcd_directory(tmp_path):
     return tmp_path / "etcd"
 
 
-def restore(source, tmp_path):
-    args = ["restore", "--from", str(source), "--data-dir", str(tmp_path / "data")]
+def restore(source, tmp_path, *options):
+    args = ["restore", *options, "--from", str(source), "--data-dir", str(tmp_path / "data")]
     result = CliRunner().invoke(cli, [*args, "--member", "n1=h:1,http://h:2"])
     assert result.exit_code == 0, result.output
     return result.output
@@ -377,3 +377,12 @@ def test_a_file_that_an_earlier_release_may_have_restored_gets_long_revisions(
         data = database({b"key": {}, b"meta": meta, b"members": {b"1": b"{}"}})
     (tmp_path / "db").write_bytes(data)
     assert ("16 digits" in restore(tmp_path / "db", tmp_path)) == long
+
+
+@pytest.mark.parametrize(("options", "is_short"), [((), True), (("--long-revisions",), False)])
+def test_a_file_gets_long_revisions_on_request(tmp_path, monkeypatch, options, is_short):
+    allowed = []
+    monkeypatch.setattr("raftkv.kv.history.History.allow_short_revisions", lambda _: allowed.append(True))
+    (tmp_path / "db").write_bytes(saved(machine_of([]), level=7))
+    restore(tmp_path / "db", tmp_path, *options)
+    assert bool(allowed) == is_short
