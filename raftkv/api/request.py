@@ -36,6 +36,8 @@ from raftkv.wire.responses import Response
 SECONDS_PER_BYTE: Final = 4e-9
 SECONDS_PER_KEY: Final = 0.7e-6  # to delete, read or search one key of a range
 RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
+# --transaction-keys-max is meant for this timeout. A client that waits longer can get more work done.
+KEYS_LIMIT_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,7 +432,7 @@ class Request:
         once, and a range that could not be deleted would be worse than a slow delete.
 
         `keys` are its `many_range_keys`. Returns them, or a closer count if they exceed the limit."""
-        limit = self.limits.transaction_keys_max
+        limit = int(self.limits.transaction_keys_max * max(1.0, self.timeout_s / KEYS_LIMIT_TIMEOUT_S))
         transaction = command.command if isinstance(command, Fenced) else command
         if keys <= limit or not isinstance(transaction, Transaction):
             return keys
@@ -439,7 +441,7 @@ class Request:
         if visited > limit:
             raise BadRequest(
                 f"the ranges of this transaction count as at least {visited} keys, and the limit is {limit} "
-                "(--transaction-keys-max); use fewer or smaller ranges"
+                "(--transaction-keys-max); use fewer or smaller ranges, or a longer timeout"
             )
         return visited
 

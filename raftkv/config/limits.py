@@ -60,7 +60,12 @@ class Limits:
         "also raise the default election timeouts.",
     )
     transaction_keys_max: int = _limit(
-        60_000_000, 1_000, 1 << 40, "count", "Maximum keys that the ranges of one transaction cover in total."
+        60_000_000,
+        1_000,
+        1 << 40,
+        "count",
+        "Maximum keys that the ranges of one transaction cover in total. It grows in proportion for a "
+        "request whose timeout is above 5 seconds.",
     )
     list_items_max: int = _limit(1000, 1, 100_000, "count", "Maximum items on one page of a list.")
     list_bytes_max: int = _limit(

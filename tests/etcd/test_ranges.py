@@ -118,16 +118,19 @@ async def test_a_transaction_with_too_much_work_is_refused_before_the_log(then: 
     await reach_level_5(node)
     await fill(node, 100)
 
-    async def compare(times: int, above: int = 0):
+    async def compare(times: int, above: int = 0, timeout: str = "5s"):
         compares = [{"prefix": "p/", "target": "version", "op": ">", "value": above}] * times
         body = json.dumps({"compare": compares, "success": [then]}).encode()
-        return await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})
+        return await node.http(
+            "POST", f"/v1/txn?timeout={timeout}", body, {"Content-Type": "application/json"}
+        )
 
     index = node.service.machine.applied_index
     refused = await compare(56)
     assert (refused.status, node.service.machine.applied_index) == (400, index)
     assert b"1120 keys, and the limit is 1100 (--transaction-keys-max)" in refused.body
     assert (await compare(55)).status == 200
+    assert [(await compare(times, timeout="10s")).status for times in (110, 111)] == [200, 400]
     assert (await compare(56, above=9)).status == 200  # The first comparison is false, and ends the work.
     await node.close()
 
