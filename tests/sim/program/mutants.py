@@ -315,7 +315,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "guard-forgets-the-snapshot",
         "writes are accepted until the disk has no room for the snapshot that would shorten the journal",
-        (Edit(disk_space.DiskSpace, "measure", "engine.machine.image_bytes - replaceable", "0"),),
+        (Edit(disk_space.DiskSpace, "measure", "snapshot_bytes - replaceable", "0"),),
         exposed_by=plot("fill"),
     ),
     Mutant(
