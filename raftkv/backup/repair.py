@@ -58,12 +58,17 @@ class Repair:
                 self._store.change(self._cluster, lambda known: replace(known, scrubbed_ms=batch.until_ms))
         return batch
 
-    def verify_unlisted(self) -> None:
-        """Reads the snapshots that a listing shows to be incomplete, and the log after the newest one."""
+    def verify_unlisted(self, *, whole_log: bool = False) -> None:
+        """Reads the snapshots that a listing shows to be incomplete, and the log after the newest one. With
+        `whole_log`, it also looks for missing ranges before that, which costs a request for each range."""
         intact, listed = self._snapshots.catalogue().intact, set(self._store.bucket.names(""))
         self._verify(
             lambda snapshot: bool(set(snapshot.objects()) - listed - {snapshot.pin_object}),
-            lambda part: not intact or part.last > intact[-1].index,
+            lambda part: (
+                not intact
+                or part.last > intact[-1].index
+                or (whole_log and self._log.has_holes(part, self._step))
+            ),
         )
 
     def verify_state(self, index: int) -> None:

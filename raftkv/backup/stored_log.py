@@ -317,6 +317,11 @@ class StoredLog:
                 return _summary(replace(section, first=first), heads)
         return None
 
+    def has_holes(self, part: Extent, step: Callable[[], None]) -> bool:
+        """Whether a range of one of the `sealed` parts is missing. This reads only their heads."""
+        step()
+        return any(head is None for _, head in self._scan(part))
+
     def verify(self, part: Extent, step: Callable[[], None]) -> None:
         """Reads one of the `sealed` parts back, and records which of its entries are lost."""
 

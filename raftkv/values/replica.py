@@ -66,7 +66,7 @@ class Replica:
         self._pinned = BackedUp(PublishedSnapshots((origin or store).with_object_errors(), cluster))
         self._repair = Repair(store, cluster, job.step)
         self._made_at = time.monotonic()
-        self._has_listed = False
+        self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` as of the last listing
         # A repair is not repeated while nothing has changed that could help it.
         self._beyond_repair: tuple[tuple[str, ...], Sequence[BackupStore]] | None = None  # losses and sources
         self._full_with: Catalogue | None = None  # Another catalogue shows that the store takes writes again.
@@ -127,10 +127,14 @@ class Replica:
 
     def heal(self, sources: Sequence[BackupStore], interval_s: float, level: int) -> Healed:
         """Blocks. The `sources` must have this cluster's history. `level` is its protocol level."""
-        if not self._has_listed:
-            self._repair.verify_unlisted()
-            self._has_listed = True
         catalogue = self._catalogue()
+        if self._listed_for_ms is None:
+            self._repair.verify_unlisted()
+            self._listed_for_ms, catalogue = catalogue.damaged_ms, self._catalogue()
+        if catalogue.damaged_ms != self._listed_for_ms:  # A store seldom loses only one object.
+            self._repair.verify_unlisted(whole_log=True)
+            catalogue = self._catalogue()
+            self._listed_for_ms = catalogue.damaged_ms
         scrubbed = self._repair.scrub(catalogue, int(interval_s * 1000))
         found = left = (self._catalogue() if scrubbed.numbers else catalogue).losses
         if found and (found, sources) != self._beyond_repair and catalogue != self._full_with:

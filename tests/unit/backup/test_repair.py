@@ -416,3 +416,19 @@ async def test_damage_fails_one_drill_unless_it_was_repaired(tmp_path: Path, mir
         is_reported.append("has lost log entries 2 to" in new_losses(store, CLUSTER, last_drill_ms))
 
     assert is_reported == [mirror is None, False]
+
+
+async def test_one_finding_makes_the_leader_look_for_other_losses(tmp_path: Path) -> None:
+    leader = Leader(tmp_path, scrub_interval_s=0)
+    await write_history(leader)
+    snapshots = PublishedSnapshots(leader.store(OLD), CLUSTER)
+    newest = snapshots.catalogue().snapshots[-1]
+    for name in (newest.manifest_object, object_name(CLUSTER, 2)):
+        spoil(leader.buckets[OLD].intact.objects, name, "removed")
+    await leader.run("scrub")
+    assert snapshots.catalogue().losses == ()
+
+    assert snapshots.verify(newest.snapshot)
+    await leader.run("scrub")
+
+    assert [extent.first for extent in snapshots.catalogue().lost] == [2]
