@@ -144,7 +144,7 @@ def check_history_and_leases(request: Request, command: Command) -> None:
         return
     if level > WITH_HISTORY and level > request.service.leadership.level:
         raise NotReady("a member runs a release that does not support this yet: upgrade all members first")
-    check_kept(request.service.machine)
+    check_kept(request.pipeline.service.consensus.machine)
     for lease in command.leases():
         permit_lease(request, lease)
 

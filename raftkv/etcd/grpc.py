@@ -36,6 +36,7 @@ from raftkv.wire.responses import Response
 HEADS_MAX: Final = 1024  # cached heads, one per token
 TOKEN_BYTES_MAX: Final = 4 << 10  # longer tokens are not cached
 STREAMED_BYTES_MAX: Final = 16 << 10  # of a message in a stream of requests: two keys, or a lease
+TIMEOUT_S_MIN: Final = 0.001  # A relayed call has its timeout in whole milliseconds.
 OK: Final = Status(Code.OK, "")
 CANCELLED: Final = Status(Code.CANCELLED, "")
 CONTENT: Final = GRPC_HEADERS[1:]
@@ -194,7 +195,11 @@ class UnaryCalls:
         if received.timeout is None:
             due = monotonic() + timeout_s
         else:  # The client's own deadline includes the transfer of its message.
-            timeout_s = min(max(grpc.timeout_s(received.timeout), 0.001), float(limits.timeout_seconds_max))
+            timeout_s = grpc.timeout_s(received.timeout)
+            if timeout_s < TIMEOUT_S_MIN:
+                timeout_s = TIMEOUT_S_MIN
+            elif timeout_s > limits.timeout_seconds_max:
+                timeout_s = float(limits.timeout_seconds_max)
             due = began + timeout_s
             target = b"%b?timeout=%dms" % (target, timeout_s * 1000)  # in case the call is relayed
         return Request(

@@ -57,8 +57,10 @@ Find = Callable[[Key, bool], Item | None]
 
 def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
-    key = single_key(message)
-    if key is None:
+    key = message.key
+    if key and len(request.value) == len(key) + 2:  # Beside the key's tag and length, no field has room.
+        return Lookup(key, _encode_get, LINEARIZABLE, Get(key))
+    if single_key(message) is None:
         return None
     return Lookup(key, _encode_get, STALE if message.serializable else LINEARIZABLE, Get(key))
 

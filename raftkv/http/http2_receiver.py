@@ -108,7 +108,8 @@ class Receiver:
             session.forget(number)
 
     def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
-        payload = unpadded(flags, payload)
+        if flags & frames.PADDED:
+            payload = unpadded(flags, payload)
         if flags & frames.PRIORITIZED:
             if len(payload) < PRIORITY_BYTES:
                 raise Broken(FRAME_SIZE_ERROR, "a HEADERS frame is too short")

@@ -132,8 +132,8 @@ class TooMuchToRead(Refused, frozen=True, gc=False, tag="m!"):
 
 
 class Transaction(Operation, frozen=True, tag="t"):
-    """Most transactions have one or two operations. The methods that run for each request use plain loops,
-    since a generator would cost more than the work."""
+    """Most transactions have one or two operations. The methods that run for each request use plain loops and
+    comparisons, since a generator or `max` would cost more than the work."""
 
     compare: tuple[Compare, ...]
     success: tuple[operations.Step, ...]
@@ -199,7 +199,7 @@ class Transaction(Operation, frozen=True, tag="t"):
             success += step.response_bytes(incoming)
         for step in self.failure:
             failure += step.response_bytes(incoming)
-        return max(success, failure)
+        return success if success > failure else failure
 
     @property
     def only_reads(self) -> bool:
@@ -217,7 +217,7 @@ class Transaction(Operation, frozen=True, tag="t"):
             success += step.range_keys(machine)
         for step in self.failure:
             failure += step.range_keys(machine)
-        return max(success, failure)
+        return success if success > failure else failure
 
     def as_requested(self) -> Self:
         success, failure = (tuple(map(_as_requested, branch)) for branch in (self.success, self.failure))
@@ -230,7 +230,8 @@ class Transaction(Operation, frozen=True, tag="t"):
     def level(self) -> int:
         level = self.since
         for step in self.success + self.failure:
-            level = max(level, step.level)
+            if (needed := step.level) > level:
+                level = needed
         return level
 
     @property
