@@ -23,6 +23,7 @@ the store fails once or takes longer than `STORE_WAIT_S`, the leader sends the r
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -100,6 +101,13 @@ class _Failure(NamedTuple):
     cause: str
 
 
+class _Acknowledgement(NamedTuple):
+    """Of an installed snapshot."""
+
+    position: int  # It leaves once the journal is durable up to here.
+    held_at: float  # When it was last known not to have left.
+
+
 class _Chunk(NamedTuple):
     number: int
     data: bytes
@@ -127,6 +135,7 @@ class CatchUp:
         self._clock = clock
         self._fetch: _Fetch | None = None
         self._failure = _Failure(0, "")  # the last snapshot that could not be fetched
+        self._acknowledgement = _Acknowledgement(0, -math.inf)  # the latest
         self._offers: dict[str, _Offer] = {}
         self._served: dict[str, _Served] = {}  # what each peer has requested last
         compaction.served = self._recently_served
@@ -165,6 +174,8 @@ class CatchUp:
             return
         if peer not in core.connected:
             return  # The leader keeps no log for a member that it can't hear, so this offer may go stale.
+        if self._clock() < self._acknowledgement.held_at + core.round_trip_s(peer) + core.timing.heartbeat_s:
+            return  # The leader didn't know yet what we have. If its log won't do, it repeats the offer.
         if self._fetch is not None and (self._fetch.peer == peer or not self._fetch.abandon()):
             return  # a leader that takes snapshots quickly must not keep restarting the transfer
         log.info("snapshot_fetch node=%s peer=%s snapshot=%s", self._core.name, peer, manifest.id)
@@ -180,6 +191,8 @@ class CatchUp:
             self._fetch.parts.bytes_arrived()
 
     def tick(self) -> None:
+        if self._core.log.durable_position < self._acknowledgement.position:
+            self._acknowledgement = self._acknowledgement._replace(held_at=self._clock())
         fetch = self._fetch
         if fetch is None:
             return
@@ -203,6 +216,7 @@ class CatchUp:
         if fetch.discarded:
             self._compaction.resume()
         if core.leader is not None and not core.is_leader:
+            self._acknowledgement = _Acknowledgement(core.log.position, self._clock())
             core.send(core.leader, SnapshotInstalled(core.term, core.commit_index), core.log.position)
 
     # --- the leader's side --------------------------------------------------------------------------------
