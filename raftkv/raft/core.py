@@ -216,6 +216,7 @@ class Core(MembershipTracker):
         if self.is_leader:
             for peer, progress in self.progress.items():
                 progress.measure_lag(self.match_index[peer], self.commit_index, now)
+                progress.estimate_arrival(now)
             self._silent_ms = tuple(
                 (peer, int(silence_s * 1000)) for peer, silence_s in self.silent_s().items()
             )
@@ -443,7 +444,7 @@ class Core(MembershipTracker):
         On a slow link, one message can take longer than an election timeout, and heartbeats or echoes queue
         behind it. Such a sign confirms no read and extends no lease, because it names no sequence number.
         """
-        now = self.clock()
+        self.last_contact[peer] = now = self.clock()
         if self.is_leader:
             if peer in self.progress and peer in self.connected:
                 self.progress[peer].last_response = now

@@ -14,12 +14,15 @@ LAN_BYTES_MAX = 4 << 20
 DISTANT_BYTES_PER_S = 125_000_000  # 1 Gbit/s
 DISTANT_BYTES_MAX = 32 << 20
 ROUND_TRIP_S_MAX = 0.3  # No two regions are much further apart, so a longer one comes from a queue.
+CLOCK_STEP_S = 0.001  # A delivery that seems to take less may have taken this long.
 
 
 class LinkWindow:
     """`round_trip_s` returns the link's recent round-trip time, which includes the time in its queues."""
 
-    __slots__ = ("_bytes_min", "_idle_round_trip_s", "_queue_s", "_round_trip_s", "bytes", "bytes_max")
+    __slots__ = (
+        "_bytes_min", "_bytes_per_s", "_idle_round_trip_s", "_queue_s", "_round_trip_s", "bytes", "bytes_max",
+    )  # fmt: skip
 
     def __init__(self, bytes_min: int, queue_s: float, round_trip_s: Callable[[], float]) -> None:
         self.bytes = bytes_min  # The limit on what is in transit.
@@ -28,6 +31,11 @@ class LinkWindow:
         self._queue_s = queue_s
         self._round_trip_s = round_trip_s
         self._idle_round_trip_s = 0.0
+        self._bytes_per_s = 0.0  # Of the latest delivery.
+
+    def carried_bytes(self, seconds: float) -> int:
+        """Estimates how much the link carries in this time."""
+        return int(self._bytes_per_s * seconds)
 
     def delivered(self, size_bytes: int, seconds: float) -> None:
         """A message has arrived after `seconds`. `size_bytes` includes what was in transit ahead of it."""
@@ -37,7 +45,7 @@ class LinkWindow:
         round_trip_s = self._idle_round_trip_s = min(self._round_trip_s(), believed_s)
         target_s = 2 * round_trip_s + self._queue_s
         self.bytes_max = min(LAN_BYTES_MAX + int(round_trip_s * DISTANT_BYTES_PER_S), DISTANT_BYTES_MAX)
-        carried_bytes = int(size_bytes * target_s / seconds) if seconds > 0 else self.bytes_max
+        self._bytes_per_s = size_bytes / max(seconds, CLOCK_STEP_S)
         # A prompt delivery of few bytes does not show that the link could not have carried more.
         floor_bytes = self.bytes if seconds <= target_s else self._bytes_min
-        self.bytes = min(max(carried_bytes, floor_bytes), self.bytes_max)
+        self.bytes = min(max(self.carried_bytes(target_s), floor_bytes), self.bytes_max)

@@ -53,6 +53,9 @@ class Progress:
     # The size of the entries in both queues, and in the second alone.
     _unacknowledged_bytes: int = 0
     _in_transit_bytes: int = 0
+    # How much of the oldest message in transit has probably arrived, and when the one before it did.
+    _arriving_bytes: int = 0
+    _arrived_at: float = -math.inf
     # The commit index at the time `_round_began_at`, which the peer has yet to reach.
     _round_index: int = 0
     _round_began_at: float = -math.inf
@@ -63,12 +66,13 @@ class Progress:
         self.probing = self.window_open = True
         self._received.clear()
         self._in_transit.clear()
-        self._unacknowledged_bytes = self._in_transit_bytes = 0
+        self._unacknowledged_bytes = self._in_transit_bytes = self._arriving_bytes = 0
 
     def sent(self, last_index: int, size_bytes: int, sequence: int, now: float) -> None:
         self._unacknowledged_bytes += size_bytes
         self._in_transit_bytes += size_bytes
-        self._in_transit.append(_Sent(last_index, size_bytes, sequence, now, self._in_transit_bytes))
+        queue_bytes = self._in_transit_bytes - self._arriving_bytes
+        self._in_transit.append(_Sent(last_index, size_bytes, sequence, now, queue_bytes))
         self._update_window()
 
     def on_echo(self, sequence: int, promise_ms: int, now: float) -> None:
@@ -89,6 +93,17 @@ class Progress:
         if not self.window_open:
             self._update_window()
 
+    def estimate_arrival(self, now: float) -> None:
+        """Opens the window shortly before a message has arrived that is larger than it.
+
+        If the next one waited for the response, the link would be idle for a round trip each time, and a
+        distant peer would fall ever further behind a near one.
+        """
+        if self._in_transit and (oldest := self._in_transit[0]).size_bytes >= self.window.bytes:
+            carried_bytes = self.window.carried_bytes(now - max(oldest.sent_at, self._arrived_at))
+            self._arriving_bytes = min(carried_bytes, oldest.size_bytes)
+            self._update_window()
+
     def measure_lag(self, match_index: int, commit_index: int, now: float) -> None:
         """Times rounds of replication (thesis §4.2.1). A number of entries would say little, because a
         distant peer of a busy leader always lacks many."""
@@ -101,6 +116,7 @@ class Progress:
     def _arrived(self, now: float) -> _Sent:
         message = self._in_transit.popleft()
         self._in_transit_bytes -= message.size_bytes
+        self._arriving_bytes, self._arrived_at = 0, now
         if message.queue_bytes >= WINDOW_BYTES_MIN:  # Less says nothing about the bandwidth.
             self.window.delivered(message.queue_bytes, now - message.sent_at)
         return message
@@ -108,6 +124,6 @@ class Progress:
     def _update_window(self) -> None:
         self.window_open = (
             len(self._in_transit) < IN_FLIGHT_MESSAGES_MAX
-            and self._in_transit_bytes < self.window.bytes
+            and self._in_transit_bytes - self._arriving_bytes < self.window.bytes
             and self._unacknowledged_bytes < self.window.bytes_max
         )

@@ -68,7 +68,12 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(read_index.ReadIndex, "on_reply", "message.request > self", "message.request != self"),
             Edit(read_index.ReadIndex, "_request_index", "min(len(self._rounds), BACKOFF_MAX)", "1"),
-            Edit(progress.Progress, "_update_window", "self._in_transit_bytes < self.window.bytes", "True"),
+            Edit(
+                progress.Progress,
+                "_update_window",
+                "_arriving_bytes < self.window.bytes",
+                "_arriving_bytes >= 0",
+            ),
         ),
         exposed_by=lambda given: given.episode == "fill_links" and given.bytes_per_s < 1e7,
         seed=43,

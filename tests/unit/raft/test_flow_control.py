@@ -67,8 +67,17 @@ def test_the_window_becomes_what_the_link_has_carried() -> None:
 def test_only_distance_justifies_more_memory_and_the_windows_own_queue_does_not(round_trip_s, limit) -> None:
     window = LinkWindow(1, 1, iter((round_trip_s, 9)).__next__)
     for _ in range(2):
-        window.delivered(1, 0)
+        window.delivered(WINDOW_BYTES_MIN, 0)
         assert window.bytes == window.bytes_max == limit
+
+
+def test_a_large_message_is_followed_by_the_next_before_the_link_is_idle() -> None:
+    sender, size_bytes = Sender(WINDOW_BYTES_MIN), 8 * WINDOW_BYTES_MIN
+    sender.window.delivered(size_bytes, 4)
+    assert sender.fill(size_bytes) == 1
+    for now, messages in ((12.9, 0), (13.1, 1), (99, 0)):
+        sender.progress.estimate_arrival(now)
+        assert sender.fill(size_bytes) == messages
 
 
 def test_lag_is_the_time_that_a_peer_takes_to_get_what_was_committed() -> None:
