@@ -94,7 +94,10 @@ class Links:
             asyncio.get_running_loop().call_later,
         )
         self.send = self._commits.send
-        self.tunnel = Tunnel(lambda peer, segment: self.transport.send_segment(peer, segment))
+        self.tunnel = Tunnel(
+            lambda peer, segment: self.transport.send_segment(peer, segment),
+            lambda peer: self.transport.round_trip_s(peer) or 0.0,
+        )
         self.transport = Transport(
             listen=listen,
             secrets=secrets,

@@ -7,11 +7,12 @@ connection, which gives a relayed request the same limits, streaming and cancell
     follower                            leader
     Segment(opens, credit)      ->      attaches a protocol
     `open` returns              <-      Segment(credit)
-    Segment(data)               <->     Segment(data), each answered with as much credit once it is read
+    Segment(data)               <->     Segment(data), each answered with new credit once it is read
     Segment(closes)             <->     from either end
 
 An end sends only as many bytes as it has credit for. So a slow reader holds up neither the other streams nor
-Raft's messages, and a heartbeat never waits behind more than one window of each stream.
+Raft's messages, and a heartbeat never waits behind more than one window of each stream. The reader widens the
+window if the distance requires it (`raft/link_window.py`).
 
 Segments can be lost only when a connection between the two members breaks. Then all their streams end.
 """
@@ -21,13 +22,17 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable
+from functools import partial
+from time import monotonic
 from typing import Annotated, Any, Final
 
 import msgspec
 
+from raftkv.raft.link_window import LinkWindow
 from raftkv.system.futures import callback_for
 
-WINDOW_BYTES: Final = 64 << 10
+WINDOW_BYTES: Final = 64 << 10  # at first, and the most credit that one segment can carry
+WINDOW_BYTES_MAX: Final = 2 << 20  # A reader that stops holds this much, and there may be many.
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True):
@@ -54,8 +59,11 @@ class Tunnel:
     """All streams of one node. `send` returns False if the peer is not connected. `accept` returns the
     protocol for a stream that a peer opens, or None to refuse it."""
 
-    def __init__(self, send: Callable[[str, Segment], bool]) -> None:
+    def __init__(
+        self, send: Callable[[str, Segment], bool], round_trip_s: Callable[[str], float] = lambda peer: 0.0
+    ) -> None:
         self.send = send
+        self.round_trip_s = round_trip_s
         self.accept: Callable[[], asyncio.Protocol | None] = lambda: None
         self.streams: dict[tuple[str, int], Stream] = {}
 
@@ -88,6 +96,26 @@ class Tunnel:
             stream.abort()
 
 
+class _ReadWindow:
+    """Decides how much credit a reader gives, from the time that it takes to read one window."""
+
+    def __init__(self, round_trip_s: Callable[[], float], now: float) -> None:
+        self._window = LinkWindow(WINDOW_BYTES, 0.0, round_trip_s)
+        self._granted_bytes = WINDOW_BYTES  # The credit for bytes that have not been read yet.
+        self._read_bytes = 0  # Since `_began_at`.
+        self._began_at = now
+
+    def credit_for(self, size_bytes: int, now: float) -> int:
+        self._granted_bytes -= size_bytes
+        self._read_bytes += size_bytes
+        if self._read_bytes >= self._window.bytes:
+            self._window.delivered(self._read_bytes, now - self._began_at)
+            self._read_bytes, self._began_at = 0, now
+        credit = max(0, min(self._window.bytes, WINDOW_BYTES_MAX) - self._granted_bytes)
+        self._granted_bytes += credit
+        return credit
+
+
 class Stream(asyncio.Transport):
     """One end of a stream. Apart from `connection_made` and flow control, its protocol is called in a later
     iteration of the loop, so that it can neither delay nor break the Raft connection's own callbacks."""
@@ -101,6 +129,7 @@ class Stream(asyncio.Transport):
         self._protocol = protocol
         self._loop = asyncio.get_running_loop()
         self._credit = 0
+        self._read_window = _ReadWindow(partial(tunnel.round_trip_s, peer), monotonic())
         self._unsent = bytearray()
         self._unread = bytearray()
         self._is_open = False  # The first segment has arrived, and the protocol is connected.
@@ -134,7 +163,8 @@ class Stream(asyncio.Transport):
         # A closing end discards what it gets. Without credit, the peer might never get to read either.
         if self._unread and (self._is_reading or self._is_closing) and not self._has_ended:
             data, self._unread = bytes(self._unread), bytearray()
-            self.send(credit=len(data))
+            for credit in range(self._read_window.credit_for(len(data), monotonic()), 0, -WINDOW_BYTES):
+                self.send(credit=min(credit, WINDOW_BYTES))
             if not self._is_closing:
                 self._protocol.data_received(data)
         if self._peer_closed and not self._unread:

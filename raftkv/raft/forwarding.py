@@ -43,14 +43,14 @@ from raftkv.kv.operations import Command
 from raftkv.kv.operations.forwarded import ForwardedResults
 from raftkv.model import Applied
 from raftkv.raft.core import Core
+from raftkv.raft.link_window import LinkWindow
 from raftkv.raft.messages import Forward, ForwardRejected, Message
 from raftkv.raft.proposals import EXPIRE_S, Done
 
 # A message fits into one log entry. A single larger command is sent alone.
 MESSAGE_WRITES_MAX: Final = 512
 MESSAGE_BYTES_MAX: Final = 1 << 20
-# The link also carries this node's acknowledgements, which must not queue behind many large values.
-IN_FLIGHT_BYTES_MAX: Final = 4 << 20
+WINDOW_BYTES_MIN: Final = 256 << 10  # takes two seconds at 1 Mbit/s
 RETRY_S: Final = 0.02  # before a new session in the same term, whose leader has just rejected one
 
 _LEADERSHIP_MOVES: Final = (NotLeader, NoLeader, Draining)
@@ -84,6 +84,15 @@ class _Session:
     closed: bool = False
 
 
+@dataclass(slots=True)
+class _Sample:
+    """A write in flight that is being timed. `queue_bytes` includes the writes ahead of it."""
+
+    number: int
+    queue_bytes: int
+    sent_at: float
+
+
 class Forwarder:
     """The follower's side. If this node becomes the leader, it forwards what it still holds to itself."""
 
@@ -95,6 +104,10 @@ class Forwarder:
         self._queue: deque[_Write] = deque()  # certainly not applied, in order
         self._in_flight: dict[int, _Write] = {}  # sent in the current session, in order
         self._in_flight_bytes = 0
+        # The link also carries this node's reads and acknowledgements, which must not queue behind many large
+        # values. A write is in flight until it is applied, so the window allows for the syncs too.
+        self._window = LinkWindow(WINDOW_BYTES_MIN, core.timing.lag_s_max, self._round_trip_s)
+        self._sample: _Sample | None = None
         self._session: _Session | None = None
         self._retry_at = -math.inf
         self._expire_at = -math.inf
@@ -118,15 +131,20 @@ class Forwarder:
         queue = self._queue
         if not queue or (session := self._usable_session()) is None:
             return
-        now, in_flight = self._clock(), self._in_flight
+        now, in_flight, window_bytes = self._clock(), self._in_flight, self._window.bytes
         writes: list[_Write] = []
         # An overdue write is left for `tick`: this process may have been paused, and its client has moved on.
-        while queue and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX and queue[0].deadline > now:
+        while queue and self._in_flight_bytes < window_bytes and queue[0].deadline > now:
             write = queue.popleft()
             in_flight[write.number] = write
             self._in_flight_bytes += len(write.command)
             writes.append(write)
+        if self._in_flight_bytes >= WINDOW_BYTES_MIN and writes and self._sample is None:
+            self._sample = _Sample(writes[-1].number, self._in_flight_bytes, now)
         self._transmit(session, writes, now)
+
+    def _round_trip_s(self) -> float:
+        return 0.0 if self._session is None else self._core.round_trip_s(self._session.leader)
 
     def _usable_session(self) -> _Session | None:
         core, session = self._core, self._session
@@ -235,6 +253,9 @@ class Forwarder:
         pop = self._in_flight.pop
         writes = [write for number in numbers if (write := pop(number, None)) is not None]
         self._in_flight_bytes -= sum([len(write.command) for write in writes])
+        if (sample := self._sample) is not None and sample.number not in self._in_flight:
+            self._window.delivered(sample.queue_bytes, self._clock() - sample.sent_at)
+            self._sample = None
         return writes
 
     def _requeue(self, writes: Sequence[_Write]) -> None:

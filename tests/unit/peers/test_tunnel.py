@@ -9,7 +9,14 @@ from collections import deque
 import pytest
 
 from raftkv.peers.frames import KIND_TUNNEL, FrameError, Opener, Sealer
-from raftkv.peers.tunnel import WINDOW_BYTES, Segment, Tunnel, decode_segment, encode_segment
+from raftkv.peers.tunnel import (
+    WINDOW_BYTES,
+    WINDOW_BYTES_MAX,
+    Segment,
+    Tunnel,
+    decode_segment,
+    encode_segment,
+)
 
 
 class End(asyncio.Protocol):
@@ -162,3 +169,23 @@ def test_a_token_does_not_cross_the_raft_port_in_plain_text() -> None:
     assert payloads[0] != payloads[1]
     with pytest.raises(FrameError):
         opener.decrypt(memoryview(payloads[0][1:]))
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "bytes_per_s", "window_bytes"),
+    [(0.0001, 1e8, WINDOW_BYTES), (0.25, 125_000, WINDOW_BYTES), (0.25, 1e8, WINDOW_BYTES_MAX)],
+    ids=["near", "thin", "distant"],
+)
+async def test_only_distance_widens_the_window(round_trip_s, bytes_per_s, window_bytes, monkeypatch) -> None:
+    now, members = 0.0, Members()
+    monkeypatch.setattr("raftkv.peers.tunnel.monotonic", lambda: now)
+    members.tunnels["b"].round_trip_s = lambda peer: round_trip_s
+    writer, reader = await members.open()
+    writer.transport.write(bytes(4 * WINDOW_BYTES_MAX))
+    for _ in range(7):
+        before = len(reader.received)
+        now += max(round_trip_s, sum(map(len, members.in_flight["b"])) / bytes_per_s)
+        for name in "ba":
+            while members.in_flight[name]:
+                await members.deliver(name)
+    assert len(reader.received) - before == window_bytes

@@ -66,8 +66,8 @@ def test_a_message_fits_into_one_entry(follower: Follower, monkeypatch, sizes, m
     assert follower.advance() == messages
 
 
-def test_the_bytes_in_flight_are_bounded(follower: Follower, monkeypatch) -> None:
-    monkeypatch.setattr(forwarding, "IN_FLIGHT_BYTES_MAX", 3)
+def test_the_bytes_in_flight_are_bounded(follower: Follower) -> None:
+    follower.forwarder._window.bytes = 3
     outcomes = [follower.write() for _ in range(6)]
     assert follower.advance() == [[1, 2, 3]]
     follower.reject(1, Overloaded.code)
@@ -182,3 +182,14 @@ def test_only_a_move_of_leadership_closes_a_session() -> None:
     assert "cannot read" in leader.rejections[0].detail
     leader.forward(3, "aaa", session=6)
     assert [(each.session, each.first) for each in leader.accepted] == [(6, 3)]
+
+
+@pytest.mark.parametrize(("seconds", "writes"), [(0.01, 16), (1, 3), (4, 1)])
+def test_no_more_is_in_flight_than_the_leader_handles_in_time(follower: Follower, seconds, writes) -> None:
+    for _ in range(20):
+        follower.write(forwarding.WINDOW_BYTES_MIN)
+    assert follower.advance() == [[1]]
+    follower.clock.now += seconds
+    marker = Applied(2, ForwardedResults(follower.forwards[0].session, 1, 1))
+    follower.forwarder.applied(1, [marker, Applied(2, None)])
+    assert sum(map(len, follower.advance())) == writes
