@@ -47,7 +47,7 @@ from raftkv.peers.handshake import (
     Send,
     check_duplicate,
 )
-from raftkv.peers.pings import PONG, RECEIPT, RECEIPT_S
+from raftkv.peers.pings import PONG, RECEIPT, RECEIPT_S, STALL_CHECK_S, STALL_TIMEOUTS_MAX
 from raftkv.peers.sockets import set_socket_options
 from raftkv.peers.tunnel import decode_segment
 from raftkv.raft import messages
@@ -58,7 +58,8 @@ _LISTEN_BACKLOG = 1024
 class Listener:
     """The raft port and its connections. `on_admitted` is called for each peer that passes the handshake.
     `dialed` returns who is at the other end of the outbound connection to a member, if there is one.
-    `both_run` returns whether that process is known to run at the same time as the given one."""
+    `both_run` returns whether that process is known to run at the same time as the given one.
+    `responds` returns whether a member responds promptly on the outbound connection."""
 
     def __init__(
         self,
@@ -66,7 +67,9 @@ class Listener:
         on_admitted: Callable[[Hello], None],
         dialed: Callable[[str], Hello | None],
         both_run: Callable[[Hello], bool],
+        responds: Callable[[str], bool],
     ) -> None:
+        self.responds = responds
         self.context = context
         self._dialed = dialed
         self._both_run = both_run
@@ -190,6 +193,7 @@ class InboundConnection(asyncio.Protocol):
         self._context = context = listener.context
         self._transport: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
+        self._stall_check: asyncio.TimerHandle | None = None  # Set whenever a message is incomplete.
         self._address = "?"
         self._closed = False
         self._opener: Opener | None = None
@@ -300,13 +304,32 @@ class InboundConnection(asyncio.Protocol):
                 callbacks.on_control(self.peer, control)
         if opener.buffered_bytes and not self._closed:
             callbacks.on_part(self.peer)
+            if self._stall_check is None:
+                self._check_stall_later(opener, self.peer)
         if self.heard_at >= self._receipt_at and not self._closed:
             self._respond(RECEIPT)
+
+    def _check_stall_later(self, opener: Opener, peer: Hello) -> None:
+        loop = asyncio.get_running_loop()
+        self._stall_check = loop.call_later(STALL_CHECK_S, self._check_stall, opener, peer)
+
+    def _check_stall(self, opener: Opener, peer: Hello) -> None:
+        """Bridges TCP's recovery from packet loss; see `pings.py`."""
+        now = monotonic()
+        stalled_s_max = STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms / 1000
+        if self._closed or not opener.buffered_bytes or now > self.heard_at + stalled_s_max:
+            self._stall_check = None
+            return
+        self._check_stall_later(opener, peer)
+        if self._listener.responds(peer.name):
+            self._context.callbacks.on_part(peer)
+            if now >= self._receipt_at:
+                self._respond(RECEIPT)
 
     def _respond(self, payload: bytes) -> None:
         assert self._transport is not None
         assert self._sealer is not None
-        self._receipt_at = self.heard_at + RECEIPT_S
+        self._receipt_at = monotonic() + RECEIPT_S
         if not self._transport.is_closing():
             self._transport.write(self._sealer.seal(payload) + payload)
 

@@ -26,7 +26,7 @@ from raftkv.net.tls.port import SHUTDOWN_S, reason_of
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
 from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
 from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Hello, Refused, Send
-from raftkv.peers.pings import PING, PONG, Pings
+from raftkv.peers.pings import PING, PONG, STALL_TIMEOUTS_MAX, Pings
 from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
 
 # The delay between attempts to move a connection to the newest secret. Until the peer knows that secret, each
@@ -407,6 +407,9 @@ class OutboundConnection(asyncio.Protocol):
                     self.sealer = Sealer(event.frame_key, event.frame_form)
                     if event.peer.protocol >= WITH_PINGS:
                         self._pongs = Opener(reverse_key(event.frame_key), frame_bytes_max=len(PONG))
+                        # From now on pings detect a dead peer, so the kernel need not give up on a slow one.
+                        timeout_ms = STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms
+                        set_socket_options(self.transport, timeout_ms)
                     self.ready.set_result(event)
                 case Refused():
                     self.ready.set_result(event)

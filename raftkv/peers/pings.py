@@ -10,6 +10,11 @@ unused. A ping may wait behind megabytes, so the acceptor also confirms that byt
       any bytes   ->
                   <-      RECEIPT     if it has sent nothing for `RECEIPT_S`
 
+After heavy packet loss, TCP can take seconds to fill the gap in a large message, and delivers nothing behind
+it meanwhile. The acceptor knows better than the dialer that this is no outage: it has a part of a message,
+and the peer responds on the other connection between the two. For a limited time, it then acts as if bytes
+kept arriving.
+
 An acceptor sends nothing before the first ping, because an older dialer would take that for an error.
 """
 
@@ -27,6 +32,8 @@ RECEIPT: Final = b"\x01"
 RECEIPT_S: Final = 0.5
 # Silence is counted in pings, not in seconds, so that a pause of this process is not held against the peer.
 SILENT_PINGS_MAX: Final = 4
+STALL_CHECK_S: Final = 0.1  # A check stands in for a heartbeat.
+STALL_TIMEOUTS_MAX: Final = 4  # A message that makes no progress for this many peer timeouts is lost.
 ROUND_TRIPS_KEPT: Final = 8
 
 
@@ -44,6 +51,11 @@ class Pings:
     @property
     def is_silent(self) -> bool:
         return self._silent_pings >= SILENT_PINGS_MAX
+
+    @property
+    def is_prompt(self) -> bool:
+        """Whether the peer has been silent for at most half of the time that ends the connection."""
+        return bool(self._round_trips_s) and 2 * self._silent_pings <= SILENT_PINGS_MAX
 
     @property
     def round_trip_s(self) -> float | None:

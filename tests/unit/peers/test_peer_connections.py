@@ -119,3 +119,26 @@ def test_a_port_has_sixteen_bits() -> None:
     assert [split_address(f"host:{port}") for port in (0, 65535)] == [("host", 0), ("host", 65535)]
     with pytest.raises(ConfigError, match="'host:65536' is not HOST:PORT"):
         split_address("host:65536")
+
+
+@pytest.mark.parametrize(
+    ("responds", "stalled_s", "is_alive"), [(True, 3, True), (False, 3, False), (True, 9, False)]
+)
+async def test_a_stalled_message_counts_as_arriving_while_its_sender_responds(
+    monkeypatch, responds: bool, stalled_s: int, is_alive: bool
+) -> None:
+    now = 100.0
+    monkeypatch.setattr(inbound, "monotonic", lambda: now)
+    async with Node("n1") as n1, Node("n2") as n2:
+        introduce(n1, n2, dial=False)
+        listener = n1.transport._listener
+        listener.responds = lambda name: responds
+        with closing(await BarePeer.call(n1)) as peer:
+            await peer.shake_hands("n2", n1)
+            peer.writer.write(peer.frame(PING)[:5])
+            await until(lambda: n1.parts)
+            n1.parts.clear()
+            now += stalled_s
+            check = listener.admitted["n2"]._stall_check
+            await until(lambda: listener.admitted["n2"]._stall_check is not check)
+            assert bool(n1.parts) == is_alive

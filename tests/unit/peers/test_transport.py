@@ -17,6 +17,7 @@ from raftkv.model import Identity, Member, Membership
 from raftkv.peers import outbound
 from raftkv.peers.frames import FORM
 from raftkv.peers.handshake import AdmissionState
+from raftkv.peers.pings import STALL_TIMEOUTS_MAX
 from raftkv.peers.transport import Limits, split_address
 from raftkv.raft import messages
 from raftkv.raft.messages import AppendEntries, Echo, Entry, SnapshotPart
@@ -392,7 +393,10 @@ def test_kernel_timeouts_bound_the_detection_of_a_dead_peer(loop: str) -> None:
             assert link is not None
             assert link.transport is not None
             connection = link.transport.get_extra_info("socket")
-            assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 1700
+            assert (
+                connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+                == STALL_TIMEOUTS_MAX * 1700
+            )
             assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
             assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
 
