@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from importlib import resources
 from importlib.metadata import PackageNotFoundError, version
 from typing import cast
@@ -20,6 +20,8 @@ from raftkv.config.limits import LIMITS
 from raftkv.errors import NotReady, RaftkvError
 from raftkv.metrics import CONTENT_TYPE, Metrics
 from raftkv.net.tls.credentials import Security, time_text
+from raftkv.raft.quorum import majority
+from raftkv.raft.status import PeerStatus
 from raftkv.rest import schemas
 from raftkv.system.build import BUILD
 from raftkv.system.clock import deadline_in
@@ -27,7 +29,9 @@ from raftkv.values.status import values_status
 from raftkv.wire.problems import PROBLEM, problem
 from raftkv.wire.responses import Response, encode_json, json_response
 
-READY_TIMEOUT_S = 1.0  # how long probes wait by default while there is no leader
+READY_TIMEOUT_S = 1.0  # how long probes wait by default, unless the node is only slow
+CONTACT_MS = 800  # several heartbeats, but less than the above
+CONTACT_POLL_S = 0.1
 
 try:
     VERSION = version("raftkv")
@@ -105,20 +109,35 @@ async def readyz(request: Request) -> Response:
 
 
 async def _check_ready(request: Request) -> None:
-    """A node that hears its leader is slow at worst, so by default its read gets as long as a client's."""
+    """By default, a node that is cut off fails after `READY_TIMEOUT_S`. One that is in contact with its
+    cluster is slow at worst, so a second check, which starts at the same time, gets as long as any read."""
     service = request.service
     if "timeout" in request.query:
         return await service.check_ready(deadline=deadline_in(request.query["timeout"]))
-    check = asyncio.create_task(service.check_ready(deadline=deadline_in(request.limits.timeout_seconds)))
+    patient = asyncio.create_task(service.check_ready(deadline=deadline_in(request.limits.timeout_seconds)))
     try:
-        await asyncio.wait((check,), timeout=READY_TIMEOUT_S)
-        while not check.done():
-            if service.leadership.leader is None:
-                raise NotReady(service.consensus.status().ready_reason or "no leader is known here")
-            await asyncio.wait((check,), timeout=READY_TIMEOUT_S / 10)
-        return check.result()
+        await service.check_ready(deadline=deadline_in(READY_TIMEOUT_S))
+    except NotReady:
+        while not patient.done() and _is_in_contact(
+            service.consensus.status().peers, service.leadership.role
+        ):
+            await asyncio.wait((patient,), timeout=CONTACT_POLL_S)
+        if not patient.done() or patient.exception():
+            raise
     finally:
-        check.cancel()
+        if not patient.cancel():
+            patient.exception()  # Otherwise asyncio would log it.
+
+
+def _is_in_contact(members: Sequence[PeerStatus], role: str) -> bool:
+    """Returns whether a follower has just heard its leader, or a leader a majority."""
+    voters = [member for member in members if member.role != "learner"]
+    heard = [
+        each for each in voters if each.last_contact_ms is not None and each.last_contact_ms < CONTACT_MS
+    ]
+    if role == "leader":
+        return len(heard) >= majority(len(voters))
+    return any(member.role == "leader" for member in heard)
 
 
 async def startupz(request: Request) -> Response:

@@ -122,9 +122,18 @@ class SlowOperator(Writer):
         await self._settle()
         paths = list(itertools.permutations(self._world.nodes, 2))
         self._world.network.cut(paths)
-        await asyncio.sleep(OUTAGE_S + self.rng.uniform(0.0, 5.0))
+        outage = asyncio.sleep(OUTAGE_S + self.rng.uniform(0.0, 5.0))
+        await asyncio.gather(outage, *map(self._check_unready, self._nodes))
         self._world.network.heal(paths)
         await self._await_service("the end of a partition", self._election_s + self._time_s(0.5, trips=6))
+
+    async def _check_unready(self, node: Node) -> None:
+        """Patience with a slow node must not delay the response of one that is cut off."""
+        await asyncio.sleep(0.5)  # A read lease has ended by then.
+        began = self._world.scheduler.now
+        status = await self._status_of(node, "GET", "/readyz")
+        if (seconds := self._world.scheduler.now - began) > 1.3 or status != 503:
+            raise Violation("progress", f"{node.name} is cut off, and responds {status} in {seconds:.2f} s")
 
     async def _catch_up(self) -> None:
         """A member fetches a snapshot, in half of the runs while writes take half of the bandwidth."""
