@@ -191,7 +191,7 @@ class Links:
                 protocol.check_level(engine.membership, self._name)
             except ReleaseTooOld as error:
                 self._on_fatal(error)
-            self.known.keep_departing(engine.core.departing)
+            self.known.keep_departing(engine.core.members.departing)
             self.known.effective = engine.membership
             if engine.membership.level >= WITH_DECODED_SECRET:
                 self.transport.drop_legacy_secret()

@@ -397,14 +397,14 @@ class RaftNode:
 
     @property
     def expects_leader(self) -> bool:
-        return not self._member.formed or self._member.engine.core.expects_leader
+        return not self._member.formed or self._member.engine.core.standing.expects_leader
 
     def staleness_ms(self) -> float:
         return self._member.staleness_ms()
 
     def plan_membership(self, change: Change) -> tuple[Membership, Membership, frozenset[str]]:
         engine = self._running()
-        return engine.membership, engine.changes.plan(change), engine.core.reachable
+        return engine.membership, engine.changes.plan(change), engine.core.replication.reachable
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
         engine = self._running()

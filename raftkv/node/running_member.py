@@ -192,7 +192,7 @@ class RunningMember:
             refusals = (
                 f"; {peer}: {refused.refusal.reason}" for peer, refused in self._links.known.refusals.items()
             )
-            return self.engine.core.why_no_leader() + "".join(refusals)
+            return self.engine.core.liveness.why_no_leader() + "".join(refusals)
         for defect in self.engine.fitness.defects:
             if not defect.serves:
                 return defect.detail
@@ -211,7 +211,7 @@ class RunningMember:
         core = self.engine.core
         if core.is_leader:
             return 0.0
-        return (now_s() - max(core.last_leader_contact, self._led_until)) * 1000
+        return (now_s() - max(core.liveness.last_leader_contact, self._led_until)) * 1000
 
     @property
     def leadership_moves(self) -> bool:
@@ -237,7 +237,7 @@ class RunningMember:
         # The successor may need this long once to catch up, and once more to be elected.
         await self.wait_for_leader(deadline=deadline_in(2 * core.timing.lag_s_max))
         if core.is_leader:
-            later = ". It may still take over when it responds" if core.timeout_now_sent else ""
+            later = ". It may still take over when it responds" if core.replication.timeout_now_sent else ""
             defects = ", ".join(sorted(engine.fitness.reasons_of(to or "") or ()))
             cause = f"it is unfit ({defects})" if defects else "it was not caught up or did not respond"
             raise TransferFailed(

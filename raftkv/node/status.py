@@ -94,7 +94,7 @@ def snapshot_status(engine: Engine | None, data_dir: Path) -> SnapshotStatus:
 def leadership_of(engine: Engine, links: Links) -> Leadership:
     core = engine.core
     leader = None if core.leader is None else links.known.member(core.leader)
-    role: Role = core.role if core.is_voter or core.role != "follower" else "learner"
+    role: Role = core.role if core.members.is_voter or core.role != "follower" else "learner"
     url = None if leader is None else leader.client_url
     membership, committed = core.membership, links.known.committed
     # A node that has just joined knows the membership that added it, and so its etcd id, before its log does.
@@ -131,7 +131,7 @@ def quorum_status(peers: Sequence[PeerStatus], links: Links) -> Quorum:
 
 
 def _silent(links: Links) -> Collection[str]:
-    return () if links.engine is None else links.engine.core.silent_s()
+    return () if links.engine is None else links.engine.core.liveness.silent_s()
 
 
 def _peer_status(
@@ -160,7 +160,7 @@ def _with_progress(peer: PeerStatus, engine: Engine) -> PeerStatus:
     if core.is_leader:
         match = core.last_index if is_self else core.match_index.get(peer.name, 0)
         peer = replace(peer, match_index=match, lag=core.last_index - match)
-    if not is_self and (last_contact := core.last_contact.get(peer.name)) is not None:
+    if not is_self and (last_contact := core.liveness.last_contact.get(peer.name)) is not None:
         peer = replace(peer, last_contact_ms=int((now_s() - last_contact) * 1000))
     return replace(peer, unfit=tuple(sorted(engine.fitness.reasons_of(peer.name) or ())))
 

@@ -67,7 +67,7 @@ class Witness:
         core = self._core
         if core.is_leader and core.clock() >= self._share_at and self._merge(self._acknowledged()):
             self._share_at = core.clock() + SHARE_S
-            for peer in core.peers:
+            for peer in core.members.peers:
                 self.tell(peer)
         if self._marks is not self._saved and not self._is_saving:
             self._is_saving, self._saved = True, self._marks
@@ -83,7 +83,7 @@ class Witness:
         """Raises JournalDamaged if this node runs on an older copy. Only then does it block on the disk."""
         self._merge(message.marks)
         try:
-            check_mark(self._marks, self._core.name, self._core.instance, self._core.last_index)
+            check_mark(self._marks, self._core.name, self._core.members.instance, self._core.last_index)
         except JournalDamaged:
             self._marks = message.marks | self._marks  # The copy may predate all other members.
             _write(self._directory, self._encoded())
@@ -93,13 +93,13 @@ class Witness:
         core = self._core
         if core.committed_membership.level < WITH_MARKS:
             return {}
-        held = {core.disks[peer]: index for peer, index in core.match_index.items()}
-        held[core.instance] = core.log.durable_index
+        held = {core.members.disks[peer]: index for peer, index in core.match_index.items()}
+        held[core.members.instance] = core.log.durable_index
         return {disk: min(index, core.commit_index) for disk, index in held.items()}
 
     def _merge(self, marks: Mapping[str, int]) -> bool:
         """Keeps the higher mark of each member's disk, and returns whether any has changed."""
-        disks = sorted({self._core.instance, *self._core.disks.values()})
+        disks = sorted({self._core.members.instance, *self._core.members.disks.values()})
         highest = {disk: max(marks.get(disk, 0), self._marks.get(disk, 0)) for disk in disks}
         merged = {disk: mark for disk, mark in highest.items() if mark}
         if merged == self._marks:

@@ -52,7 +52,7 @@ class Agreement:
         state_hash = self._machine().state_hash
         if state_hash:
             message = StateHash(core.term, core.last_applied, state_hash)
-            for peer in core.peers:
+            for peer in core.members.peers:
                 core.send(peer, message, 0)
 
     def on_message(self, peer: str, message: StateHash) -> None:

@@ -225,7 +225,7 @@ class CatchUp:
         """Offers `peer` the snapshot or, if the next offer is not due yet, sends it a heartbeat."""
         core, last = self._core, self._offers.get(peer)
         manifest = self._compaction.manifest_to_offer()
-        if last is not None and core.progress[peer].echoed < last.sequence:
+        if last is not None and core.replication.progress[peer].echoed < last.sequence:
             last.active_at = self._clock()
         if manifest is None or not self._is_offer_due(peer):
             core.send(peer, Heartbeat(core.term, sequence), 0)
@@ -252,7 +252,7 @@ class CatchUp:
         compaction, manifest = self._compaction, self._compaction.manifest
         if manifest is not None and manifest.index > applied_index and manifest.bytes <= space_bytes:
             if self._is_offer_due(peer):
-                self.offer(peer, self._core.sequence)
+                self.offer(peer, self._core.replication.sequence)
         elif image_bytes <= space_bytes and self._core.last_applied > applied_index:
             compaction.start_if_idle()
 

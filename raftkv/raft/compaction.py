@@ -249,7 +249,7 @@ class Compaction:
 
         It differs between members. Otherwise all of them would be busy at once, and every write would wait.
         """
-        name, voters = self._core.name, self._core.voters
+        name, voters = self._core.name, self._core.members.voters
         return 1 - (1 - SHARE_MIN) * sum(voter < name for voter in voters) / len(voters)
 
     def _start_if_due(self) -> None:
@@ -331,7 +331,7 @@ class Compaction:
         self._covering = self._point_at(index)
         if self._scale > 1:  # the long journal takes the disk space of one snapshot
             self._retain(SNAPSHOTS_KEPT - 1)
-        membership = core.membership_at(index)
+        membership = core.members.at(index)
         self._image = self._machine().image(Layout.at(membership.level))
         self._machine().open_history.unsaved_writes = 0
         self._writer = SnapshotWriter(
@@ -443,7 +443,7 @@ class Compaction:
         core, wal = self._core, self._wal
         # A follower that is cut off for a moment resumes its transfer, and then needs the log after it.
         fetched = [manifest.index for manifest in self.kept if manifest.id in self.served()]
-        unneeded = min(self.archived(), core.matched_by_all, *fetched)
+        unneeded = min(self.archived(), core.replication.matched_by_all, *fetched)
         backlog_bytes = self._limits.backlog_bytes_max
         if self._room_bytes is not None:
             backlog_bytes = min(backlog_bytes, max(0, self._room_bytes) // 2)

@@ -29,27 +29,27 @@ class Departures:
     def before_change(self, after: Membership) -> None:
         """Call it on the leader, right before it appends that membership."""
         core = self._core
-        for name in core.departing.keys() & set(after.names):  # It may return with another disk.
-            core.release(name)
+        for name in core.members.departing.keys() & set(after.names):  # It may return with another disk.
+            core.members.release(name)
         if core.committed_membership.level < WITH_DEPARTURES:
             return
         for name in set(core.membership.names).difference(after.names):
             if self._responds(name):
-                core.departing[name] = core.disks[name]
+                core.members.departing[name] = core.members.disks[name]
                 self._deadlines[name] = self._clock() + DEPARTURE_S_MAX
 
     def membership_changed(self) -> None:
         core, committed = self._core, self._core.committed_membership
-        for name in core.departing:
+        for name in core.members.departing:
             if core.is_leader and committed.member(name) is None:
                 core.send(name, Removed(committed), 0)
 
     def tick(self) -> None:
-        for name in list(self._core.departing):
+        for name in list(self._core.members.departing):
             if not self._responds(name) or self._clock() > self._deadlines[name]:
                 del self._deadlines[name]
-                self._core.release(name)
+                self._core.members.release(name)
 
     def _responds(self, name: str) -> bool:
         core = self._core
-        return core.is_leader and name in core.connected and name in core.reachable
+        return core.is_leader and name in core.connected and name in core.replication.reachable

@@ -15,6 +15,9 @@ import msgspec
 from raftkv.journal.wal import Wal
 from raftkv.raft.messages import Message
 
+# Sends a message to a peer once the journal is durable up to a position. With 0, it leaves at once.
+SendAfterSync = Callable[[str, Message, int], None]
+
 
 class _Held(msgspec.Struct, frozen=True, gc=False):
     position: int

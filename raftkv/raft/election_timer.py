@@ -39,6 +39,11 @@ class Timing:
     read_lease: bool = False  # see `read_lease.py`
 
     @property
+    def promise_ms(self) -> int:
+        """How long after a leader's message a member votes for nobody else."""
+        return int(self.election_timeout_s_min * 1000) if self.read_lease else 0
+
+    @property
     def lag_s_max(self) -> float:
         """How long a slow but healthy member may take to acknowledge an entry. That needs a round trip, the
         sync in progress and the entry's own, and each of the three may last an election timeout."""

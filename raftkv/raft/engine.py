@@ -15,16 +15,15 @@ import logging
 import math
 import random
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
 from raftkv.journal.wal import Batch, Wal
-from raftkv.kv.command import decode_entry, encode
+from raftkv.kv.command import decode_entry
 from raftkv.kv.discarded import DiscardedTable
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Forwarded
-from raftkv.levels import WITH_FORWARDING, WITH_HISTORY, WITH_LOGGED_LEASES
+from raftkv.levels import WITH_FORWARDING, WITH_LOGGED_LEASES
 from raftkv.metrics import SHORT_BUCKETS, Histogram
 from raftkv.model import Applied, Membership, Reconfigured, StoreList
 from raftkv.raft.agreement import Agreement
@@ -39,6 +38,7 @@ from raftkv.raft.fitness_monitor import FitnessMonitor
 from raftkv.raft.forwarding import Forwarder, Receiver
 from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.hooks import NO_HOOKS, Hooks
+from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.log_catch_up import LogCatchUp
 from raftkv.raft.long_entries import LongEntries
@@ -67,6 +67,7 @@ from raftkv.raft.proposals import Done, Proposals
 from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.sync_timer import SyncTimer
 from raftkv.raft.transfer import Transfer
+from raftkv.raft.transitions import Transitions
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 
@@ -86,18 +87,26 @@ class _ApplyPaused(Exception):
     """Breaks out of PySyncObj's apply loop, which has no bound of its own."""
 
 
+class _AppliedEntry:
+    __slots__ = ("index", "results", "term")
+
+    def __init__(self, index: int, term: int, results: list[Applied]) -> None:
+        self.index = index
+        self.term = term
+        self.results = results
+
+
 class Engine:
     """The methods in the first section are the inputs. Each also runs the work that it makes possible."""
 
     __slots__ = (  # see docs/profile.md
         "__dict__", "_advance_is_due", "_applied_bytes", "_applied_commands", "_auth_switches", "_clock",
-        "_first_commands", "_gate", "_history", "_history_level", "_history_term", "_lasting_history",
-        "_led_term", "_log_catch_up", "_long_entries", "_membership_changed", "_membership_logged", "_ports",
-        "_quorum_lost", "_recovered_index", "_reported_term", "_results", "_role_changed", "_state_discarded",
-        "_syncs", "_unix_time", "agreement", "applied_commands", "apply_seconds", "campaigns", "catch_up",
-        "changes", "compaction", "core", "deadlines", "draining", "fitness", "forwarder", "full_journal",
-        "machine", "member_of", "name", "on_applied", "on_membership", "on_role", "proposals", "reads",
-        "receiver", "stopped", "transfer", "wal",
+        "_first_commands", "_gate", "_journal", "_led_term", "_log_catch_up", "_long_entries",
+        "_membership_changed", "_ports", "_recovered_index", "_reported_term", "_results", "_role_changed",
+        "_state_discarded", "_syncs", "_transitions", "agreement", "applied_commands", "apply_seconds",
+        "campaigns", "catch_up", "changes", "compaction", "core", "deadlines", "draining", "fitness",
+        "forwarder", "full_journal", "machine", "member_of", "name", "on_applied", "on_membership", "on_role",
+        "proposals", "reads", "receiver", "stopped", "transfer", "wal",
     )  # fmt: skip
 
     def __init__(
@@ -126,27 +135,21 @@ class Engine:
         self.name = name
         self.wal = wal
         self.machine = machine
-        self.draining = False
-        self.stopped = False
+        self.draining = False  # New writes are rejected. Those that were accepted go on.
+        self.stopped = False  # All inputs are ignored. It is never reset.
         self._ports = ports
         self._clock = clock
-        self._history = history
-        self._lasting_history = lasting_history
-        self._unix_time = unix_time
-        self._history_term = self._history_level = 0  # in which this node last logged its first commands
-        self._auth_switches = 0  # `AuthState.switches` when the role last changed
-        self._led_term = 0  # the latest term in which this node's no-op was applied
         self._syncs = SyncTimer(clock)
-        self._state_discarded = False
-        self._advance_is_due = False
-        self._role_changed = False
-        self._membership_changed = False
-        self._membership_logged = (0, False)
-        self._quorum_lost = False
+        self._auth_switches = 0  # `AuthState.switches` when the role last changed.
+        self._led_term = 0  # The latest term in which this node's no-op was applied.
+        self._state_discarded = False  # A snapshot is being loaded, and nothing may be applied until it is.
+        self._advance_is_due = False  # A call of `_advance_now` is scheduled.
+        # The core reports these in the middle of its work, so they are handled by the `_advance` after it.
+        self._role_changed = self._membership_changed = False
         self._applied_commands = self._applied_bytes = 0  # since applying last yielded
         self._recovered_index = wal[-1][1] if len(wal) else 0  # earlier entries are replays
-        self._results: list[tuple[int, int, list[Applied]]] = []  # applied, but not reported yet
-        self._reported_term = 0
+        self._results: list[_AppliedEntry] = []  # applied, but not reported yet
+        self._reported_term = 0  # The term when the core last reported its role.
         self.campaigns = 0  # elections that this node has started since startup
         self.applied_commands = 0  # since startup
         self.apply_seconds = Histogram(SHORT_BUCKETS)  # per call of `_apply_batch`
@@ -156,6 +159,7 @@ class Engine:
         self.member_of = hooks.member_of
         self.full_journal = FullJournal(name, clock)
         self._gate = DurabilityGate(wal, ports.send)
+        self._journal = JournalSyncs(wal, ports, self._syncs, self.full_journal, self._sync_ended, self.fail)
         self.core = Core(
             name=name,
             instance=instance,
@@ -173,6 +177,7 @@ class Engine:
         )
         self.core.start_from(1 if snapshot is None else snapshot.index)
         machine.advance(self.core.last_applied)
+        self._transitions = Transitions(self.core)
         self.reads = ReadIndex(self.core, clock, rng)
         self.proposals = Proposals(
             self.core, clock, commands_max=waiting_commands_max, bytes_max=waiting_bytes_max
@@ -202,7 +207,9 @@ class Engine:
         self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, backup_store)
         self._log_catch_up = LogCatchUp(self.core, wal, ports, self.handle)
         self.deadlines = Deadlines(lambda: self.machine, self._propose_for_leases, clock)
-        self._first_commands = FirstCommands(lambda: self.machine, self.membership.cluster)
+        self._first_commands = FirstCommands(
+            lambda: self.machine, self.core, self.proposals, history, lasting_history, unix_time
+        )
         self._long_entries = LongEntries(lambda: self.machine, ports, self.handle)
 
     # --- inputs -----------------------------------------------------------------------------------------
@@ -244,8 +251,8 @@ class Engine:
         self.handle(lambda: self.core.peer_disconnected(peer))
 
     def peer_gone(self, peer: str) -> None:
-        """Reports that the process of `peer` seems to have ended; see `Core.peer_gone`."""
-        self.handle(lambda: self.core.peer_gone(peer))
+        """Reports that the process of `peer` seems to have ended; see `Election.peer_gone`."""
+        self.handle(lambda: self.core.election.peer_gone(peer))
 
     def propose(self, commands: Sequence[bytes], done: Done, timeout_s: float = math.inf) -> None:
         """Proposes commands for one log entry, so that they are committed together or not at all.
@@ -336,7 +343,7 @@ class Engine:
     def leadership_moves(self) -> bool:
         """Whether an election or a handover is under way, whose end is worth waiting for."""
         core = self.core
-        return self.transfer.to is not None or (core.leader is None and core.expects_leader)
+        return self.transfer.to is not None or (core.leader is None and core.standing.expects_leader)
 
     def _check_leads(self) -> None:
         """Raises Draining, NotLeader or NoLeader if this node does not accept writes."""
@@ -358,7 +365,7 @@ class Engine:
                 leader=member.name,
                 leader_url=member.client_url,
             )
-        return NoLeader(self.core.why_no_leader())
+        return NoLeader(self.core.liveness.why_no_leader())
 
     # --- after each input -------------------------------------------------------------------------------
 
@@ -383,36 +390,36 @@ class Engine:
                 self._handle_role_change()
             if core.last_applied < core.commit_index and not self._state_discarded:
                 if self.machine.level >= WITH_LOGGED_LEASES and not core.is_leader:
-                    self._start_sync()  # Appends often bring a commit along, so apply while the disk works.
+                    self._journal.start()  # Appends often bring a commit, so apply while the disk works.
                 self._apply_batch()
             leading = core.leading
             if leading and self._led_term != core.term:
                 self._begin_to_lead()
-            if leading and self._history_term != core.term:
-                self._log_first_commands()
+            if leading and self._first_commands.term != core.term:
+                self._first_commands.append()
             if self._membership_changed:
                 self._handle_membership_change()
             self.forwarder.advance()
             if self.transfer.to is not None:
                 while leading and self.proposals.flush():  # The successor commits what was accepted here.
-                    core.broadcast_due = True
+                    core.replication.broadcast_due = True
                 self.transfer.send_timeout_now()
             elif leading and not self._syncs.running:
-                core.broadcast_due |= self.proposals.flush()
+                core.replication.broadcast_due |= self.proposals.flush()
             self.reads.advance()
             if leading:
                 self.agreement.send_hash()
-            if core.broadcast_due:
-                core.broadcast()
-            elif core.commit_due:
-                core.broadcast_commit()
-            self._start_sync()
+            if core.replication.broadcast_due:
+                core.replication.broadcast()
+            elif core.replication.commit_due:
+                core.replication.broadcast_commit()
+            self._journal.start()
         except Exception as error:  # noqa: BLE001 (as in `handle`)
             self.fail(error)
 
     def _on_tick(self) -> None:
         self.core.tick()
-        self._log_quorum()
+        self._transitions.log_quorum()
         self.catch_up.tick()
         self.compaction.tick()
         self.machine.open_history.free_some()
@@ -445,7 +452,7 @@ class Engine:
             case ForwardRejected():
                 self.forwarder.on_rejected(message)
             case SnapshotOffer():
-                if self.core.accept_leader(peer, message.term, message.sequence):
+                if self.core.follower.accept_leader(peer, message.term, message.sequence):
                     self.catch_up.on_offer(peer, message)
             case SnapshotFetch():
                 self.catch_up.on_fetch(peer, message)
@@ -456,7 +463,11 @@ class Engine:
                 self.core.receive(peer, instance, message)
             case FitnessReport():
                 self.fitness.on_report(peer, message)
-                if message.space_bytes is not None and self.core.is_leader and peer in self.core.peers:
+                if (
+                    message.space_bytes is not None
+                    and self.core.is_leader
+                    and peer in self.core.members.peers
+                ):
                     image_bytes = self.machine.image_bytes
                     self.catch_up.rescue(peer, message.applied_index, message.space_bytes, image_bytes)
             case StateHash():
@@ -482,9 +493,7 @@ class Engine:
         self._role_changed = False
         self._auth_switches = self.machine.tokens.state.switches
         core = self.core
-        log.info(
-            "role_changed node=%s term=%d role=%s leader=%s", self.name, core.term, core.role, core.leader
-        )
+        self._transitions.log_role()
         self.on_role()
         self.reads.role_changed()
         if not core.is_leader:
@@ -492,71 +501,19 @@ class Engine:
             self.transfer.cancel()
             self.proposals.reject_queued(self.not_leading())
 
-    def _log_quorum(self) -> None:
-        """Logs once when the quorum is lost, and once when there is a leader again."""
-        if self._quorum_lost and self.core.leader is not None:
-            self._quorum_lost = False
-            log.info("quorum_regained node=%s leader=%s", self.name, self.core.leader)
-        elif not self._quorum_lost and self.core.missing_quorum():
-            self._quorum_lost = True
-            log.error("quorum_lost node=%s silent=%s", self.name, ",".join(sorted(self.core.silent_s())))
-
     def _on_membership(self) -> None:
         self._membership_changed = True
 
     def _handle_membership_change(self) -> None:
         self._membership_changed = False
-        if (
-            self.core.leading
-            and self._history_level < WITH_LOGGED_LEASES <= self.core.committed_membership.level
-        ):
-            self._log_first_commands()
-        if self.transfer.to not in self.core.voters:
+        self._first_commands.membership_changed()
+        if self.transfer.to not in self.core.members.voters:
             self.transfer.cancel()
         self.changes.departures.membership_changed()
-        self._log_membership()
+        self._transitions.log_membership()
         self.on_membership()
 
-    def _log_membership(self) -> None:
-        membership = self.membership
-        index = self.core.membership_index
-        committed = index <= self.core.commit_index
-        if (index, committed) == self._membership_logged:  # an older membership was just applied
-            return
-        self._membership_logged = (index, committed)
-        log.info(
-            "membership_changed node=%s index=%d committed=%s voters=%s learners=%s",
-            self.name,
-            index,
-            committed,
-            ",".join(membership.voters),
-            ",".join(membership.learners) or "none",
-        )
-
     # --- the journal ------------------------------------------------------------------------------------
-
-    def _start_sync(self) -> None:
-        if self._syncs.running:
-            return
-        batch = self.wal.cut()
-        if batch is None:
-            return
-        self._syncs.began()
-        self._write(batch)
-
-    def _write(self, batch: Batch) -> None:
-        def synced(result: Any) -> None:
-            if isinstance(result, BaseException) and self.wal.may_retry(result):
-                self.full_journal.wait(lambda: self._write(self.wal.for_retry(batch)))
-                return
-            self._syncs.ended()
-            if isinstance(result, BaseException):
-                self.fail(result)
-                return
-            self.handle(lambda: self._on_synced(batch))
-
-        if not self.wal.begin_write(batch, synced):
-            self._ports.run("journal", lambda: self.wal.write(batch), synced)
 
     @property
     def disk_hangs_s(self) -> float:
@@ -583,12 +540,15 @@ class Engine:
         elif (waited_s := self.disk_hangs_s) and not self.fitness.is_shared and self.transfer.begin(None):
             log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self.name, waited_s, self.transfer.to)
 
+    def _sync_ended(self, batch: Batch) -> None:
+        self.handle(lambda: self._on_synced(batch))
+
     def _on_synced(self, batch: Batch) -> None:
         self.wal.synced(batch)
         if self.full_journal.waits:
             self.full_journal.end()
         self._gate.release()
-        self.core.advance_commit()
+        self.core.replication.advance_commit()
 
     # --- applying ---------------------------------------------------------------------------------------
 
@@ -608,9 +568,9 @@ class Engine:
         self._first_commands.entries_applied()
         self.on_applied()
         applied, self._results = self._results, []
-        for index, term, results in applied:
-            self.proposals.applied(index, term, results)
-            self.forwarder.applied(term, results)
+        for entry in applied:
+            self.proposals.applied(entry.index, entry.term, entry.results)
+            self.forwarder.applied(entry.term, entry.results)
 
     def _begin_to_lead(self) -> None:
         self._led_term = self.core.term
@@ -639,10 +599,10 @@ class Engine:
             self.machine.advance(index)  # a no-op, or a membership
             if payload[:1] == MEMBERSHIP:
                 self._membership_changed = True  # it is committed now
-                results = [Applied(index, Reconfigured(self.core.membership_at(index)))]
+                results = [Applied(index, Reconfigured(self.core.members.at(index)))]
         if index == self.agreement.expected_index:
             self.agreement.compare()
-        self._results.append((index, term, results))
+        self._results.append(_AppliedEntry(index, term, results))
 
     def _propose_for_leases(self, command: bytes) -> None:
         """If the command fails, leadership was lost, and the next leader's timers take over."""
@@ -650,19 +610,8 @@ class Engine:
 
     def wall_clock_stepped(self) -> None:
         """Makes a leader record its wall clock in the log again, so that changes show the right time."""
-        self._history_term = 0
+        self._first_commands.term = 0
         self._advance_soon()
-
-    def _log_first_commands(self) -> None:
-        """Logs what must precede this leader's first client write. See `first_commands.py`."""
-        level = self.core.committed_membership.level
-        if level < WITH_HISTORY:
-            return
-        self._history_term, self._history_level = self.core.term, level
-        time_ms = int(self._unix_time() * 1000)
-        for entry in self._first_commands.entries(self._history, self._lasting_history, level, time_ms):
-            self.proposals.append_commands(list(map(encode, entry)))
-        self.core.broadcast_due = True
 
     def _catch_up_peer(self, peer: str, sequence: int) -> None:
         if not self._log_catch_up.replicate(peer):

@@ -11,20 +11,38 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from raftkv.kv.command import encode
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
-from raftkv.levels import WITH_LOGGED_LEASES
+from raftkv.levels import WITH_HISTORY, WITH_LOGGED_LEASES
+from raftkv.raft.core import Core
+from raftkv.raft.proposals import Proposals
 
 REVOKED_PER_ENTRY: Final = 100_000  # leases in one entry, which then has 2 MB
 
 
 class FirstCommands:
-    """`cluster` is the id of this node's cluster."""
+    """`window` is the history's window, and `lasting` the one for etcd's clients."""
 
-    def __init__(self, machine: Callable[[], Machine], cluster: str) -> None:
+    def __init__(
+        self,
+        machine: Callable[[], Machine],
+        core: Core,
+        proposals: Proposals,
+        window: Window,
+        lasting: Window | None,
+        unix_time: Callable[[], float],
+    ) -> None:
         self._machine = machine
-        self._cluster = cluster
+        self._core = core
+        self._proposals = proposals
+        self._window = window
+        self._lasting = lasting
+        self._unix_time = unix_time
+        self._cluster = core.membership.cluster
+        self.term = 0  # In which they were last appended. A leader of any other term must call `append`.
+        self._level = 0  # The cluster's level at that time.
         self.awaits_adoption = self._is_restored()
         # Finding them reads every leased key, which would cost a new leader its first heartbeats.
         self._locked_leases = machine().leases.with_locks() if self.awaits_adoption else []
@@ -34,16 +52,28 @@ class FirstCommands:
             self.awaits_adoption = False
             self._locked_leases = []
 
-    def entries(
-        self, window: Window, lasting: Window | None, level: int, time_ms: int
-    ) -> Iterator[list[Command]]:
-        """Yields the commands of each entry to append. `lasting` is the history's window for etcd's clients,
-        and `time_ms` the Unix time."""
+    def append(self) -> None:
+        core = self._core
+        level = core.committed_membership.level
+        if level < WITH_HISTORY:
+            return
+        self.term, self._level = core.term, level
+        for entry in self.entries(level, int(self._unix_time() * 1000)):
+            self._proposals.append_commands(list(map(encode, entry)))
+        core.replication.broadcast_due = True
+
+    def membership_changed(self) -> None:
+        """Appends them again if an upgrade has just made `BeginTerm` available."""
+        if self._core.leading and self._level < WITH_LOGGED_LEASES <= self._core.committed_membership.level:
+            self.append()
+
+    def entries(self, level: int, time_ms: int) -> Iterator[list[Command]]:
+        """Yields the commands of each entry to append. `time_ms` is the Unix time."""
         machine = self._machine()
         if level >= WITH_LOGGED_LEASES:
-            yield [BeginTerm(*window, time_ms, lasting=lasting)]
+            yield [BeginTerm(*self._window, time_ms, lasting=self._lasting)]
         else:
-            yield [KeepHistory(*window, time_ms)]
+            yield [KeepHistory(*self._window, time_ms)]
         if machine.history.cluster == self._cluster:
             return
         adopt = Adopt(self._cluster, machine.history.adoption_point(machine.revision, time_ms))

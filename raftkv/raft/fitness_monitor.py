@@ -82,7 +82,7 @@ class FitnessMonitor:
         if now >= self._report_at:
             self._report()
         core = self._core
-        fitter = [peer for peer in core.peers if peer != core.leader and self._is_fitter(peer)]
+        fitter = [peer for peer in core.members.peers if peer != core.leader and self._is_fitter(peer)]
         core.timer.goes_last = bool(fitter)
         self._fitter_since = {peer: self._fitter_since.get(peer, now) for peer in fitter if core.is_leader}
 
@@ -142,7 +142,7 @@ class FitnessMonitor:
                 space_bytes=condition.space_bytes,
                 symptoms=tuple(sorted(self._symptom_at)),
             )
-            for peer in core.peers:
+            for peer in core.members.peers:
                 core.send(peer, report, 0)
 
     def on_report(self, peer: str, message: FitnessReport) -> None:
@@ -210,13 +210,13 @@ class FitnessMonitor:
         core = self._core
         if not core.is_leader:
             return None
-        reachable = core.reachable
+        reachable = core.replication.reachable
         members = set(reachable).difference(rooms)
-        if is_majority(members, core.voters):
+        if is_majority(members, core.members.voters):
             return None
         for peer in sorted(rooms.keys() & reachable, key=rooms.__getitem__, reverse=True):
             members.add(peer)
-            if is_majority(members, core.voters):
+            if is_majority(members, core.members.voters):
                 return rooms[peer]
         return None
 
@@ -224,7 +224,7 @@ class FitnessMonitor:
 
     def _is_fitter(self, peer: str) -> bool:
         reasons = self.reasons_of(peer)
-        if reasons is None or peer not in self._core.voters:
+        if reasons is None or peer not in self._core.members.voters:
             return False
         suspected = set(self._reports[peer].message.symptoms)
         if self._clock() - self._job_failed_at.get(peer, -math.inf) < JOB_MEMORY_S:
@@ -244,8 +244,10 @@ class FitnessMonitor:
         """Without one, commits would be as slow under any leader. And if those disks hang, so would the
         election, whereas this leader still serves reads."""
         core = self._core
-        prompt = (name for name in core.reachable if "disk_slow" not in (self.reasons_of(name) or ()))
-        return is_majority(prompt, core.voters)
+        prompt = (
+            name for name in core.replication.reachable if "disk_slow" not in (self.reasons_of(name) or ())
+        )
+        return is_majority(prompt, core.members.voters)
 
     def handover_continues(self) -> None:
         """If the handover fails, the next attempt waits again, because each one holds up the writes."""

@@ -121,8 +121,8 @@ class Forwarder:
     def add(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:
         """Queues a write of the token `owner`. `done` gets its result once this node has applied it, or an
         error. It waits through an election. Raises NoLeader if there has been no leader for longer."""
-        if not self._core.expects_leader:
-            raise NoLeader(self._core.why_no_leader())
+        if not self._core.standing.expects_leader:
+            raise NoLeader(self._core.liveness.why_no_leader())
         self.writes += 1
         self._queue.append(_Write(self.writes, command, owner, done, self._clock() + timeout_s))
 
@@ -152,7 +152,7 @@ class Forwarder:
         if leader is None:
             return None
         # A log that does not match the leader's may be replaced by a snapshot, which would hide the results.
-        if not (core.is_leader or (leader in core.connected and core.matched_term == core.term)):
+        if not (core.is_leader or (leader in core.connected and core.follower.matched_term == core.term)):
             return None
         if session is not None and session.term == core.term:
             if not session.closed:
@@ -229,8 +229,8 @@ class Forwarder:
         if now < self._expire_at:
             return
         self._expire_at = now + EXPIRE_S
-        while self._queue and not self._core.expects_leader:
-            self._queue.popleft().done(NoLeader(self._core.why_no_leader()))
+        while self._queue and not self._core.standing.expects_leader:
+            self._queue.popleft().done(NoLeader(self._core.liveness.why_no_leader()))
         unsent = [write for write in self._queue if write.deadline <= now]
         if unsent:
             self._queue = deque(write for write in self._queue if write.deadline > now)

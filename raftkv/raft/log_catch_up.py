@@ -38,7 +38,7 @@ class LogCatchUp:
         prev_term = self._prev_term(peer)
         if prev_term is None:
             return False
-        self._core.send_entries(peer, prev_term, [])
+        self._core.replication.send_entries(peer, prev_term, [])
         self._read(peer)
         return True
 
@@ -46,7 +46,7 @@ class LogCatchUp:
         return self._wal.evicted_term(self._core.next_index[peer] - 1)
 
     def _read(self, peer: str) -> None:
-        progress, index = self._core.progress[peer], self._core.next_index[peer]
+        progress, index = self._core.replication.progress[peer], self._core.next_index[peer]
         if peer in self._reading or progress.probing or not progress.window_open:
             return
         self._reading.add(peer)
@@ -60,7 +60,7 @@ class LogCatchUp:
     def _send(self, peer: str, index: int, result: EntriesRead | BaseException) -> None:
         core = self._core
         self._reading.remove(peer)
-        if not core.is_leader or peer not in core.progress or core.next_index[peer] != index:
+        if not core.is_leader or peer not in core.replication.progress or core.next_index[peer] != index:
             return
         prev_term = self._prev_term(peer)
         if prev_term is None:  # a snapshot has replaced these entries meanwhile
@@ -70,6 +70,6 @@ class LogCatchUp:
             self._wal.forget_evicted()  # so the follower gets a fresh snapshot
             return
         self._cursors[peer] = result.cursor
-        core.send_entries(peer, prev_term, result.entries)
+        core.replication.send_entries(peer, prev_term, result.entries)
         if self._prev_term(peer) is not None:
             self._read(peer)

@@ -35,7 +35,9 @@ CAUGHT_UP_ENTRIES = 100
 
 def keeps_up(core: Core, peer: str) -> bool:
     """Returns whether the peer responds, and lags no more than distance and a slow disk explain."""
-    return peer in core.reachable and core.progress[peer].lag_s <= core.timing.lag_s_max
+    return (
+        peer in core.replication.reachable and core.replication.progress[peer].lag_s <= core.timing.lag_s_max
+    )
 
 
 def is_caught_up(core: Core, peer: str) -> bool:
@@ -63,14 +65,14 @@ class MembershipChanges:
         """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`."""
         self._check_leads()
         core = self._core
-        if not core.leading or core.membership_index > core.commit_index:
+        if not core.leading or core.members.index > core.commit_index:
             raise ChangeInFlight(
                 "the last change of membership is not committed yet; one at a time, so try again shortly"
             )
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
         cut_off = change.name if isinstance(change, Redirect) and len(after.voters) > 1 else ""
         # A new leader takes every member for responsive at first, even one that it has no connection to.
-        reachable = core.reachable & {core.name, *core.connected}
+        reachable = core.replication.reachable & {core.name, *core.connected}
         if isinstance(change, Redirect):
             reachable -= self.awaiting_move()
         check_quorum(core.membership, after, reachable, cut_off)
@@ -95,13 +97,13 @@ class MembershipChanges:
         self.departures.before_change(after)
         self._proposals.append_alone(encode_membership(after), done, timeout_s)
         log.info("membership_proposed node=%s change=%s index=%d", name, change, after.index)
-        self._core.broadcast_due = True
+        self._core.replication.broadcast_due = True
         return after
 
     def _check_caught_up(self, name: str) -> None:
         core = self._core
         match_index = core.match_index[name]
-        responds = name in core.reachable
+        responds = name in core.replication.reachable
         if not responds or not is_caught_up(core, name):
             raise NotCaughtUp(
                 f"{name} has the log up to {match_index} of {core.commit_index}"
@@ -121,7 +123,7 @@ class MembershipChanges:
         caught up.
         """
         core = self._core
-        if not core.leading or core.membership_index > core.commit_index:
+        if not core.leading or core.members.index > core.commit_index:
             return False
         membership = core.membership
         if level > membership.level and self._try(Raise(level)):

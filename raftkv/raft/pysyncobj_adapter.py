@@ -6,7 +6,7 @@ one of PySyncObj's own, unmodified methods. Nothing in its module or classes is 
 embeds raftkv can also use PySyncObj directly.
 
 The adapter decides no vote, append or commit, but it does choose how many entries go into a message.
-`core.py` calls it, and `guards.py` keeps PySyncObj's bugs from firing. A test pins PySyncObj's source by its
+The core calls it, and `guards.py` keeps PySyncObj's bugs from firing. A test pins PySyncObj's source by its
 hash, so an upgrade starts with reading it.
 
 PySyncObj reads the real clock, which would make a simulation unrepeatable. So every time that it compares
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from math import inf
 from operator import attrgetter
 from typing import Any, Literal, Protocol
@@ -35,6 +35,9 @@ ROLES: tuple[Role, ...] = ("follower", "candidate", "leader")  # indexed by PySy
 
 # One AppendEntries carries at most this many bytes of entries, or a single larger entry.
 APPEND_BYTES_MAX = 1 << 20
+
+# Sends one AppendEntries, given the index and term before the entries. Returns whether more may follow.
+SendAppend = Callable[[str, int, int, list[LogEntry]], bool]
 
 _WHOLE_LOG = sys.maxsize
 
@@ -96,7 +99,7 @@ def _skip(*_: object) -> None:
 
 
 class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySyncObj has no type annotations
-    """One Raft member. A subclass drives it through `pysyncobj_*` and implements the abstract callbacks.
+    """One Raft member. It is driven through `pysyncobj_*`, and `Core` implements the abstract callbacks.
 
     Setting `visible_index` hides the entries after it from PySyncObj for the duration of the next tick or
     append.
@@ -110,8 +113,8 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         "_SyncObj__onTickCallbacks", "_SyncObj__onTickCallbacksLock", "_SyncObj__otherNodes",
         "_SyncObj__raftElectionDeadline", "_SyncObj__raftState", "_SyncObj__readonlyNodes",
         "_SyncObj__selfNode", "_SyncObj__serializer", "_SyncObj__startTime", "_SyncObj__transferInProgress",
-        "_SyncObj__transport", "_journal", "_message_bytes_max", "_poller", "_response", "is_leader", "log",
-        "name", "role", "visible_index",
+        "_SyncObj__transport", "_journal", "_message_bytes_max", "_poller", "_response", "_send_append",
+        "is_leader", "log", "name", "role", "visible_index",
     )  # fmt: skip
 
     _SyncObj__raftCurrentTerm = vars(RaftState)["term"]
@@ -123,12 +126,13 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     _SyncObj__raftLeader = vars(RaftState)["leader"]
     _SyncObj__noopIDx = vars(RaftState)["noop_index"]
 
-    def __init__(self, name: str, log: Log) -> None:
+    def __init__(self, name: str, log: Log, send_append: SendAppend) -> None:
         """Restores the term, the vote and the commit index from `log`."""
         for slot in PySyncObjAdapter.__slots__:  # PySyncObj's constructor reads them all before it sets some
             setattr(self, slot, None)
         self.name = name
         self.log = log
+        self._send_append = send_append
         self.role: Role = "follower"
         self.is_leader = False
         self.visible_index = _WHOLE_LOG
@@ -243,10 +247,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         """Called in the middle of PySyncObj's methods, when `term` and `leader` may not be final yet."""
 
     @abstractmethod
-    def _send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
-        """Sends one AppendEntries, and returns whether `peer` may be sent more."""
-
-    @abstractmethod
     def _append_entry(self, payload: bytes, index: int, term: int) -> None: ...
 
     @abstractmethod
@@ -259,11 +259,11 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
 
     # --- what it is told ----------------------------------------------------------------------------------
 
-    def set_members(self, voters: Iterable[str], learners: Iterable[str]) -> None:
+    def set_members(self, peers: Collection[str], voters: Collection[str]) -> None:
         """Names the other members. PySyncObj calls learners read-only nodes."""
         # Dicts serve as ordered sets, so that messages leave in the same order in every run.
-        self._SyncObj__otherNodes = dict.fromkeys(voters)
-        self._SyncObj__readonlyNodes = dict.fromkeys(learners)
+        self._SyncObj__otherNodes = dict.fromkeys(peer for peer in peers if peer in voters)
+        self._SyncObj__readonlyNodes = dict.fromkeys(peer for peer in peers if peer not in voters)
         self._SyncObj__lastResponseTime = dict.fromkeys(self._SyncObj__otherNodes, inf)
 
     def set_responsive(self, peer: str, responsive: bool) -> None:

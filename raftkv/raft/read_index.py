@@ -85,8 +85,8 @@ class ReadIndex:
 
         The read waits through an election. Raises NoLeader if there has been no leader for longer.
         """
-        if not self._core.expects_leader:
-            raise NoLeader(self._core.why_no_leader())
+        if not self._core.standing.expects_leader:
+            raise NoLeader(self._core.liveness.why_no_leader())
         if self._waiting >= READS_MAX:
             raise Overloaded(f"{READS_MAX} reads are already waiting for confirmation")
         self._waiting += 1
@@ -104,9 +104,9 @@ class ReadIndex:
             return
         self._next_expiry_at = now + EXPIRE_S
         core = self._core
-        if not core.expects_leader:
+        if not core.standing.expects_leader:
             reads, self._new = self._new, []
-            self._finish(reads, NoLeader(core.why_no_leader()))
+            self._finish(reads, NoLeader(core.liveness.why_no_leader()))
         for reads in [self._new, *[each.reads for each in (*self._rounds, *self._confirmed)]]:
             late = [read for read in reads if read.deadline <= now]
             if late:
@@ -119,7 +119,7 @@ class ReadIndex:
 
     def _timed_out(self, timeout_s: float) -> RaftkvError:
         if self._core.leader is None:
-            return NoLeader(self._core.why_no_leader())
+            return NoLeader(self._core.liveness.why_no_leader())
         return NotReady(
             f"the read could not be confirmed by a majority within {round(timeout_s, 2):g} s; "
             "consistency=stale reads from this node alone"
@@ -134,7 +134,7 @@ class ReadIndex:
 
         if not core.is_leader or message.term != core.term:
             respond(-1)
-        elif core.is_majority_with(peer, instance) and core.last_applied >= core.noop_index:
+        elif core.members.is_majority_with(peer, instance) and core.last_applied >= core.noop_index:
             respond(core.commit_index)
         else:
             self._follower_requests.append(respond)
@@ -168,7 +168,7 @@ class ReadIndex:
         if self._core.is_leader:
             self._confirm_round()
             self._start_round()
-            if len(self._core.voters) == 1:  # Otherwise the new round needs an echo first.
+            if len(self._core.members.voters) == 1:  # Otherwise the new round needs an echo first.
                 self._confirm_round()
         elif self._core.leader is not None:
             self._request_index()
@@ -179,19 +179,19 @@ class ReadIndex:
         if not (self._new or self._follower_requests):
             return
         if self._lease.holds():
-            self._confirm(self._new_round(core.commit_index, core.sequence))
+            self._confirm(self._new_round(core.commit_index, core.replication.sequence))
             return
         if self._has_started_within(core.timing.heartbeat_s):
             return
         if core.last_applied < core.noop_index:
             return
-        core.request_echoes()
+        core.replication.request_echoes()
         self.rounds += 1
-        self._rounds.append(self._new_round(core.commit_index, core.sequence))
+        self._rounds.append(self._new_round(core.commit_index, core.replication.sequence))
 
     def _confirm_round(self) -> None:
         rounds = self._rounds
-        while rounds and rounds[0].sequence <= self._core.confirmed_sequence():
+        while rounds and rounds[0].sequence <= self._core.replication.confirmed_sequence():
             self._confirm(rounds.popleft())
 
     def _request_index(self) -> None:

@@ -1,6 +1,6 @@
 """Read leases: while one holds, nobody else can lead, so reads need no round trip (thesis §6.4.1). No I/O.
 
-A member that echoes a heartbeat promises to vote for nobody else for an election timeout (`Core.promise_ms`).
+A member that echoes a heartbeat promises to vote for nobody else for `Timing.promise_ms`.
 With such promises from a majority, the leader has a lease. It measures the lease from before it sent the
 heartbeat, and shortens it by a tenth to allow for clock drift.
 
@@ -39,11 +39,11 @@ class ReadLease:
         if self._term != core.term:
             self._term, self._until = core.term, -math.inf
         else:
-            promised_s = core.promised_ms(self._sequence) / 1000
+            promised_s = core.replication.promised_ms(self._sequence) / 1000
             if not promised_s:
                 return
             self._until = self._requested_at + promised_s * (1 - CLOCK_ERROR)
-        self._sequence, self._requested_at = core.sequence + 1, self._clock()
+        self._sequence, self._requested_at = core.replication.sequence + 1, self._clock()
 
     def holds(self) -> bool:
         core = self._core
@@ -51,5 +51,5 @@ class ReadLease:
             self._until > self._clock()
             and self._term == core.term
             and core.leading
-            and not core.timeout_now_sent
+            and not core.replication.timeout_now_sent
         )

@@ -31,11 +31,11 @@ class Transfer:
 
     def begin(self, to: str | None) -> bool:
         """Starts a transfer to `to`, or else to the best voter. Returns False if none can take over."""
-        return self.begin_among(self._core.peers if to is None else (to,))
+        return self.begin_among(self._core.members.peers if to is None else (to,))
 
     def begin_among(self, candidates: Sequence[str]) -> bool:
         core = self._core
-        voters = [peer for peer in candidates if peer in core.connected and peer in core.voters]
+        voters = [peer for peer in candidates if peer in core.connected and peer in core.members.voters]
         if not core.is_leader or not voters:
             return False
         self.to = max(voters, key=self._merit)
@@ -46,7 +46,7 @@ class Transfer:
     def _merit(self, peer: str) -> tuple[int, ...]:
         """A successor must first of all be able to take over now. Its fitness comes next."""
         core, unfitness = self._core, severity(self._why_unfit(peer) or ())
-        return peer in core.reachable, self.is_caught_up(peer), -unfitness, core.match_index[peer]
+        return peer in core.replication.reachable, self.is_caught_up(peer), -unfitness, core.match_index[peer]
 
     def is_caught_up(self, peer: str) -> bool:
         return is_caught_up(self._core, peer)
@@ -58,17 +58,17 @@ class Transfer:
         if self.to is None:
             return
         timing = self._core.timing
-        is_near = self.to in self._core.reachable and self.is_caught_up(self.to)
+        is_near = self.to in self._core.replication.reachable and self.is_caught_up(self.to)
         if self._clock() - self._began_at >= (timing.lag_s_max if is_near else timing.election_timeout_s_max):
             self.to = None
 
     def send_timeout_now(self) -> None:
         """Sends the successor a TimeoutNow, once per term, as soon as it has the whole log."""
         core = self._core
-        if self.to is None or not core.is_leader or self.to not in core.progress:
+        if self.to is None or not core.is_leader or self.to not in core.replication.progress:
             return
         caught_up = core.match_index[self.to] == core.last_index
         if caught_up and self._sent_in_term != core.term:
             self._sent_in_term = core.term
-            core.timeout_now_sent = True
+            core.replication.timeout_now_sent = True
             core.send(self.to, TimeoutNow(core.term), 0)

@@ -89,7 +89,9 @@ async def test_a_change_waits_for_the_one_before_it(node, monkeypatch):
 def test_a_new_member_knows_its_id_before_its_log_has_the_entry_that_added_it():
     founding = Membership("c" * 32, (), ())
     joined = Membership("c" * 32, (), (), term=1, index=6, placeholders=(("n4", "unstarted-5"),))
-    core = SimpleNamespace(leader=None, role="follower", is_voter=False, term=1, membership=founding)
+    core = SimpleNamespace(
+        leader=None, role="follower", members=SimpleNamespace(is_voter=False), term=1, membership=founding
+    )
     links = SimpleNamespace(known=SimpleNamespace(committed=joined))
     service = SimpleNamespace(leadership=leadership_of(SimpleNamespace(core=core), links))
     assert member_id(service, "n4") == member_id(service, "unstarted-5")

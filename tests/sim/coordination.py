@@ -37,7 +37,7 @@ from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.record import value
 from raftkv.model import Applied, Membership
 from raftkv.node.startup import found
-from raftkv.raft import core, engine, lease_deadlines
+from raftkv.raft import engine, lease_deadlines, replication
 from raftkv.service import feeds, watches
 from raftkv.service.feeds import Revision, Taken
 from raftkv.service.watches import Watches
@@ -95,7 +95,7 @@ class CoordinationProcess(NodeProcess):
     def _start_engine(self) -> None:
         super()._start_engine()
         assert isinstance(self._world, CoordinationWorld)
-        self.engine._history = self._world.window
+        self.engine._first_commands._window = self._world.window
         self.watches = Watches(
             lambda: self.engine.machine,
             self.soon,
@@ -420,7 +420,7 @@ MUTANTS = tuple(
             "renewed-without-a-majority",
             "a partitioned leader confirms lease renewals",
             (
-                core.Core,
+                replication.Replication,
                 "confirmed_sequence",
                 "return self._majority_reached(",
                 "return self.sequence\n    return self._majority_reached(",

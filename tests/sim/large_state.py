@@ -11,7 +11,7 @@ from dataclasses import replace
 from unittest import mock
 
 from raftkv.journal.reader import Reader
-from raftkv.raft import catch_up, core
+from raftkv.raft import catch_up
 from raftkv.raft.engine import Engine
 from tests.sim.node import NodeHost, run_node
 from tests.sim.world import Result, World
@@ -39,7 +39,7 @@ def run_large_state(seed: int, nodes: int, transcript: Callable[[str], None] | N
     read = mock.patch.object(Reader, "read", autospec=True, side_effect=Reader.read)
     with (
         mock.patch.object(catch_up, "DISCARD_FIRST_BYTES", 0),
-        mock.patch.object(core, "UNAPPLIED_BYTES_MAX", 200),
+        mock.patch("raftkv.raft.follower.UNAPPLIED_BYTES_MAX", 200),
         discard as discarded,
         read as reads,
     ):

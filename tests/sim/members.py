@@ -202,12 +202,12 @@ class MemberProcess(NodeProcess):
     def log(self) -> list[Entry]:
         """Also checks that the membership in effect matches this log."""
         log = super().log()
-        covered = self.engine.core.configurations[0][0]
+        covered = self.engine.core.members.configurations[0][0]
         newest = next((i for p, i, _ in reversed(log) if p[:1] == MEMBERSHIP_ENTRY and i > covered), covered)
-        if self.engine.core.membership_index != newest:
+        if self.engine.core.members.index != newest:
             raise Violation(
                 "membership",
-                f"{self.name} uses the membership of entry {self.engine.core.membership_index}, the "
+                f"{self.name} uses the membership of entry {self.engine.core.members.index}, the "
                 f"newest in its log is entry {newest}",
             )
         return log
@@ -316,7 +316,7 @@ class MemberProcess(NodeProcess):
             return
         caller = Caller(self, lambda _: None, CHANGE_TIMEOUT_S)
         core = self.engine.core
-        settled = core.membership_index <= core.commit_index and core.term_at(core.commit_index) == core.term
+        settled = core.members.index <= core.commit_index and core.term_at(core.commit_index) == core.term
         try:
             self.engine.change_membership(change, caller, CHANGE_TIMEOUT_S)
         except RaftkvError as error:
@@ -659,7 +659,7 @@ class MemberWorld(World):
         memberships = [self.committed]
         for process in self.processes.values():
             if isinstance(process, MemberProcess) and process.formed:
-                memberships += [membership for _, membership in process.engine.core.configurations]
+                memberships += [membership for _, membership in process.engine.core.members.configurations]
         disks = [self.host(name).disk for name in self.names]
         known = self.invariants
         for durable in (*map(known.durable.get, disks), *map(known.on_disk.get, disks)):

@@ -32,11 +32,15 @@ from raftkv.raft import (
     compaction,
     core,
     durability_gate,
+    election,
     engine,
+    follower,
     guards,
     membership_changes,
+    membership_tracker,
     proposals,
     read_index,
+    replication,
     transfer,
 )
 from raftkv.system.build import BUILD
@@ -80,7 +84,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "lease-outlives-handover",
         "a leader keeps its lease after it told its successor to campaign",
-        (transfer.Transfer, "send_timeout_now", "core.timeout_now_sent = True", "pass"),
+        (transfer.Transfer, "send_timeout_now", "core.replication.timeout_now_sent = True", "pass"),
         read_lease=True,
         seed=903,
     ),
@@ -110,12 +114,22 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "snapshot-acks-whole-log",
         "an installed snapshot counts as an acknowledgement of the whole log [1]",
-        (core.Core, "_on_snapshot_installed", "(peer, message.index)", "(peer, self.last_index)"),
+        (
+            replication.Replication,
+            "on_snapshot_installed",
+            "(peer, message.index)",
+            "(peer, raft.last_index)",
+        ),
     ),
     _mutant(
         "acknowledge-last-index",
         "a follower acknowledges its last index instead of what was verified [2]",
-        (core.Core, "_on_append_entries", "sequence, True, index)", "sequence, True, self.last_index)"),
+        (
+            follower.Follower,
+            "on_append_entries",
+            "sequence, True, index)",
+            "sequence, True, raft.last_index)",
+        ),
         seed=300,
     ),
     _mutant(
@@ -168,7 +182,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "lastLogTerm = message['last_log_term']",
             "lastLogTerm = message['term']",
         ),
-        (core.Core, "_on_pre_vote", ">= (self.last_term, self.last_index)", ">= (0, 0)"),
+        (election.Election, "on_pre_vote", ">= (raft.last_term, raft.last_index)", ">= (0, 0)"),
         seed=6,
     ),
     _mutant(
@@ -186,7 +200,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "stale-acknowledgements",
         "acknowledgements of an older term count [6]",
         (guards, "is_for_this_term", " and message.term == raft.term", ""),
-        (core.Core, "_on_acknowledgement", "if index > self.last_index:", "if False:"),
+        (replication.Replication, "_on_acknowledgement", "if index > raft.last_index:", "if False:"),
         nodes=5,  # With three nodes, the leader and the acknowledging follower are a majority.
         seed=7,
     ),
@@ -199,7 +213,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "'append_entries' and message['term'] >= self.__raftCurrentTerm",
             "'append_entries'",
         ),
-        (core.Core, "_leader_accepted", "if term != self.term:", "if False:"),
+        (follower.Follower, "_leader_accepted", "if term != raft.term:", "if False:"),
         seed=120,
     ),
     _mutant(
@@ -227,30 +241,30 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "acknowledge-before-sync",
         "a follower's acknowledgement does not wait for its disk [7]",
-        (core.Core, "_on_append_entries", "guards.after_sync(self)", "0"),
+        (follower.Follower, "on_append_entries", "guards.after_sync(raft)", "0"),
     ),
     _mutant(
         "leader-counts-unsynced",
         "a leader counts its own log before it is on its disk [7]",
         (guards, "hide_unsynced_entries", "raft.log.durable_index", "raft.last_index"),
-        (core.Core, "advance_commit", "self.log.durable_index", "self.last_index"),
+        (replication.Replication, "advance_commit", "raft.log.durable_index", "raft.last_index"),
     ),
     _mutant(
         "single-voter-unsynced",
         "a single-node cluster responds before its sync",
         (guards, "hide_unsynced_entries", "raft.log.durable_index", "raft.last_index"),
-        (core.Core, "advance_commit", "self.log.durable_index", "self.last_index"),
+        (replication.Replication, "advance_commit", "raft.log.durable_index", "raft.last_index"),
         nodes=1,
     ),
     _mutant(
         "vote-before-sync",
         "a vote is sent before it is on disk [7]",
-        (core.Core, "_on_request_vote", "guards.after_sync(self) if granted else 0", "0"),
+        (election.Election, "on_request_vote", "guards.after_sync(raft) if granted else 0", "0"),
     ),
     _mutant(
         "candidate-before-sync",
         "a candidate requests votes before its own is on disk [7]",
-        (core.Core, "_request_vote", "guards.after_sync(self)", "0"),
+        (election.Election, "_request_vote", "guards.after_sync(self._raft)", "0"),
     ),
     _mutant(
         "gate-counts-indexes",
@@ -384,7 +398,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             membership_changes.MembershipChanges,
             "plan",
-            "core.membership_index > core.commit_index",
+            "core.members.index > core.commit_index",
             "False",
         ),
         members=True,
@@ -401,7 +415,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "learner-votes",
         "the vote of a learner counts",
-        (core.Core, "_read_membership", "membership.voters", "membership.names"),
+        (membership_tracker.MembershipTracker, "_read_membership", "membership.voters", "membership.names"),
         members=True,
         seed=4,
     ),
@@ -445,7 +459,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "or self._current.instance(name) != peer.instance",
             "",
         ),
-        (core.Core, "is_voter", "and self.disks[self.name] == self.instance", ""),
+        (membership_tracker.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
         (core.Core, "receive", "type(message) in RESPONSES", "False"),
         members=True,
         seed=4,
@@ -465,7 +479,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "new-disk-votes-as-old",
         "a re-added node mistakes itself for the old voter in its lagging log",
-        (core.Core, "is_voter", "and self.disks[self.name] == self.instance", ""),
+        (membership_tracker.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
         members=True,
         seed=4,
     ),
@@ -487,7 +501,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "truncated-membership-stays",
         "a membership stays in effect after its entry was truncated",
-        (core.Core, "_truncate_log", "if self.membership_index >= index:", "if False:"),
+        (membership_tracker.MembershipTracker, "truncate", "if self.index >= index:", "if False:"),
         members=True,
         seed=25,
     ),
@@ -505,7 +519,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "snapshot-forgets-members",
         "a snapshot carries the membership in effect, committed or not",
-        (compaction.Compaction, "start", "core.membership_at(index)", "core.membership"),
+        (compaction.Compaction, "start", "core.members.at(index)", "core.membership"),
         members=True,
     ),
     _mutant(
@@ -520,7 +534,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "read-without-quorum",
         "a leader serves reads without confirming its leadership",
         (
-            core.Core,
+            replication.Replication,
             "confirmed_sequence",
             "return self._majority_reached(",
             "return self.sequence\n    return self._majority_reached(",

@@ -40,7 +40,7 @@ from raftkv.model import Applied, Member, Membership
 from raftkv.node.startup import configurations_of, found, open_state
 from raftkv.raft import compaction, messages, part_stream, progress, proposals, pysyncobj_adapter
 from raftkv.raft.compaction import CompactionLimits
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import (
     AppendEntries,
@@ -293,7 +293,7 @@ class NodeProcess:
 
     @property
     def voters(self) -> tuple[str, ...]:
-        disks = self._core.disks
+        disks = self._core.members.disks
         return tuple(disks[name] for name in self.engine.membership.voters)
 
     def log(self) -> list[Entry]:
@@ -303,7 +303,7 @@ class NodeProcess:
         return self._core.last_index
 
     def matches(self) -> list[tuple[str, int]]:
-        disks = self._core.disks
+        disks = self._core.members.disks
         return [(disks[peer], index) for peer, index in self._core.match_index.items()]
 
     @property
@@ -449,7 +449,7 @@ class NodeProcess:
     def campaign(self) -> None:
         """Campaigns without a pre-vote, unless read leases forbid it."""
         if not (self._core.is_leader or self._host.timing.read_lease):
-            self.engine.handle(self._core.campaign)
+            self.engine.handle(self._core.election.campaign)
 
     def take_snapshot(self) -> None:
         self.engine.compaction.request(Caller(self, lambda _: None, math.inf))

@@ -19,7 +19,7 @@ from raftkv.node.startup import found, open_state
 from raftkv.peers.handshake import AdmissionState, Hello, Refusal, check_admission
 from raftkv.raft import protocol
 from raftkv.raft.compaction import CompactionLimits
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
 from raftkv.raft.membership import Add, Bind, Remove
 from raftkv.raft.messages import Message
@@ -352,7 +352,7 @@ class Cluster:
     def campaign(self, *names: str) -> None:
         """Starts an election as if the leader had handed over."""
         for engine in map(self._engine, names):
-            engine.handle(engine.core.campaign)
+            engine.handle(engine.core.election.campaign)
 
     def transfer(self, name: str) -> None:
         assert self._leader().transfer_leadership(name)

@@ -127,7 +127,7 @@ class Bench:
             on_membership=lambda: None,
         )
         self.core.start_from(1)
-        for peer in self.core.peers:
+        for peer in self.core.members.peers:
             self.core.peer_connected(peer)
 
     def wait(self, seconds: float) -> None:
@@ -143,10 +143,10 @@ class Bench:
 
     def settle(self) -> None:
         self.core.apply_committed()
-        if self.core.broadcast_due:
-            self.core.broadcast()
-        elif self.core.commit_due:
-            self.core.broadcast_commit()
+        if self.core.replication.broadcast_due:
+            self.core.replication.broadcast()
+        elif self.core.replication.commit_due:
+            self.core.replication.broadcast_commit()
 
     def receive(self, peer: str, message: Message, *, instance: str = "") -> list[Message]:
         """Returns the replies to `peer`. `instance` simulates a disk other than the one named in the log."""

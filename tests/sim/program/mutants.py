@@ -284,7 +284,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 read_index.ReadIndex,
                 "_confirm_round",
-                "and rounds[0].sequence <= self._core.confirmed_sequence()",
+                "and rounds[0].sequence <= self._core.replication.confirmed_sequence()",
                 "",
             ),
         ),

@@ -207,13 +207,13 @@ class Node:
 
     @property
     def voters(self) -> tuple[str, ...]:
-        return tuple(self.core.disks[name] for name in self.core.voters)
+        return tuple(self.core.members.disks[name] for name in self.core.members.voters)
 
     def log(self) -> list[Entry]:
         return self.wal[:]
 
     def matches(self) -> list[tuple[str, int]]:
-        return [(self.core.disks[peer], index) for peer, index in self.core.match_index.items()]
+        return [(self.core.members.disks[peer], index) for peer, index in self.core.match_index.items()]
 
     def fingerprint(self) -> Hashable:
         return fingerprint(self.engine.machine)

@@ -7,7 +7,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.peers import outbound, pings
-from raftkv.raft import core, election_timer, fitness_monitor, part_stream, progress, read_index
+from raftkv.raft import (
+    election,
+    election_timer,
+    fitness_monitor,
+    part_stream,
+    progress,
+    read_index,
+)
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.slow_world import Conditions
@@ -40,7 +47,12 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(election_timer.ElectionTimer, "tick", "if is_syncing and", "if False and"),
             Edit(election_timer.ElectionTimer, "voted", "min(self._votes, BACKOFF_MAX)", "1"),
-            Edit(core.Core, "_start_pre_vote", "self.leader = None", "self.leader = self._candidacy = None"),
+            Edit(
+                election.Election,
+                "_start_pre_vote",
+                "raft.leader = None",
+                "raft.leader = self._candidacy = None",
+            ),
         ),
         exposed_by=lambda given: given.episode == "stop_leader" and given.sync_s > 0.5,
         seed=1,

@@ -23,7 +23,7 @@ from pysyncobj.node import Node
 
 from raftkv.errors import ChangeInFlight
 from raftkv.model import Member
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.membership import Add
 from raftkv.raft.messages import (
     AppendEntries,
@@ -214,7 +214,7 @@ def test_a_voter_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert stock.node._isLeader(), "stock counts messages, not voters"
 
     ours = Bench(voters=("n1", *peers))
-    ours.core.campaign()
+    ours.core.election.campaign()
     for _ in range(3):
         ours.receive("n2", VoteReply(1, True))
     assert ours.core.role == "candidate"
@@ -247,9 +247,9 @@ def test_responses_from_non_members_and_learners_do_not_count(
     ours.receive("n2", VoteReply(1, True))
     assert ours.core.is_leader
     ours.receive(name, AppendReply(1, 9, True, 2))
-    ours.receive(name, Echo(1, ours.core.sequence))
+    ours.receive(name, Echo(1, ours.core.replication.sequence))
     assert ours.core.commit_index == 1
-    assert ours.core.confirmed_sequence() == 0
+    assert ours.core.replication.confirmed_sequence() == 0
     ours.receive("n2", AppendReply(1, 9, True, 2))
     assert ours.core.commit_index == 2
 
@@ -299,7 +299,7 @@ def test_acknowledgements_and_votes_wait_for_the_disk(
 
 def test_own_vote_is_durable_before_the_request_leaves() -> None:
     ours = Bench(log=MemoryLog(automatic=False))
-    ours.core.campaign()
+    ours.core.election.campaign()
     positions = [p for _, m, p in ours.sent if isinstance(m, RequestVote)]
     assert positions == [ours.log.position] * 2
     assert ours.log.position > ours.log.durable_position
@@ -480,7 +480,7 @@ def test_entries_near_a_multiple_of_64_kib_arrive(monkeypatch: pytest.MonkeyPatc
     while ours.core.last_index < last:
         sequence += 1
         before = ours.core.last_index
-        leader.receive("n2", AppendReply(1, leader.core.sequence, True, before))
+        leader.receive("n2", AppendReply(1, leader.core.replication.sequence, True, before))
         for to, message, _ in leader.sent:
             if to == "n2" and isinstance(message, AppendEntries):
                 ours.receive("n1", message)
@@ -506,13 +506,13 @@ def test_entries_and_commits_are_sent_immediately(monkeypatch: pytest.MonkeyPatc
 
     ours = Bench()
     ours.lead()
-    ours.receive("n2", AppendReply(1, ours.core.sequence, True, 2))
+    ours.receive("n2", AppendReply(1, ours.core.replication.sequence, True, 2))
     ours.sent.clear()
     index = ours.core.append(X)
-    ours.core.broadcast()
+    ours.core.replication.broadcast()
     assert [m.entries for _, m, _ in ours.sent if isinstance(m, AppendEntries)] == [(Entry(1, X),)] * 2
     ours.sent.clear()
-    ours.receive("n2", AppendReply(1, ours.core.sequence, True, index))
+    ours.receive("n2", AppendReply(1, ours.core.replication.sequence, True, index))
     assert [m for _, m, _ in ours.sent] == [Commit(1, index, 1)] * 2
 
 
@@ -531,7 +531,7 @@ def test_an_acknowledgement_resends_nothing_in_flight(monkeypatch: pytest.Monkey
     ours = Bench()
     ours.lead()
     ours.core.append(X)
-    ours.core.broadcast()
+    ours.core.replication.broadcast()
     assert ours.receive("n2", AppendReply(1, 1, True, 2)) == [Commit(1, 2, 1)]
 
 
@@ -563,7 +563,7 @@ def test_a_silent_follower_is_not_sent_more_than_the_window() -> None:
     ours.lead()
     for _ in range(40):
         ours.core.append(b"\x00" + b"v" * (1 << 19))
-        ours.core.broadcast()
+        ours.core.replication.broadcast()
     to_n3 = [m for to, m, _ in ours.sent if to == "n3" and isinstance(m, AppendEntries)]
     assert sum(len(e.payload) for m in to_n3 for e in m.entries) <= 6 << 20
 
@@ -592,7 +592,7 @@ def test_a_leader_with_one_live_follower_of_two_keeps_leading() -> None:
     ours.lead()
     for _ in range(100):
         ours.wait(0.1)
-        ours.receive("n3", Echo(1, ours.core.sequence))
+        ours.receive("n3", Echo(1, ours.core.replication.sequence))
     assert ours.core.is_leader
 
 
@@ -646,9 +646,9 @@ def test_entries_of_an_older_term_are_not_committed_by_counting() -> None:
     ours.receive("n2", append(1, (1, 0), (1, X)))
     ours.lead("n3")
     assert ours.core.last_index == 3
-    ours.receive("n2", AppendReply(2, ours.core.sequence, True, 2))
+    ours.receive("n2", AppendReply(2, ours.core.replication.sequence, True, 2))
     assert ours.core.commit_index == 1
-    ours.receive("n2", AppendReply(2, ours.core.sequence, True, 3))
+    ours.receive("n2", AppendReply(2, ours.core.replication.sequence, True, 3))
     assert ours.core.commit_index == 3
 
 

@@ -27,7 +27,7 @@ class Shrinking(Cluster):
     @property
     def serves_third(self) -> bool:
         assert not self.leader.fatals
-        return self.third.name in self.leader.engine.core.peers
+        return self.third.name in self.leader.engine.core.members.peers
 
 
 def test_a_member_is_told_of_its_removal_only_once_the_others_have_committed_it() -> None:

@@ -36,7 +36,7 @@ from raftkv.raft import engine as engine_module
 from raftkv.raft import proposals
 from raftkv.raft.catch_up import STORE_WAIT_S, STORE_WORKER
 from raftkv.raft.compaction import CompactionLimits
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import (
     AppendEntries,
@@ -177,7 +177,7 @@ class Trio:
         """Reconnects all nodes. Messages sent over the old connections are lost."""
         self.cut: set[str] = set()
         for node in self.nodes.values():
-            for peer in node.engine.core.peers:
+            for peer in node.engine.core.members.peers:
                 node.engine.peer_connected(peer)
 
     def settle(self) -> None:
@@ -334,7 +334,7 @@ def test_a_restored_cluster_whose_clock_is_wrong_repeats_no_revision(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The old cluster issued revisions beyond the restored state. The new one's clock says 1970."""
-    monkeypatch.setattr(engine_module, "WITH_HISTORY", 1)
+    monkeypatch.setattr("raftkv.raft.first_commands.WITH_HISTORY", 1)
     for node in trio.nodes.values():
         machine = node.engine.machine
         machine.keep_history(Window(1_000, 1 << 20, 1_000), 1_800_000_000_000)
@@ -1077,14 +1077,14 @@ def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> Non
     leader = trio.elect()
     frozen, follower = (name for name in sorted(trio.nodes) if name != leader.name)
     trio.wait(5)
-    assert trio.nodes[follower].engine.core.silent_s() == {}
+    assert trio.nodes[follower].engine.core.liveness.silent_s() == {}
     trio.cut.add(frozen)
     trio.wait(20)
     for name in (leader.name, follower):
-        assert trio.nodes[name].engine.core.silent_s() == {frozen: pytest.approx(20, abs=0.5)}
+        assert trio.nodes[name].engine.core.liveness.silent_s() == {frozen: pytest.approx(20, abs=0.5)}
     trio.cut.clear()
     trio.wait(1)
-    assert trio.nodes[follower].engine.core.silent_s() == {}
+    assert trio.nodes[follower].engine.core.liveness.silent_s() == {}
 
 
 def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.LogCaptureFixture) -> None:
@@ -1095,7 +1095,7 @@ def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.
     trio.clock.now += 3600
     trio.elect()
     trio.wait(5)
-    assert survivor.engine.core.silent_s() == {}
+    assert survivor.engine.core.liveness.silent_s() == {}
     lost = sorted(name for name in trio.nodes if name != survivor.name)
     trio.cut.update(lost)
     trio.wait(2)

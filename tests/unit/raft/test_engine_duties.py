@@ -116,7 +116,7 @@ def test_a_backlog_is_applied_in_bounded_steps_and_counted(monkeypatch) -> None:
 )
 def test_a_later_term_in_a_response_ends_a_candidacy(response) -> None:
     bench = Bench()
-    bench.core.campaign()
+    bench.core.election.campaign()
     bench.receive("n2", response)
     assert (bench.core.role, bench.core.term, bench.core.voted_for) == ("follower", 5, None)
 

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from raftkv.errors import NoLeader
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from tests.unit.raft.test_engine import Node, Trio, applied
 from tests.unit.raft.test_forwarding import Cluster
 

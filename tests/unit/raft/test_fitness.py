@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from raftkv.levels import WITH_FITNESS
-from raftkv.raft.core import Timing
 from raftkv.raft.disk_stages import Stage
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.fitness import Condition, assess
 from raftkv.raft.fitness_monitor import PATIENCE_S
 from raftkv.raft.messages import FitnessReport, TimeoutNow

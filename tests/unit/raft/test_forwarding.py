@@ -228,7 +228,7 @@ def test_a_write_whose_entry_was_replaced_by_a_snapshot_has_an_unknown_outcome()
 def test_a_follower_that_needs_a_snapshot_holds_writes_until_it_has_caught_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftkv.raft.core.AWAITED_ELECTIONS", 10)  # longer than the follower is cut off
+    monkeypatch.setattr("raftkv.raft.standing.AWAITED_ELECTIONS", 10)  # longer than the follower is cut off
     cluster = Cluster(compaction=CompactionLimits(log_entries_max=10))
     cluster.follower.engine.peer_disconnected(cluster.leader.name)
     outcome = cluster.append(b"a")

@@ -12,7 +12,9 @@ from pysyncobj import SyncObj
 
 from raftkv.raft import guards
 from raftkv.raft.core import Core
+from raftkv.raft.election import Election
 from raftkv.raft.engine import Engine
+from raftkv.raft.replication import Replication
 from tests.unit.raft import test_core_against_stock as against_stock
 from tests.unit.raft import test_engine, test_membership
 
@@ -64,8 +66,11 @@ OTHER_FIXES = {
         SyncObj._SyncObj__doApplyCommand,
         against_stock.test_no_frame_is_unpickled,
     ),
-    (Core, "broadcast_commit"): (nothing, against_stock.test_entries_and_commits_are_sent_immediately),
-    (Core, "_start_pre_vote"): (Core.campaign, against_stock.test_isolated_member_does_not_raise_its_term),
+    (Replication, "broadcast_commit"): (nothing, against_stock.test_entries_and_commits_are_sent_immediately),
+    (Election, "_start_pre_vote"): (
+        Election.campaign,
+        against_stock.test_isolated_member_does_not_raise_its_term,
+    ),
 }
 FIXES = {(guards, name): removal for name, removal in GUARDS.items()} | OTHER_FIXES
 

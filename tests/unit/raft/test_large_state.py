@@ -15,7 +15,7 @@ from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
 from raftkv.node.startup import found, open_state, sync
-from raftkv.raft import catch_up, core, link_window, log_catch_up
+from raftkv.raft import catch_up, link_window, log_catch_up
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.entries import COMMANDS
 from raftkv.raft.membership import encode_membership
@@ -132,7 +132,7 @@ def test_a_follower_is_not_sent_entries_faster_than_it_applies_them(monkeypatch:
     monkeypatch.setattr(link_window, "LAN_BYTES_MAX", 3_000)
     trio, leader, lagging = lagging_follower(snapshot=False)
     monkeypatch.setattr(log_catch_up, "APPEND_BYTES_MAX", 1)
-    monkeypatch.setattr(core, "UNAPPLIED_BYTES_MAX", 3_000)
+    monkeypatch.setattr("raftkv.raft.follower.UNAPPLIED_BYTES_MAX", 3_000)
     with mock.patch.object(lagging.engine.core, "apply_committed"):
         trio.reconnect()
         trio.wait(2)

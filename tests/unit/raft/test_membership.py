@@ -142,24 +142,24 @@ def test_a_membership_is_in_effect_before_it_is_committed() -> None:
     five = membership_of(("n1", "n2", "n3", "n4", "n5"))
     ours.receive("n2", AppendEntries(1, 1, 1, 0, 1, (entry(1, five),)))
     assert ours.core.commit_index == 1
-    assert ours.core.voters == set(five.voters)
-    assert ours.core.membership_index == 2
-    assert ours.core.membership_at(1) == THREE
+    assert ours.core.members.voters == set(five.voters)
+    assert ours.core.members.index == 2
+    assert ours.core.members.at(1) == THREE
 
 
 def test_truncating_a_membership_entry_reverts_it() -> None:
     ours = Bench()
     ours.receive("n2", AppendEntries(1, 1, 1, 0, 1, (entry(1, membership_of(("n1", "n2"))),)))
-    assert ours.core.voters == {"n1", "n2"}
+    assert ours.core.members.voters == {"n1", "n2"}
     ours.receive("n3", AppendEntries(2, 1, 1, 0, 1, (Entry(2, b"\x01"),)))
     assert ours.core.membership == THREE
-    assert ours.core.peers == ("n2", "n3")
+    assert ours.core.members.peers == ("n2", "n3")
 
 
 def test_a_learner_does_not_stand_for_election() -> None:
     ours = Bench("n4", learners=("n4",))
     ours.wait(5.0)
-    ours.core.campaign()
+    ours.core.election.campaign()
     assert ours.core.role == "follower"
     assert not any(isinstance(message, RequestVote) for _, message, _ in ours.sent)
 
@@ -168,8 +168,8 @@ def test_a_new_disk_does_not_inherit_the_voter_status_of_the_old_one() -> None:
     """A re-added node replays a log in which an earlier disk with its name was a voter."""
     ours = Bench("n3")
     others = tuple((name, instance_of(name) if name != "n3" else "e" * 32) for name in THREE.names)
-    ours.core._restore_membership(1, replace(THREE, instances=others))
-    assert not ours.core.is_voter
+    ours.core.members.restore(1, replace(THREE, instances=others), ours.core.last_index)
+    assert not ours.core.members.is_voter
     ours.wait(5.0)
     assert ours.core.role == "follower"
 
@@ -189,13 +189,13 @@ def test_an_empty_disk_under_a_voters_name_elects_nobody() -> None:
 def test_an_empty_disk_under_a_voters_name_commits_nothing_and_confirms_no_read() -> None:
     ours = Bench(log=MemoryLog(automatic=True))
     ours.lead()
-    sequence = ours.core.sequence
+    sequence = ours.core.replication.sequence
     for response in (AppendReply(1, 1, True, 2), SnapshotInstalled(1, 2), Echo(1, sequence)):
         ours.receive("n3", response, instance=EMPTY_DISK)
-    assert (ours.core.commit_index, ours.core.confirmed_sequence()) == (1, 0)
+    assert (ours.core.commit_index, ours.core.replication.confirmed_sequence()) == (1, 0)
     ours.receive("n3", Echo(1, sequence))
     ours.receive("n3", AppendReply(1, 1, True, 2))
-    assert (ours.core.commit_index, ours.core.confirmed_sequence()) == (2, sequence)
+    assert (ours.core.commit_index, ours.core.replication.confirmed_sequence()) == (2, sequence)
 
 
 def test_a_readded_member_starts_with_no_replication_progress() -> None:

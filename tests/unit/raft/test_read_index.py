@@ -26,14 +26,14 @@ class Member(Bench):
             self.reads.advance()
 
     def win(self) -> None:
-        self.core.campaign()
+        self.core.election.campaign()
         self.hear(VoteReply(self.core.term, True))
 
     def commit(self) -> None:
-        self.hear(AppendReply(self.core.term, self.core.sequence, True, self.core.last_index))
+        self.hear(AppendReply(self.core.term, self.core.replication.sequence, True, self.core.last_index))
 
     def echo(self, *peers: str) -> None:
-        self.hear(Echo(self.core.term, self.core.sequence), *peers)
+        self.hear(Echo(self.core.term, self.core.replication.sequence), *peers)
 
     def read(self, timeout_s: float = math.inf) -> list:
         outcome = []
@@ -96,7 +96,7 @@ def test_a_round_needs_a_majority_and_confirms_only_reads_that_came_before_it(le
 @pytest.mark.parametrize(("terms", "sequences"), [(-1, 0), (0, -1), (0, 1)])
 def test_an_echo_of_any_other_message_confirms_nothing(leader: Member, terms: int, sequences: int) -> None:
     read = leader.read()
-    leader.hear(Echo(leader.core.term + terms, leader.core.sequence + sequences))
+    leader.hear(Echo(leader.core.term + terms, leader.core.replication.sequence + sequences))
     assert read == []
 
 

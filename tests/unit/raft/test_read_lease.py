@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.raft.core import Timing
+from raftkv.raft.election_timer import Timing
 from raftkv.raft.messages import Heartbeat, RequestVote
 from tests.unit.raft.test_engine import Node, Trio
 
@@ -88,7 +88,7 @@ def test_leadership_transfer_ends_the_lease_first_and_does_not_wait(trio: Trio) 
     trio.settle()
     assert not old.engine.holds_read_lease()  # Its messages may still arrive.
     trio.cut = set()
-    old.engine.core.timeout_now_sent = False
+    old.engine.core.replication.timeout_now_sent = False
     old.engine.transfer.cancel()
     old.engine.transfer_leadership(successor.name)
     trio.wait(0.1)
@@ -105,7 +105,7 @@ def test_there_is_no_lease_without_promises_from_followers() -> None:
 def test_the_lease_of_a_single_member_expires(trio: Trio) -> None:
     """Another member may join at any time."""
     leader = with_lease(trio)
-    leader.engine.core.voters = frozenset({leader.name})
+    leader.engine.core.members.voters = frozenset({leader.name})
     trio.wait(0.1)
     assert leader.engine.holds_read_lease()
     trio.clock.now += LEASES.election_timeout_s_min

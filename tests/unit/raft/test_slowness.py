@@ -51,7 +51,7 @@ def isolated() -> tuple[Trio, Node]:
 def test_a_late_vote_counts_only_while_the_candidacy_lasts(meanwhile: Any) -> None:
     trio, node = isolated()
     core = node.engine.core
-    node.engine.handle(core.campaign)
+    node.engine.handle(core.election.campaign)
     if meanwhile is not None:
         tell(node, "n2", meanwhile)
     trio.wait(4)

@@ -1,0 +1,176 @@
+"""Both sides of an election (Raft §5.2), and the pre-vote before it (thesis §9.6). No I/O.
+
+PySyncObj grants and counts the votes. `election_timer.py` decides when a member campaigns.
+
+A vote and a vote request leave only once the term and the vote are durable. A pre-vote changes neither, so it
+waits for no disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from dataclasses import dataclass, field
+
+from raftkv.raft import guards
+from raftkv.raft.durability_gate import SendAfterSync
+from raftkv.raft.election_timer import ElectionTimer
+from raftkv.raft.membership_tracker import MembershipTracker
+from raftkv.raft.messages import (
+    PreVote,
+    PreVoteReply,
+    RequestVote,
+    VoteReply,
+)
+from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from raftkv.raft.quorum import is_majority
+from raftkv.raft.standing import Standing
+
+
+@dataclass(slots=True)
+class _Candidacy:
+    request: RequestVote
+    votes: set[tuple[str, int]] = field(default_factory=set)  # the voter and term of each that was counted
+
+
+class Election:
+    def __init__(
+        self,
+        raft: PySyncObjAdapter,
+        members: MembershipTracker,
+        standing: Standing,
+        timer: ElectionTimer,
+        clock: Callable[[], float],
+        send: SendAfterSync,
+        connected: Container[str],
+    ) -> None:
+        self._raft = raft
+        self._members = members
+        self._standing = standing
+        self._timer = timer
+        self._clock = clock
+        self._send = send
+        self._connected = connected
+        # Both are None unless the member is a candidate. Both are set while it polls for the next term,
+        # and the votes of this term may still arrive.
+        self._pre_votes: set[str] | None = None  # Who would vote for it in the next term, including itself.
+        self._candidacy: _Candidacy | None = None  # Its term, role and membership are unchanged since.
+
+    def tick(self, now: float) -> None:
+        if self._timer.is_due(now):
+            self._on_timeout()
+
+    def role_changed(self) -> None:
+        self._pre_votes = self._candidacy = None
+
+    def peer_connected(self, peer: str) -> None:
+        if self._candidacy is not None and peer in self._members.voters:
+            self._request_vote(peer, self._candidacy)
+        if self._pre_votes is not None:
+            self._request_pre_vote(peer)
+
+    def peer_gone(self, peer: str) -> None:
+        """Starts an election at once if `peer` leads. Its connections are closed, and its port refuses new
+        ones, so there is no need to wait for a timeout.
+
+        The evidence may be false, as with a firewall that rejects packets. So it only starts a pre-vote,
+        which fails unless a majority has lost the leader too. A promise for a read lease is still kept.
+        """
+        raft = self._raft
+        if peer != raft.leader or raft.is_leader:
+            return
+        self._standing.step_down(raft.term)
+        now = self._clock()
+        self._timer.leader_gone(
+            now, turn=sum(voter < raft.name for voter in self._members.voters if voter != peer)
+        )
+        self.tick(now)
+
+    def _on_timeout(self) -> None:
+        self._timer.ran_out(self._clock(), len(self._members.voters))
+        if self._members.is_voter:
+            self._start_pre_vote()
+        else:
+            self._standing.step_down(self._raft.term)
+
+    def _start_pre_vote(self) -> None:
+        """Polls the voters without changing the term, so that a member that cannot win disturbs nobody."""
+        raft = self._raft
+        raft.set_role("candidate")
+        raft.leader = None
+        self._standing.report()
+        self._pre_votes = {raft.name}
+        for peer in self._members.peers:
+            self._request_pre_vote(peer)
+        if is_majority(self._pre_votes, self._members.voters):
+            self.campaign()
+
+    def _request_pre_vote(self, peer: str) -> None:
+        raft = self._raft
+        self._send(peer, PreVote(raft.term + 1, raft.last_index, raft.last_term), 0)
+
+    def on_pre_vote(self, peer: str, message: PreVote) -> None:
+        raft = self._raft
+        granted = (
+            message.term > raft.term
+            and not raft.is_leader
+            and not self._timer.supports_someone(self._clock())
+            and (message.last_log_term, message.last_log_index) >= (raft.last_term, raft.last_index)
+        )
+        # If two pre-votes cross, both could succeed and split the vote. So only the first name goes ahead.
+        if granted and peer in self._connected and (self._pre_votes is None or peer < raft.name):
+            self._pre_votes = None
+            self._timer.give_way(self._clock())
+        self._send(peer, PreVoteReply(message.term, granted, raft.term), 0)
+
+    def on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
+        if message.current_term > self._raft.term:
+            self._standing.step_down(message.current_term)
+        elif message.granted and self._pre_votes is not None and message.term == self._raft.term + 1:
+            self._pre_votes.add(peer)
+            if is_majority(self._pre_votes, self._members.voters):
+                self.campaign()
+
+    def campaign(self, *, handed_over: bool = False) -> None:
+        """Starts an election, after a pre-vote or because the leader hands over (thesis §3.10)."""
+        raft = self._raft
+        if not self._members.is_voter or raft.is_leader:
+            return
+        self._pre_votes, term = None, raft.term
+        guards.hide_unsynced_entries(raft)  # a sole voter goes on to commit
+        raft.pysyncobj_start_election()
+        if raft.term > term and not raft.is_leader:
+            self._timer.voted(self._clock())
+            self._candidacy = _Candidacy(RequestVote(raft.term, raft.last_index, raft.last_term, handed_over))
+            for peer in self._members.peers:
+                if peer in self._members.voters:
+                    self._request_vote(peer, self._candidacy)
+        self._standing.report()
+
+    def _request_vote(self, peer: str, candidacy: _Candidacy) -> None:
+        self._send(peer, candidacy.request, guards.after_sync(self._raft))
+
+    def on_request_vote(self, peer: str, message: RequestVote) -> None:
+        raft = self._raft
+        now = self._clock()
+        if self._timer.is_promised(now) and not message.handed_over:
+            return  # the leader's lease may rest on our promise (thesis §4.2.3)
+        granted = raft.pysyncobj_vote(peer, message.term, message.last_log_index, message.last_log_term)
+        self._standing.report()
+        if granted and raft.leader is None:
+            self._pre_votes = None
+            self._timer.voted(now)
+        # PySyncObj sends a vote only once, but that response may have been lost.
+        granted = granted or (message.term, peer) == (raft.term, raft.voted_for)
+        self._send(peer, VoteReply(raft.term, granted), guards.after_sync(raft) if granted else 0)
+
+    def on_vote_reply(self, peer: str, message: VoteReply) -> None:
+        """A vote counts even after the timer has run out, as long as the candidacy lasts."""
+        vote, candidacy = (peer, message.term), self._candidacy
+        if message.term > self._raft.term:
+            self._standing.step_down(message.term)
+        elif (
+            message.granted and candidacy and guards.is_new_vote(vote, self._members.voters, candidacy.votes)
+        ):
+            candidacy.votes.add(vote)
+            self._raft.pysyncobj_count_vote(peer, message.term)
+            self._standing.report()

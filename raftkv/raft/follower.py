@@ -1,0 +1,120 @@
+"""How a member handles the messages of a leader (Raft §5.3). No I/O.
+
+Invariants:
+- It commits only entries that the current message has verified against the leader's log.
+- It truncates only from the first conflicting entry, and never at or below its commit index.
+- An acknowledgement leaves only once the entries are durable. An echo claims nothing about the log, so it
+  leaves at once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from raftkv.errors import older_copy
+from raftkv.raft import guards
+from raftkv.raft.durability_gate import SendAfterSync
+from raftkv.raft.election_timer import ElectionTimer, Timing
+from raftkv.raft.liveness import Liveness
+from raftkv.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Commit,
+    Echo,
+)
+from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from raftkv.raft.standing import Standing
+
+# A follower that is catching up receives entries faster than it applies them. Beyond this backlog, it
+# acknowledges only what it has applied, so that the leader's flow control bounds its memory.
+UNAPPLIED_BYTES_MAX = 2 << 20
+
+
+class Follower:
+    def __init__(
+        self,
+        raft: PySyncObjAdapter,
+        standing: Standing,
+        liveness: Liveness,
+        timer: ElectionTimer,
+        timing: Timing,
+        clock: Callable[[], float],
+        send: SendAfterSync,
+    ) -> None:
+        self._raft = raft
+        self._standing = standing
+        self._liveness = liveness
+        self._timer = timer
+        self._timing = timing
+        self._clock = clock
+        self._send = send
+        self.matched_term = 0  # The leader's, while its AppendEntries on this connection match our log.
+        self._partial_message_at = -math.inf  # When a part of a message was last echoed.
+
+    def accept_leader(self, peer: str, term: int, sequence: int) -> bool:
+        """Handles a leader's message that names no log position. Returns False if its term is stale."""
+        self._raft.pysyncobj_follow(peer, term, commit_index=0)
+        if not self._leader_accepted(peer, term, sequence):
+            return False
+        self._send(peer, Echo(term, sequence, self._timing.promise_ms), 0)
+        return True
+
+    def on_commit(self, peer: str, message: Commit) -> None:
+        self._raft.pysyncobj_follow(peer, message.term, guards.matching_commit_index(self._raft, message))
+        self._leader_accepted(peer, message.term, 0)
+
+    def on_append_entries(self, peer: str, message: AppendEntries) -> None:
+        raft = self._raft
+        term, sequence = message.term, message.sequence
+        prev_index, prev_term, entries = guards.skip_known_entries(raft, message)
+        verified_index = prev_index + len(entries)
+        commit_index = guards.verified_commit_index(message, verified_index)
+        guards.hide_unverified_entries(raft, verified_index)
+        success, index = raft.pysyncobj_append(peer, term, prev_index, prev_term, entries, commit_index)
+        if not self._leader_accepted(peer, term, sequence):
+            return
+        self._liveness.silent_ms = message.silent_ms
+        self.matched_term = term if success else 0
+        if message.echo:
+            self._send(peer, Echo(term, sequence, self._timing.promise_ms), 0)
+        if success:
+            if (
+                index < message.commit_index
+                and raft.log.bytes_behind(raft.last_applied) > UNAPPLIED_BYTES_MAX
+            ):
+                index = min(index, raft.last_applied)
+            self._send(peer, AppendReply(term, sequence, True, index), guards.after_sync(raft))
+        elif message.acknowledged:
+            raise older_copy(raft.name, raft.last_index, prev_index)
+        else:
+            self._send(peer, AppendReply(term, sequence, False, self._skip_term(index, prev_index)), 0)
+
+    def part_received(self, peer: str, now: float) -> None:
+        if peer == self._raft.leader and now >= self._partial_message_at + self._timing.heartbeat_s:
+            self._partial_message_at = now
+            self._timer.leader_heard(now)
+            self._send(peer, Echo(self._raft.term, 0, self._timing.promise_ms), 0)
+
+    def peer_disconnected(self, peer: str) -> None:
+        if peer == self._raft.leader:
+            self.matched_term = 0
+
+    def _leader_accepted(self, peer: str, term: int, sequence: int) -> bool:
+        """Returns whether PySyncObj followed `peer`. It ignores a stale leader, which is told our term."""
+        raft = self._raft
+        if term != raft.term:
+            self._send(peer, AppendReply(raft.term, sequence, False, raft.last_index), 0)
+            return False
+        self._liveness.last_leader_contact = now = self._clock()
+        self._timer.leader_heard(now)
+        self._standing.report()
+        return True
+
+    def _skip_term(self, probe_index: int, conflict_index: int) -> int:
+        """Moves the next probe before the conflicting term, saving a round trip for each entry (§5.3)."""
+        raft = self._raft
+        conflict_term = raft.term_at(conflict_index)
+        while probe_index > raft.commit_index and raft.term_at(probe_index) == conflict_term:
+            probe_index -= 1
+        return probe_index

@@ -1,0 +1,60 @@
+"""Writes the journal in batches, one at a time. No I/O.
+
+Whatever is appended during a sync goes into the next batch. So the slower the disk is, the more writes share
+a sync (group commit).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from raftkv.journal.wal import Batch, Wal
+from raftkv.raft.full_journal import FullJournal
+from raftkv.raft.ports import Ports
+from raftkv.raft.sync_timer import SyncTimer
+
+
+class JournalSyncs:
+    """`on_synced` is called once a batch is durable. `fail` stops the node, since a failed sync may have lost
+    data. Only a write that has found no space is repeated."""
+
+    def __init__(
+        self,
+        wal: Wal,
+        ports: Ports,
+        timer: SyncTimer,
+        full_journal: FullJournal,
+        on_synced: Callable[[Batch], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self._wal = wal
+        self._ports = ports
+        self._timer = timer
+        self._full_journal = full_journal
+        self._on_synced = on_synced
+        self._fail = fail
+
+    def start(self) -> None:
+        """Does nothing during a sync, or if there is nothing to write."""
+        if self._timer.running:
+            return
+        batch = self._wal.cut()
+        if batch is None:
+            return
+        self._timer.began()
+        self._write(batch)
+
+    def _write(self, batch: Batch) -> None:
+        def synced(result: Any) -> None:
+            if isinstance(result, BaseException) and self._wal.may_retry(result):
+                self._full_journal.wait(lambda: self._write(self._wal.for_retry(batch)))
+                return
+            self._timer.ended()
+            if isinstance(result, BaseException):
+                self._fail(result)
+                return
+            self._on_synced(batch)
+
+        if not self._wal.begin_write(batch, synced):
+            self._ports.run("journal", lambda: self._wal.write(batch), synced)

@@ -1,0 +1,321 @@
+"""How a leader sends its log, commits it, and learns that it still leads (Raft §5.3, thesis §6.4). No I/O.
+
+Each message carries a sequence number, which followers echo without waiting for their disks. Echoes confirm
+reads, and drive flow control (`progress.py`). Acknowledgements follow after a sync, and commit entries.
+
+A leader commits only entries that its own disk holds. It is always a voter, because it hands over before it
+is removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from functools import partial
+
+import msgspec
+
+from raftkv.journal.record import LogEntry
+from raftkv.levels import WITH_OPTIONAL_ECHO
+from raftkv.raft import guards
+from raftkv.raft.durability_gate import SendAfterSync
+from raftkv.raft.election_timer import Timing
+from raftkv.raft.link_window import LinkWindow
+from raftkv.raft.liveness import Liveness
+from raftkv.raft.membership_tracker import MembershipTracker
+from raftkv.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Commit,
+    Echo,
+    Entry,
+    Heartbeat,
+    Message,
+    SnapshotInstalled,
+)
+from raftkv.raft.progress import WINDOW_BYTES_MIN, Progress
+from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from raftkv.raft.quorum import quorum_index
+from raftkv.raft.standing import Standing
+
+
+class _SharedAppend(msgspec.Struct, frozen=True, gc=False):
+    """Peers at the same position get the same message object, which the transport encodes only once."""
+
+    key: tuple[int, ...]
+    message: AppendEntries
+    size_bytes: int
+
+
+class Replication:
+    """Unless the member leads, the fields are left over from its last term as leader, and mean nothing.
+
+    After each input, the owner calls `broadcast` if `broadcast_due` is set, or else `broadcast_commit` if
+    `commit_due` is. So one message serves all the reasons that the input produced.
+    """
+
+    def __init__(
+        self,
+        raft: PySyncObjAdapter,
+        members: MembershipTracker,
+        standing: Standing,
+        liveness: Liveness,
+        timing: Timing,
+        clock: Callable[[], float],
+        send: SendAfterSync,
+        connected: Container[str],
+        offer_snapshot: Callable[[str, int], None],
+        round_trip_s: Callable[[str], float],
+    ) -> None:
+        self._raft = raft
+        self._members = members
+        self._standing = standing
+        self._liveness = liveness
+        self._timing = timing
+        self._clock = clock
+        self._send = send
+        self._connected = connected
+        self._offer_snapshot = offer_snapshot
+        self._round_trip_s = round_trip_s
+        self.progress: dict[str, Progress] = {}  # Has exactly the peers.
+        self.sequence = 0  # Of the latest message that followers echo. It never decreases.
+        self.timeout_now_sent = False  # A successor was told to campaign in this term, so no lease holds.
+        self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.
+        self.commit_due = False  # The commit index has advanced since it was last sent.
+        self._next_heartbeat = 0.0  # When a broadcast is due even without new entries.
+        self._unechoed_sequence = -1  # Of the latest broadcast whose entries need no echo.
+        self._last_append: _SharedAppend | None = None
+
+    def take_office(self) -> None:
+        self.progress = {peer: self._new_progress(peer) for peer in self._members.peers}
+        self._raft.next_index, self._raft.match_index = {}, {}
+        self.timeout_now_sent = False
+        self.broadcast_due = True
+
+    def membership_changed(self) -> None:
+        raft = self._raft
+        assert self._members.is_voter, "PySyncObj counts the leader towards every majority"
+        self.progress = {
+            peer: self.progress.get(peer) or self._new_progress(peer) for peer in self._members.peers
+        }
+        raft.next_index = {
+            peer: raft.next_index.get(peer, raft.last_index + 1) for peer in self._members.peers
+        }
+        raft.match_index = {peer: raft.match_index.get(peer, 0) for peer in self._members.peers}
+
+    def tick(self, now: float) -> None:
+        raft = self._raft
+        for peer, progress in self.progress.items():
+            progress.measure_lag(raft.match_index[peer], raft.commit_index, now)
+            progress.estimate_arrival(now)
+        self._liveness.note_silent_peers()
+        guards.report_silent_peers(raft, self._members.peers, self.reachable)
+        self._run_leader_rules()
+        if raft.is_leader and now >= self._next_heartbeat:
+            self.broadcast_due = True
+
+    def peer_connected(self, peer: str) -> None:
+        match_index = self._raft.match_index[peer]
+        self._restart(peer, match_index + 1 if match_index else self._raft.next_index[peer])
+
+    def part_received(self, peer: str, now: float) -> None:
+        if peer in self.progress and peer in self._connected:
+            self.progress[peer].last_response = now
+
+    def _new_progress(self, peer: str) -> Progress:
+        # Only the next heartbeat's echo may show that entries have arrived, so the window must outlast one.
+        window = LinkWindow(WINDOW_BYTES_MIN, 2 * self._timing.heartbeat_s, partial(self._round_trip_s, peer))
+        return Progress(window, self._clock(), self.sequence)
+
+    def broadcast(self, *, for_reads: bool = False) -> None:
+        """Sends every connected peer the entries that it lacks, or else a heartbeat.
+
+        Between two heartbeats, only reads need an echo. Leaving it out saves a quarter of a write's messages.
+        """
+        self.broadcast_due = self.commit_due = False
+        self.sequence += 1
+        now = self._clock()
+        level = self._members.committed(self._raft.commit_index).level
+        if for_reads or now >= self._next_heartbeat or level < WITH_OPTIONAL_ECHO:
+            self._next_heartbeat = now + self._timing.heartbeat_s
+        else:
+            self._unechoed_sequence = self.sequence
+        for peer in self._members.peers:
+            if peer in self._connected:
+                self._replicate(peer)
+
+    def broadcast_commit(self) -> None:
+        """Sends the commit index, so that followers apply now instead of after the next heartbeat."""
+        raft = self._raft
+        self.commit_due = False
+        term = raft.term_at(raft.commit_index)
+        if raft.is_leader and term is not None:
+            self._send_to_connected(Commit(raft.term, raft.commit_index, term))
+
+    def _send_to_connected(self, message: Message) -> None:
+        for peer in self._members.peers:
+            if peer in self._connected:
+                self._send(peer, message, 0)
+
+    def _replicate(self, peer: str) -> None:
+        """Sends `peer` at least one message: a snapshot offer, entries, or a heartbeat."""
+        raft = self._raft
+        prev_index = raft.next_index[peer] - 1
+        prev_term = raft.term_at(prev_index)
+        if prev_term is None:
+            self._offer_snapshot(peer, self.sequence)
+        elif self.progress[peer].window_open:
+            raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
+        else:
+            self.send_append(peer, prev_index, prev_term, [])
+
+    def send_entries(self, peer: str, prev_term: int, entries: list[LogEntry]) -> None:
+        """Sends `peer` entries that start at its `next_index` and are no longer in memory."""
+        self.send_append(peer, self._raft.next_index[peer] - 1, prev_term, entries)
+        self._raft.next_index[peer] += len(entries)
+
+    def _restart(self, peer: str, next_index: int) -> None:
+        self.sequence += 1
+        self.progress[peer].restart(self.sequence)
+        self._raft.pysyncobj_track(peer, next_index, success=False)
+        self._replicate(peer)
+
+    def send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
+        raft = self._raft
+        progress = self.progress[peer]
+        acknowledged = progress.probing and 0 < prev_index == raft.match_index[peer]
+        echo = self.sequence != self._unechoed_sequence or progress.probing or not entries
+        key = (raft.term, self.sequence, raft.commit_index, prev_index, len(entries), acknowledged, echo)
+        shared = self._last_append
+        if shared is None or shared.key != key:
+            batch, size_bytes = [], 0
+            for payload, _, term in entries:
+                batch.append(Entry(term, payload))
+                size_bytes += len(payload)
+            message = AppendEntries(
+                raft.term,
+                self.sequence,
+                prev_index,
+                prev_term,
+                raft.commit_index,
+                tuple(batch),
+                self._liveness.silent_ms,
+                acknowledged,
+                echo,
+            )
+            shared = self._last_append = _SharedAppend(key, message, size_bytes)
+        self._send(peer, shared.message, 0)
+        if entries:
+            progress.sent(prev_index + len(entries), shared.size_bytes, self.sequence, self._clock())
+        return progress.window_open
+
+    def on_append_reply(self, peer: str, message: AppendReply) -> None:
+        raft = self._raft
+        if message.term > raft.term:
+            self._standing.step_down(message.term)
+        elif not guards.is_for_this_term(raft, message):
+            return
+        elif message.success:
+            self._on_acknowledgement(peer, message.match_index)
+            if (
+                raft.first_index < raft.next_index[peer] <= raft.last_index
+                and self.progress[peer].window_open
+            ):
+                raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
+        elif message.sequence >= self.progress[peer].probe_sequence:
+            next_index = min(message.match_index + 1, raft.next_index[peer] - 1)
+            self._restart(peer, max(next_index, raft.match_index[peer] + 1))
+
+    def on_snapshot_installed(self, peer: str, message: SnapshotInstalled) -> None:
+        raft = self._raft
+        if guards.is_for_this_term(raft, message) and message.index <= raft.last_index:
+            self._on_acknowledgement(peer, message.index)
+            self._restart(peer, raft.match_index[peer] + 1)
+
+    def _on_acknowledgement(self, peer: str, index: int) -> None:
+        raft = self._raft
+        if index > raft.last_index:
+            return  # no follower can hold more of our log than we do
+        next_index = raft.next_index[peer]
+        raft.pysyncobj_track(peer, index + 1, success=True)
+        guards.keep_entries_in_flight(raft, peer, next_index)
+        self.progress[peer].acknowledged(raft.match_index[peer], self._clock())
+        self.advance_commit()
+
+    def advance_commit(self) -> None:
+        """Commits what a majority of disks holds. Call it after each sync of the journal."""
+        raft = self._raft
+        if not raft.is_leader:
+            return
+        if len(self._members.voters) > 1 and max(raft.match_index.values()) <= raft.commit_index:
+            return  # PySyncObj's tick is expensive, and without a new acknowledgement it has nothing to do
+        if raft.commit_index < raft.log.durable_index:
+            self._run_leader_rules()
+
+    def _run_leader_rules(self) -> None:
+        """Lets PySyncObj advance the commit index, and step down if it has lost its quorum (thesis §6.2)."""
+        raft = self._raft
+        commit_index = raft.commit_index
+        guards.hide_unsynced_entries(raft)
+        raft.pysyncobj_tick()
+        if raft.commit_index > commit_index:
+            self.commit_due = True
+        if not raft.is_leader:
+            self._standing.report()
+
+    def request_echoes(self) -> None:
+        """Sends a new sequence number to every connected peer.
+
+        Unless a broadcast is due anyway, the message names no log position, so each peer responds only once.
+        """
+        if self.broadcast_due:
+            self.broadcast(for_reads=True)
+        else:
+            self.sequence += 1
+            self._send_to_connected(Heartbeat(self._raft.term, self.sequence))
+
+    def on_echo(self, peer: str, message: Echo) -> None:
+        if self._raft.is_leader and message.term == self._raft.term and message.sequence <= self.sequence:
+            self.progress[peer].on_echo(message.sequence, message.promise_ms, self._clock())
+
+    def confirmed_sequence(self) -> int:
+        """Returns the highest sequence number that a majority has echoed. Until then, nobody else led."""
+        return self._majority_reached(self.sequence, lambda progress: progress.echoed)
+
+    def promised_ms(self, sequence: int) -> int:
+        """Returns how long after the message `sequence` was sent a majority votes for nobody else.
+
+        The result is 0 if no majority has echoed that message yet.
+        """
+        return self._majority_reached(
+            self._timing.promise_ms,
+            lambda progress: progress.promise_ms if progress.echoed >= sequence else 0,
+        )
+
+    def _majority_reached(self, own: int, peer_value: Callable[[Progress], int]) -> int:
+        """Returns the highest value that a majority of the voters has reached."""
+        reached = [
+            own
+            if name == self._raft.name
+            else peer_value(self.progress[name])
+            if name in self.progress
+            else 0
+            for name in self._members.voters
+        ]
+        return quorum_index(reached)
+
+    @property
+    def reachable(self) -> frozenset[str]:
+        """On a leader, the members that have responded within an election timeout, including itself."""
+        oldest = self._clock() - self._timing.election_timeout_s_max
+        responsive = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
+        return frozenset((self._raft.name, *responsive))
+
+    @property
+    def matched_by_all(self) -> int:
+        """On a leader, the last index that every reachable member holds. Otherwise, our own last index."""
+        raft = self._raft
+        if not raft.is_leader:
+            return raft.last_index
+        reachable = self.reachable
+        matches = (index for peer, index in raft.match_index.items() if peer in reachable)
+        return min(matches, default=raft.last_index)
