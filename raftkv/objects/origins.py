@@ -14,6 +14,7 @@ so no two calls would ever be the same.
 from __future__ import annotations
 
 import linecache
+import os
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import takewhile
@@ -37,7 +38,7 @@ class Origins:
 
     def next_for(self, callers: Iterable[FrameType], call: object) -> str:
         """Only equal calls are numbered, because others may come from hooks that some processes lack."""
-        code = [_digest_of(frame) for frame in callers if frame.f_code.co_name not in _COMPREHENSIONS]
+        code = [_digest_of(frame) for frame in dict.fromkeys(map(_outside_comprehensions, callers))]
         digest = fingerprint((*self._cause, code, call)).removeprefix("#")
         self._counts[digest] = self._counts.get(digest, 0) + 1
         self.given.append(f"{digest}-{self._counts[digest]}")
@@ -59,6 +60,12 @@ class _Position(NamedTuple):
     column: int
 
 
+def _outside_comprehensions(frame: FrameType) -> FrameType:
+    while frame.f_code.co_name in _COMPREHENSIONS and frame.f_back is not None:
+        frame = frame.f_back
+    return frame
+
+
 def _digest_of(frame: FrameType) -> str:
     imported_as = getattr(frame.f_globals.get("__spec__"), "name", None)
     return _digest(frame.f_code, frame.f_code.co_qualname, imported_as, frame.f_code.co_filename)
@@ -75,7 +82,8 @@ def _module_of_script(path: Path) -> str:
     """Returns the name under which another process would import the script."""
     if path.name.startswith("<"):
         return ""
-    packages = takewhile(lambda folder: (folder / "__init__.py").exists(), path.parents)
+    # Unlike `Path.exists`, this never raises. An error would cut the method short in this process only.
+    packages = takewhile(lambda folder: os.path.exists(folder / "__init__.py"), path.parents)
     return ".".join(reversed([path.stem, *(package.name for package in packages)]))
 
 

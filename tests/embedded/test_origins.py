@@ -61,6 +61,11 @@ def test_a_function_stays_the_same_when_its_file_is_replaced(tmp_path: Path, rep
     assert origin_of(f"\n{HOOK}", str(tmp_path / "app.py")) == origin_of(HOOK, tmp_path / "new/app.py")
 
 
+def test_a_comprehension_is_part_of_its_function(tmp_path: Path) -> None:
+    looping = "def hook(): return [call() for _ in 'a'][0]"
+    assert origin_of(looping, tmp_path / "1/app.py") == origin_of(HOOK, tmp_path / "2/app.py")
+
+
 def test_twins_without_a_file_differ() -> None:
     first, second, again = (origin_of(TWINS.format(number), "<string>") for number in (0, 1, 0))
     assert first == again != second
