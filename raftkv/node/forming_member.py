@@ -16,7 +16,7 @@ from raftkv.system.clock import Deadline
 class FormingMember:
     """Has the part of `RunningMember`'s interface that makes sense without an engine."""
 
-    formed = False
+    formed = False  # Check this before reading `engine`, unless NotReady is the right response.
     disk_space = None
     leadership_moves = False
 

@@ -83,7 +83,7 @@ class Body:
         self._remaining = length or 0
         self.ended = length == 0  # No further byte belongs to the body.
         self.failed = False  # It has `ended` early, so the start of the next request is unknown.
-        self._skipped = False  # The response has been sent, so whatever arrives is discarded.
+        self._skipped = False  # The handler is done, so whatever arrives is discarded.
         self._client_ended = False  # The client has sent EOF, which may be after the whole body.
 
         # Each byte that has arrived is either buffered or consumed, unless it was discarded.
@@ -176,6 +176,8 @@ class Body:
     def release(self) -> None:
         """Returns the body's memory to the budget when the request ends. The bytes are dropped at once,
         because other objects may refer to this one until the garbage collector runs."""
+        if not self.ended:  # The rest may arrive while the response waits, and nobody would release it.
+            self.skip()
         if self._part is not None:
             self._part.release()
         self._part = self._failure = self._read = None

@@ -855,3 +855,18 @@ async def test_no_request_runs_after_a_last_response_that_preceded_its_body(node
         connection.send(rejected[-1:] + request("PUT", "/v1/kv/b", [], b"v"))
         assert await connection.closed()
     assert node.consensus.proposed == []
+
+
+async def test_a_body_that_arrives_while_its_response_waits_keeps_no_memory(node: Node) -> None:
+    rejected = request("PUT", "/v1/kv/a?nothing", [], bytes(60_000))
+    async with node.http.connect() as connection:
+        await until(lambda: node.api.connections)
+        (server_side,) = node.api.connections
+        server_side.data_received(rejected[:-60_000])
+        server_side.pause_writing()
+        await until(lambda: server_side.pending[0].response)
+        server_side.data_received(rejected[-60_000:])
+        server_side.resume_writing()
+        assert (await connection.reply()).status == 400
+    await until(lambda: not node.api.connections)
+    assert node.api.memory.taken == 0

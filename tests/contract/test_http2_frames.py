@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from hpack import Encoder
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftkv.config.limits import Limits
@@ -244,6 +244,8 @@ valid_steps = st.one_of(
 
 
 @settings(max_examples=400)
+# The body arrives after the handler has returned, while its response waits for the client.
+@example(["pause", ("open", "PUT", "/nothing", (), False), "settle", *[("body", 0, 3000, False)] * 2], 40_000)
 @given(st.lists(valid_steps, max_size=40), st.integers(1, 40_000))
 def test_a_conforming_client_gets_every_response(harness: Harness, steps: list[Any], size: int) -> None:
     async def scenario() -> None:
