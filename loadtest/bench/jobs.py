@@ -191,7 +191,7 @@ def _figures(outcome: Outcome) -> list[str]:
 
 
 def duration(seconds: float | None) -> str:
-    return "failed" if seconds is None else f"{seconds:.2f} s"
+    return "failed" if seconds is None else f"{seconds:.{3 if seconds < 0.01 else 2}f} s"
 
 
 @contextmanager

@@ -96,7 +96,8 @@ class Proposals:
                 f"{self._waiting_commands} writes of {self._waiting_bytes} bytes are already queued (at "
                 f"most {self._commands_max} and {self._bytes_max} bytes); try again shortly"
             )
-        count, size = len(commands), sum(map(len, commands))
+        count = len(commands)
+        size = len(commands[0]) if count == 1 else sum(map(len, commands))
         self._waiting.append(Ticket(commands, count, size, done, self._clock() + timeout_s, timeout_s))
         self._waiting_commands += count
         self._waiting_bytes += size

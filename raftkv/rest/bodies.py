@@ -259,7 +259,10 @@ def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[S
 
 
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
-    present = list(compress(OperationBody.__struct_fields__, map(is_not, astuple(body), repeat(UNSET))))
+    payloads = astuple(body)
+    if body.put is not UNSET and payloads.count(UNSET) == len(payloads) - 1:  # the most common operation
+        return _on_key("put", body.put, None, at + ".put", limits)
+    present = list(compress(OperationBody.__struct_fields__, map(is_not, payloads, repeat(UNSET))))
     if len(present) != 1:
         raise BadRequest(f"{at}: it has {len(present)} operations; expected {_OPERATIONS}")
     (name,) = present

@@ -174,6 +174,8 @@ def _command(request: Request) -> tuple[Command, WriteConditions]:
         )
         if len(value) > limits.value_bytes_max:
             raise value_too_large(limits, len(value))
+        if kind is Put and not query.values:  # the most common write, which has no other arguments
+            return Put(key, value, content_type, conditions.condition), conditions
         arguments = {**arguments, "value": value, "content_type": content_type}
     elif value:
         raise BadRequest(f"{kind.name} takes no body")
