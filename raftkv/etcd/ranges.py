@@ -147,11 +147,15 @@ class _Part(NamedTuple):
         return key_values_size(self.selection.keys[self.rows], records, keys_only=self.keys_only)
 
     async def encode(self, deadline: Deadline) -> list[Piece]:
+        """Call it only once, because it releases the rows of a long selection."""
+        keys = self.selection.keys[self.rows]
         records = self.selection.records[self.rows]
+        is_short = len(records) == len(self.selection.records)
+        if len(self.selection.records) > scans.KEYS_PER_STEP:
+            self.selection.release(self.rows)
         if self._has_references:
-            is_short = len(records) == len(self.selection.records)
             records = await self.request.service.resolver.records(records, deadline, keep=is_short)
-        return key_values(self.selection.keys[self.rows], records, keys_only=self.keys_only)
+        return key_values(keys, records, keys_only=self.keys_only)
 
     @property
     def _has_references(self) -> bool:

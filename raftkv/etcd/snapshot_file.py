@@ -34,6 +34,7 @@ from raftkv.etcd.conversions import signed, unsigned
 from raftkv.etcd.encoding import message_sizes, messages
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
+from raftkv.kv.collector import untracked
 from raftkv.kv.columns import Heads
 from raftkv.kv.history import Window, is_gone
 from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
@@ -190,7 +191,7 @@ class _Batch(NamedTuple):
 
 
 class _Unsorted(NamedTuple):
-    """A page of items in key order. The garbage collector would walk through lists, but skips such tuples."""
+    """A page of items in key order."""
 
     keys: tuple[record.Key, ...]
     records: tuple[record.Record, ...]
@@ -205,13 +206,13 @@ def _piles(items: TableView) -> Generator[None, None, deque[_Pile]]:
     pages: deque[_Unsorted] = deque()
     sample: list[int] = []
     while (page := items.read(PAGE_RECORDS))[0]:
-        keys, records = map(tuple, page)
+        keys, records = (untracked(tuple(column)) for column in page)
         revisions: Sequence[int] = Heads(records).column("mod_revision")
         pages.append(_Unsorted(keys, records, revisions))
         sample += revisions[len(pages) % _SAMPLE_STEP :: _SAMPLE_STEP]
         yield
     bounds = sorted(sample)[::_SAMPLES_PER_PILE]
-    piles: list[_Pile] = [[] for _ in range(len(bounds) + 1)]
+    piles: list[_Pile] = [untracked([]) for _ in range(len(bounds) + 1)]
     while pages:
         keys, records, revisions = pages.popleft()
         for key, data, revision in zip(keys, records, revisions, strict=True):
@@ -233,7 +234,9 @@ def _sorted_batches(pile: _Pile) -> Iterator[_Batch]:
     while begin < len(keys):
         end = min(bisect_left(starts, starts[begin] + BATCH_BYTES), begin + PAGE_RECORDS)
         first_sub = begin - bisect_left(revisions, revisions[begin])
-        yield _Batch(tuple(keys[begin:end]), tuple(records[begin:end]), first_sub, has_references)
+        yield _Batch(
+            untracked(tuple(keys[begin:end])), untracked(tuple(records[begin:end])), first_sub, has_references
+        )
         begin = end
 
 

@@ -4,7 +4,7 @@ A full collection walks through every tracked object. Most of a node's data is n
 machine's blocks and segments are `untracked`, and the first young collection drops the journal's tuples of
 bytes and integers. What remains is the program itself (about 100,000 functions, classes and constants, 20 ms
 for each walk) and the connections. So the program's objects are frozen once it has started, and full
-collections walk only through the connections. `loadtest/bench/pauses.py` measures it.
+collections walk only through the connections.
 
 Why not turn the collector off? Exceptions with tracebacks and closed connections form cycles, and a node runs
 for months. Why not freeze repeatedly? Frozen objects that later die in a cycle are never freed.
@@ -21,7 +21,7 @@ from typing import TypeVar
 YOUNG_OBJECTS = 10_000
 _MIDDLE_PER_FULL = 10
 
-_Flat = TypeVar("_Flat", bound=dict[bytes, bytes] | tuple[bytes | None, ...])
+_Flat = TypeVar("_Flat", bound=dict[bytes, bytes] | list[bytes] | tuple[bytes | None, ...])
 # This is part of CPython's stable ABI, but the `gc` module does not offer it.
 _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
 
@@ -30,8 +30,9 @@ def untracked(container: _Flat) -> _Flat:
     """Hides a container of bytes from the collector, and returns it. It can't be part of a cycle, so its
     reference count frees it.
 
-    CPython does the same by itself, but for a tuple only after walking through it, and for a dict only up to
-    3.13. Even a young collection could thus meet millions of keys, since it counts containers."""
+    CPython does the same by itself, but for a tuple only after walking through it, for a dict only up to
+    3.13, and never for a list. Even a young collection could thus meet millions of keys, since it counts
+    containers."""
     if gc.is_tracked(container):
         _untrack(container)
     return container

@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.collector import untracked
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import Command, GetRange
 from raftkv.kv.operations.operation import ALL_KEYS
@@ -50,6 +51,10 @@ class Selection:
     records: list[Record]
     following: Key | None = None
     has_references: bool = False  # whether any of its values may be in the store
+
+    def release(self, part: slice) -> None:
+        """Blanks rows that are no longer needed. Releasing millions at the end would block the loop."""
+        self.keys[part] = self.records[part] = [b""] * (part.stop - part.start)
 
     @property
     def memory_bytes(self) -> int:
@@ -119,7 +124,8 @@ async def scan(
     step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
     with closing(table.view(start, end)) as view:
         while len(keys) < limit and (bytes_max is None or bytes_max > 0):
-            if keys:
+            if keys:  # A collection must not walk through a long selection.
+                keys, records = untracked(keys), untracked(records)
                 await pause()
             more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)
             if not more_keys:
@@ -162,7 +168,7 @@ async def select(
         table = await table_at(machine, revision, start, end, ALL_KEYS)
     has_references = table.extra_bytes is not None
     keys, records = await _filter_and_sort(query, table, rank)
-    return Selection(revision, keys, records, has_references=has_references), count
+    return Selection(revision, untracked(keys), untracked(records), has_references=has_references), count
 
 
 async def read_transaction(machine: Machine, command: Command) -> Applied:
