@@ -23,6 +23,8 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import compress
+from operator import not_
 from typing import Final
 
 from raftkv.kv.columns import Heads
@@ -42,10 +44,12 @@ NumberedChange = tuple[int, int, int, Key, Record | None, Record]
 
 @dataclass(slots=True)
 class Tally:
-    """The number and the total length of some records."""
+    """Sums over some records. The items and the history hold the very same objects, so `ids` tells apart
+    records of equal length without reading them."""
 
     count: int = 0
     bytes: int = 0
+    ids: int = 0
 
 
 class Sharing:
@@ -73,8 +77,10 @@ class ItemsView:
         keys, records = self._items.read(count, bytes_max)
         floor, revisions = self._floor, Heads(records).column("mod_revision")
         stored = [_IN_HISTORY if at > floor else each for each, at in zip(records, revisions, strict=True)]
-        self._left_out.count += stored.count(_IN_HISTORY)
-        self._left_out.bytes += sum(map(len, records)) - sum(map(len, stored))
+        left_out = list(compress(records, map(not_, stored)))
+        self._left_out.count += len(left_out)
+        self._left_out.bytes += sum(map(len, left_out))
+        self._left_out.ids += sum(map(id, left_out))
         return keys, stored
 
     def close(self) -> None:
@@ -127,11 +133,13 @@ def encode(changes: Iterable[NumberedChange], floor: int, supplied: Tally) -> It
         if len(new) >= HEAD_BYTES:
             supplied.count += 1
             supplied.bytes += len(new)
+            supplied.ids += id(new)
         if old is None:
             yield pack(revision, time, number, _ABSENT) + key, new
         elif mod_revision(old) > floor:
             supplied.count -= 1
             supplied.bytes -= len(old)
+            supplied.ids -= id(old)
             yield pack(revision, time, number, _PREVIOUS) + key, new
         else:
             yield pack(revision, time, number, len(old)) + key, old + new

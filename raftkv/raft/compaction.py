@@ -26,7 +26,7 @@ from raftkv.raft.ports import Ports
 from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.lull import BUSY_LOADS_MAX, Lull, replay_in_loads
-from raftkv.snapshot.store import SnapshotWriter
+from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
 
@@ -110,6 +110,7 @@ class Compaction:
         self._ports = ports
         self._limits = limits
         self._lull = Lull()
+        self._forced_layout: Layout | None = None  # see `HistoryDisagrees`; it lasts until a restart
         self._image: Image | None = None
         self.progress = 0.0  # the share of the last or running snapshot that has been written
         self._writer: SnapshotWriter | None = None
@@ -332,7 +333,7 @@ class Compaction:
         if self._scale > 1:  # the long journal takes the disk space of one snapshot
             self._retain(SNAPSHOTS_KEPT - 1)
         membership = core.members.at(index)
-        self._image = self._machine().image(Layout.at(membership.level))
+        self._image = self._machine().image(self._forced_layout or Layout.at(membership.level))
         self._machine().open_history.unsaved_writes = 0
         self._writer = SnapshotWriter(
             self._store,
@@ -378,6 +379,8 @@ class Compaction:
             log.error("snapshot_failed node=%s error=%s", self._core.name, result)
             self._not_before = self._clock() + RETRY_S
             self._ports.run("snapshot", writer.abort, lambda _: None)
+            if isinstance(result, HistoryDisagrees):
+                self._forced_layout = Layout.REPEATED
             if isinstance(result, Fatal):
                 self._fail(result)
         else:

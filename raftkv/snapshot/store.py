@@ -40,6 +40,11 @@ from raftkv.snapshot.older_formats import format_of
 _ID_COLLISIONS_MAX = 1_000  # more snapshots of one index within a second mean a stopped clock, or a bug
 
 
+class HistoryDisagrees(Exception):
+    """The history lacks records that the items left out, so the snapshot was not committed. No command leads
+    to such a state, but it must not end all snapshots: `Layout.REPEATED` can still hold it."""
+
+
 class Publication(Protocol):
     """A snapshot that is being written. It is invisible until `commit` returns."""
 
@@ -89,7 +94,18 @@ def write_snapshot(
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> Manifest:
     """Writes a snapshot of a machine that no other thread is using. `progress` counts records."""
-    with contextlib.closing(machine.image(Layout.at(membership.level))) as image:
+    return _write(store, machine, term, membership, Layout.at(membership.level), progress)
+
+
+def _write(
+    store: Destination,
+    machine: Machine,
+    term: int,
+    membership: Membership,
+    layout: Layout,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> Manifest:
+    with contextlib.closing(machine.image(layout)) as image:
         index, records = machine.applied_index, 0
         writer = SnapshotWriter(
             store, cluster=membership.cluster, index=index, term=term, membership=membership, image=image
@@ -100,6 +116,9 @@ def write_snapshot(
                 records += len(page)
                 progress(records, image.records_total)
             return writer.commit()
+        except HistoryDisagrees:
+            writer.abort()
+            return _write(store, machine, term, membership, Layout.REPEATED, progress)
         except BaseException:
             writer.abort()
             raise
@@ -108,7 +127,7 @@ def write_snapshot(
 def manifest_like(other: Manifest, machine: Machine) -> Manifest:
     """Returns the manifest that the machine would have in the cluster of `other`, to compare their hashes.
     Writes nothing."""
-    return write_snapshot(_NullStore(), machine, other.term, other.membership)
+    return _write(_NullStore(), machine, other.term, other.membership, other.layout)
 
 
 class _NullStore:
@@ -274,7 +293,7 @@ class SnapshotWriter:
 
 def _with_sharing(manifest: Manifest, sharing: Sharing) -> Manifest:
     if sharing.left_out != sharing.supplied:  # The journal must not give way to a snapshot that lacks data.
-        raise ValueError(f"the items leave out {sharing.left_out}, but the history has {sharing.supplied}")
+        raise HistoryDisagrees("the keys and their history disagree; the next snapshot holds both in full")
     return replace(
         manifest,
         format=FORMAT_WITH_SHARED_RECORDS,

@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.kv import history, record, table
 from raftkv.kv.image import Layout, Page, Section
@@ -18,10 +19,11 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import decode_pages, encode_manifest, encode_page
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
-from raftkv.snapshot.store import manifest_like
+from raftkv.snapshot.store import manifest_like, write_snapshot
 from tests.releases.random_log import Commands
 from tests.unit.kv.test_history_window import run
-from tests.unit.snapshot_samples import dump, pages_of, publish, reloaded
+from tests.unit.raft.test_engine_level_5 import cluster
+from tests.unit.snapshot_samples import MEMBERSHIP, dump, pages_of, publish, reloaded
 
 BEGIN = BeginTerm(10_000, 1 << 30, 1 << 30, 0)
 
@@ -63,7 +65,7 @@ def test_a_snapshot_that_is_taken_during_writes_loads_and_continues_like_the_ori
         assert contents(loaded) == expected
         run(loaded, *later, at_ms=lap)
         assert contents(loaded) == contents(machine)
-        machine = loaded
+        machine = rng.choice((loaded, loaded.copy(), reloaded(loaded, Layout.REPEATED)))
 
 
 def test_a_key_may_be_empty_or_equal_to_its_own_record() -> None:
@@ -121,13 +123,39 @@ def test_overwriting_recent_keys_changes_only_the_last_chunk(
     assert after[: len(before) - 1] == before[:-1]
 
 
-def test_no_snapshot_is_written_if_the_history_lacks_a_recent_item(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "disturb",
+    [
+        lambda items: items.set(b"b", items.get(b"a")),
+        lambda items: items.set(b"a", record.with_value(items.get(b"a"), b"2")),
+        lambda items: items.delete(b"a"),
+    ],
+    ids=["an extra item", "another value of the same length", "a missing item"],
+)
+def test_items_that_disagree_with_the_history_are_saved_in_full(
+    tmp_path: Path, disturb: Callable[[table.Table], object]
+) -> None:
     store, machine = DirectoryStore.open(tmp_path), Machine()
     run(machine, BEGIN, Put(b"a", b"1"))
-    machine.items.set(b"b", record.pack(2, 2, 1, DEFAULT_CONTENT_TYPE, b"1"))
-    with pytest.raises(ValueError, match="the items leave out"):
-        publish(store, machine)
-    assert store.list() == []
+    disturb(machine.items)
+    manifest = write_snapshot(store, machine, 1, replace(MEMBERSHIP, level=7))
+    assert (store.list(), manifest.format) == ([manifest], 5)
+    assert contents(load_machine(store, manifest.id)) == contents(machine)
+    assert manifest_like(manifest, machine).sha256 == manifest.sha256
+
+
+def test_a_node_whose_items_disagree_with_the_history_retries_in_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftkv.kv.image.WITH_SHARED_RECORDS", 5)  # the level of this cluster
+    monkeypatch.setattr("raftkv.raft.compaction.RETRY_S", 0.1)
+    trio = cluster(monkeypatch)
+    engine = trio.elect().engine
+    engine.machine.items.extend([b"stray"], [record.pack(9, 9, 1, DEFAULT_CONTENT_TYPE, b"")])
+    engine.compaction.start()
+    trio.wait(0.5)
+    assert (engine.compaction.failures, engine.compaction.snapshots_taken) == (1, 1)
+    assert (engine.compaction.manifest.format, engine.compaction.manifest.keys) == (5, 1)
 
 
 def with_old_length(at: int, length: int) -> Callable[[Pairs], Pairs]:
