@@ -120,17 +120,17 @@ def test_unreachable_cluster_does_not_block_an_upgrade(namespace: Namespace) -> 
 
 
 def test_rollback_removes_no_voters_while_the_remaining_member_is_down(namespace: Namespace) -> None:
-    single = {**VALUES, "replicas": 1, "membership": {"timeoutSeconds": 10}}
+    single = {**VALUES, "replicas": 1}
     namespace.install(single)
     namespace.wait_ready()
     namespace.upgrade({**single, "replicas": 3})
     namespace.wait(lambda: sorted(namespace.members().values()) == ["follower", "follower", "leader"])
     namespace.pause(0)
     with pytest.raises(AssertionError, match="Don't stop any node: it may still vote"):
-        namespace.rollback(single)
+        namespace.rollback({**single, "membership": {"timeoutSeconds": 10}})
     namespace.resume(0)
     namespace.wait_ready()
-    assert set(namespace.members()) == names(3)
+    namespace.wait(lambda: set(namespace.members()) == names(3))
     namespace.rollback(single)
     namespace.wait(lambda: namespace.members() == {f"{NAME}-0": "leader"})
 

@@ -14,6 +14,7 @@ from raftkv.client import SyncClient
 from raftkv.etcd.methods import WATCH, methods
 from tests.chart.rendering import Object, objects
 from tests.chart.test_examples import VALUES
+from tests.waiting import HANG_S
 
 
 def ingresses() -> list[Object]:
@@ -63,7 +64,7 @@ def proxied(tmp_path: Path) -> Iterator[tuple[LocalCluster, int, int]]:
             yield nodes, http_port, grpc_port
         finally:
             nginx.terminate()
-            nginx.wait(10)
+            nginx.wait(HANG_S)
 
 
 @pytest.mark.needs("nginx")
@@ -76,7 +77,15 @@ def test_ingress_does_not_buffer_watches_on_either_protocol(
         with urllib.request.urlopen(url, timeout=20) as events:
             client.put("seen", b"1")
             assert any(b'"seen"' in line for line in iter(events.readline, b""))
-        command = ["etcdctl", "--endpoints", f"127.0.0.1:{grpc_port}", "watch", "called", "--rev=1"]
+        command = [
+            "etcdctl",
+            "--endpoints",
+            f"127.0.0.1:{grpc_port}",
+            "--dial-timeout=60s",
+            "watch",
+            "called",
+            "--rev=1",
+        ]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={"ETCDCTL_API": "3"}) as watch:
             client.put("called", b"2")
             assert watch.stdout is not None

@@ -12,7 +12,7 @@ from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from raftkv.errors import READMIT
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_settled, wait_until
 
 DATA = {f"kept/{number}": b"value %d" % number for number in range(5)}
 
@@ -82,6 +82,7 @@ class Operator:
             with self.client(name) as client:
                 assert {item.key: item.value for item in client.list("kept/")} == DATA
                 client.put(f"written/{name}", b"")
+        wait_settled(self.cluster)
 
 
 class EditableCluster(LocalCluster):
@@ -105,5 +106,5 @@ def operating(
     with EditableCluster(directory / "nodes", nodes=nodes, base_port=port, env=env, **options) as cluster:
         cluster.flags = dict.fromkeys(cluster.names, flags)
         cluster.start_all()
-        cluster.wait_ready()
+        wait_settled(cluster)
         yield Operator(cluster)

@@ -65,6 +65,7 @@ def test_a_member_with_other_data_is_found_and_replaced(tmp_path: Path, leader: 
         operator, alarmed = Operator(cluster), "n2" if leader == "n1" else "n1"
         with operator.client() as client:
             wait_until(lambda: client.put("b", b"") and "state_diverged" in operator.alarms(alarmed))
+        operator.sees_logged(alarmed, " state_diverged ")
         logged = cluster.log_path(alarmed).read_text()
         assert "Compare `raftkv kv export --endpoints URL` of all members" in logged
         assert f"stop the one that is wrong. Then {READMIT}. Restart any other node" in logged

@@ -12,6 +12,7 @@ from raftkv.client import SyncClient
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.node.restore import restore
+from tests.waiting import wait_until
 
 CLUSTER = "ad" * 16
 
@@ -37,11 +38,12 @@ def test_diverged_member_is_reported_in_status_metrics_and_log(tmp_path: Path) -
                 assert time.monotonic() < deadline, "no alarm was raised"
                 client.put("b", b"something to compare after")
                 time.sleep(0.1)
+        wait_until(lambda: all(" state_diverged " in cluster.log_path(name).read_text() for name in wrong))
         for name in cluster.names:
             status = cluster.status(name)
             assert status is not None
             metrics = get(cluster.api_url(name) + "/metrics")[1].decode()
-            log = "\n".join(cluster.last_log_lines(name, 200))
+            log = cluster.log_path(name).read_text()
             if name in wrong:
                 divergence = status["agreement"]["divergence"]
                 assert divergence["leader"] == leader

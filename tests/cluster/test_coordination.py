@@ -14,6 +14,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Change, Client, LockHeld, LockLost, NotFound
 from tests.campaigns.plain_http import Connection
+from tests.waiting import wait_settled
 
 TIMEOUT_S = 60.0
 
@@ -37,7 +38,7 @@ def revive(cluster: LocalCluster) -> None:
     for name in cluster.names:
         if not cluster.alive(name):
             cluster.start(name)
-    cluster.wait_ready(timeout_s=TIMEOUT_S)
+    wait_settled(cluster)
 
 
 def client_of(cluster: LocalCluster) -> Client:
@@ -176,8 +177,8 @@ async def test_an_election_is_announced(ready: LocalCluster) -> None:
 
 async def test_key_with_a_ttl_expires(ready: LocalCluster) -> None:
     async with client_of(ready) as client, asyncio.timeout(2 * TIMEOUT_S):
-        await client.put("t", "1", ttl_s=0.5)
-        async for change in client.watch("t", initial=True):
+        written = await client.put("t", "1", ttl_s=0.5)
+        async for change in client.watch("t", after=written.revision):
             if change.type == "delete":
                 assert change.cause == "expired"
                 break

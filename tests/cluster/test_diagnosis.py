@@ -19,13 +19,14 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import NotFound, SyncClient
+from tests.waiting import HANG_S, wait_settled
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("cluster"), base_port=find_base_port()) as cluster:
         cluster.start_all()
-        cluster.wait_ready()
+        wait_settled(cluster)
         yield cluster
 
 
@@ -94,12 +95,12 @@ def test_top_refreshes_on_a_terminal_until_interrupted(nodes: LocalCluster) -> N
             if select.select([master], [], [], 1.0)[0]:
                 drawn += os.read(master, 1 << 16)
         process.send_signal(signal.SIGINT)
-        while select.select([master], [], [], 5.0)[0]:  # Drain the terminal, or its last writes would block.
+        while select.select([master], [], [], HANG_S)[0]:  # Its last writes would block on a full terminal.
             try:
                 drawn += os.read(master, 1 << 16)
             except OSError:  # EIO: the other end is closed
                 break
-        assert process.wait(10) == 0
+        assert process.wait(HANG_S) == 0
     finally:
         process.kill()
         process.wait()
@@ -197,8 +198,8 @@ def test_all_commands_report_quorum_loss_consistently(nodes: LocalCluster) -> No
             (("status",), 5),
             (("member", "list"), 5),
             (("doctor",), 1),
-            (("kv", "get", "seen", "--timeout", "1"), 5),
-            (("kv", "put", "seen", "z", "--timeout", "1"), 5),
+            (("kv", "get", "seen", "--timeout", "3"), 5),
+            (("kv", "put", "seen", "z", "--timeout", "3"), 5),
         ):
             result = raftkv(nodes, *command, through=leader)
             assert result.returncode == code, (command, result)

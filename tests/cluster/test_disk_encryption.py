@@ -5,10 +5,12 @@ from __future__ import annotations
 import secrets
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
+from tests.waiting import wait_until
 
 VALUE = b"nobody reads this on a disk"
 
@@ -37,8 +39,12 @@ class Nodes(LocalCluster):
 
     def plaintext_files(self, name: str) -> set[str]:
         """Returns the node's files that contain the value in plaintext."""
-        files = (path for path in self.node_dir(name).rglob("*") if path.is_file())
-        return {path.parent.name for path in files if VALUE in path.read_bytes()}
+        found = set()
+        for path in filter(Path.is_file, self.node_dir(name).rglob("*")):
+            with suppress(FileNotFoundError):  # The running node has deleted it.
+                if VALUE in path.read_bytes():
+                    found.add(path.parent.name)
+        return found
 
     def disk_key(self, name: str) -> str | None:
         key: str | None = (self.status(name) or {})["disk_key"]
@@ -58,7 +64,7 @@ def test_rolling_encryption_and_key_rotation(tmp_path: Path) -> None:
         with SyncClient(nodes.api_urls()) as client:
             client.put("one", VALUE)
             client.create_snapshot()
-            assert nodes.plaintext_files("n1") >= {"journal"}
+            wait_until(lambda: "journal" in nodes.plaintext_files("n1"))
             assert nodes.disk_key("n1") is None
 
             nodes.set_keys(old, encrypts=True)

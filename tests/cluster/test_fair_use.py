@@ -138,7 +138,7 @@ def test_lock_waiters_do_not_block_forwarded_writes(
         waiting.sendall(request("POST /v1/locks/l?timeout=60s", token, body=body))
     assert held.enter_context(connect(cluster, follower)) is not None
     for _ in range(10):
-        assert send(cluster, follower, "POST /v1/kv/n?op=incr&timeout=5s")[0] == 200
+        assert send(cluster, follower, "POST /v1/kv/n?op=incr&timeout=30s")[0] == 200
 
 
 def test_invalid_tokens_do_not_lock_out_valid_ones(

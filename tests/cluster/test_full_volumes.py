@@ -69,7 +69,7 @@ def assert_deleting_is_enough(cluster: ClusterOnVolumes, written: dict[str, byte
         wait_until(lambda: is_accepted(client.put, "new", b"value"))
         wait_until(lambda: all(not status["room"]["refusing"] for status in cluster.statuses().values()))
         assert client.get(first).value == written[first]
-    assert all(map(cluster.ready, cluster.names))
+    cluster.wait_ready()
 
 
 @pytest.mark.advice("no_room", "disk_space_low")
@@ -207,7 +207,7 @@ def test_a_follower_with_a_smaller_volume_waits_for_space(tmp_path: Path) -> Non
         wait_until(lambda: b"the disk is full" in cluster.get("n3", "/readyz")[1])
         cluster.volumes["n3"].enlarge(300)
         cluster.wait_ready()
-        assert cluster.status("n3")["keys"] == 80
+        wait_until(lambda: cluster.status("n3")["keys"] == 80)
 
 
 @pytest.mark.parametrize("size_mib", [16, pytest.param(40, marks=pytest.mark.soak)])

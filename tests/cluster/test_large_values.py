@@ -8,6 +8,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, SyncClient
 from tests.contract.large_values import THREE_PARTS
 from tests.unit.cluster.test_cli import run
+from tests.waiting import wait_settled, wait_until
 
 
 def test_follower_accepts_a_large_value_and_another_node_resumes_its_download(tmp_path):
@@ -15,10 +16,11 @@ def test_follower_accepts_a_large_value_and_another_node_resumes_its_download(tm
     value = THREE_PARTS * 4  # This is more than the sockets can buffer.
     with LocalCluster(tmp_path / "nodes", base_port=find_base_port(), extra_args=flags) as nodes:
         nodes.start_all()
-        nodes.wait_ready()
+        wait_settled(nodes)
         leader = nodes.wait_leader()
         follower, other = (name for name in nodes.names if name != leader)
         with SyncClient(nodes.api_url(follower), timeout_s=90) as client:
+            wait_until(lambda: client.values_in_store()["mode"] == "on")
             client.put("film", io.BytesIO(value))
         with SyncClient([nodes.api_url(follower), nodes.api_url(other)], timeout_s=90) as client:
             with client.open("film") as file:
@@ -35,5 +37,6 @@ def test_follower_accepts_a_large_value_and_another_node_resumes_its_download(tm
             assert "large" in cli("cluster", "values", "off").stderr
             client.delete("film")
             assert cli("cluster", "values", "off").exit_code == 0
+            wait_until(lambda: client.status()["values"]["mode"] != "on")
             with pytest.raises(BadRequest, match="value_too_large"):
                 client.put("film", value)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.campaigns.backup_restore import wait_archived
 from tests.cluster.advice import operating
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_settled, wait_until
 
 # A busy machine must not cause an election. One that follows kill -9 does not wait for these timeouts.
 STEADY = ("--election-timeout-ms-min", 3000, "--election-timeout-ms-max", 4000)
@@ -72,6 +72,7 @@ def test_the_admin_commands_show_the_cluster_move_its_leader_and_replace_a_membe
     successor = a_follower(cluster)
     operator.run("member", "transfer-leader", "--to", successor)
     wait_until(lambda: cluster.leader() == successor)
+    wait_settled(cluster)
 
     lost = a_follower(cluster)
     cluster.kill(lost)

@@ -25,7 +25,7 @@ from raftkv.peers.handshake import AdmissionState
 from raftkv.peers.transport import split_address
 from tests.cluster.advice import operating
 from tests.unit.raft_port import BarePeer
-from tests.waiting import wait_until
+from tests.waiting import wait_settled, wait_until
 
 RESPONSES_MIN = 21  # the minimum for a meaningful run
 
@@ -52,11 +52,17 @@ class PerNodeSecrets(LocalCluster):
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PerNodeSecrets]:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PerNodeSecrets]:
     with PerNodeSecrets(tmp_path_factory.mktemp("members"), base_port=find_base_port()) as cluster:
         cluster.start_all()
         cluster.wait_ready()
         yield cluster
+
+
+@pytest.fixture
+def nodes(shared: PerNodeSecrets) -> PerNodeSecrets:
+    wait_settled(shared)
+    return shared
 
 
 def member(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -78,6 +84,7 @@ def test_leadership_transfers_to_the_target(nodes: LocalCluster) -> None:
         assert result.returncode == 0, result.stderr
         assert json.loads(result.stdout)["leader"] == name
         assert nodes.wait_leader() == name, f"{before} led"
+        wait_settled(nodes)
 
 
 def test_transfer_without_a_target_picks_another_member(nodes: LocalCluster) -> None:
@@ -113,12 +120,11 @@ def test_transfer_to_an_unknown_or_unreachable_member_fails(nodes: LocalCluster)
         with SyncClient([nodes.api_url(leader)]) as client:
             client.put("still", b"led")
     finally:
-        nodes.resume(unreachable)  # It may still campaign, because TimeoutNow is in its socket.
-    nodes.wait_ready()
+        nodes.kill(unreachable)  # If it resumed, the TimeoutNow in its socket would disturb the next test.
+        nodes.start(unreachable)
 
 
 def test_members_are_listed_as_the_leader_sees_them(nodes: LocalCluster) -> None:
-    nodes.wait_ready()
     leader = nodes.wait_leader()
     listing = member(nodes, "list")
     assert listing.returncode == 0, listing.stderr
@@ -152,6 +158,7 @@ def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
             with SyncClient([cluster.api_url("n4")]) as n4_client:
                 assert n4_client.get("before").value == b"it came"
 
+            wait_settled(cluster)
             leader = cluster.wait_leader()
             removed = changed(member(cluster, "remove", leader, "-o", "json"))
             assert leader not in removed["after"]["voters"]
@@ -227,7 +234,6 @@ def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
 
 def test_removed_member_claiming_a_newer_membership_stops_no_node(nodes: LocalCluster) -> None:
     """The removed member still has the cluster secret."""
-    nodes.wait_ready()
     for name in nodes.names:
         call_as_removed(nodes, name, nodes.secret_path.read_bytes().strip())
     for name in nodes.names:
@@ -240,7 +246,7 @@ def test_removed_member_claiming_a_newer_membership_stops_no_node(nodes: LocalCl
 def test_secret_rotates_under_load_and_locks_out_a_removed_member(nodes: PerNodeSecrets) -> None:
     """The rotation causes no election. A busy machine may cause one, but not on every attempt."""
     for _ in range(3):
-        nodes.wait_ready()
+        wait_settled(nodes)
         leader = nodes.wait_leader()
         term = (nodes.status(leader) or {})["term"]
         old = nodes.secret_path.read_text().strip()
@@ -294,7 +300,6 @@ def change_secret(nodes: PerNodeSecrets, old: str, new: str) -> None:
 
 
 def test_a_lost_disk_is_replaced_under_its_old_name(nodes: LocalCluster) -> None:
-    nodes.wait_ready()
     lost = next(name for name in nodes.names if name != nodes.wait_leader())
     nodes.kill(lost)
     shutil.rmtree(nodes.node_dir(lost))
@@ -397,6 +402,7 @@ def test_two_members_removed_together_rejoin_with_their_disks(tmp_path: Path) ->
         with SyncClient(cluster.api_urls()) as client:
             client.put("before", b"they went")
             client.transfer_leadership("n1")
+        wait_settled(cluster)
         with SyncClient(cluster.api_url("n1")) as client:
             for name in ("n3", "n2"):
                 cluster.pause(name)

@@ -9,6 +9,7 @@ import re
 import subprocess
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -22,7 +23,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from tests.unit.cluster.test_alerts import MONITORING, RULES
-from tests.waiting import wait_until
+from tests.waiting import HANG_S, wait_until
 
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
@@ -137,8 +138,15 @@ def test_metrics_agree_with_the_status(nodes: LocalCluster) -> None:
         peers = [peer for peer in nodes.status(name)["peers"] if peer["name"] != name]
         return all(peer["reachable"] and peer["round_trip_ms"] is not None for peer in peers)
 
+    def agrees_on_disk_bytes(name: str) -> bool:
+        """The size may change between the two requests."""
+        return nodes.status(name)["journal"]["disk_bytes"] == value(
+            families(nodes, name), "raftkv_disk_bytes"
+        )
+
     # A restarted node is ready once it has the leader. The other follower may connect later.
     wait_until(lambda: all(map(has_reached_its_peers, nodes.names)))
+    wait_until(lambda: not any(status["alarms"] for status in nodes.statuses().values()), "an alarm stays")
     for name in nodes.names:
         status = nodes.status(name)
         assert status is not None
@@ -153,7 +161,7 @@ def test_metrics_agree_with_the_status(nodes: LocalCluster) -> None:
         assert {trip.labels["peer"] for trip in round_trips} == set(nodes.names) - {name}
         assert all(0 < trip.value < 1 for trip in round_trips)
         assert value(metrics, "raftkv_disk_free_bytes") > 0
-        assert status["journal"]["disk_bytes"] == value(metrics, "raftkv_disk_bytes")
+        wait_until(partial(agrees_on_disk_bytes, name))
         assert sum(sample.value for sample in metrics["raftkv_alarm"].samples) == len(status["alarms"]) == 0
 
 
@@ -212,7 +220,7 @@ class Prometheus:
 
     def close(self) -> None:
         self._process.terminate()
-        self._process.wait(10)
+        self._process.wait(HANG_S)
         self._log.close()
 
     def get(self, path: str) -> Any:
@@ -306,7 +314,7 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
 def filled_in(expression: str) -> str:
     """Substitutes the variables as Grafana does, with all nodes selected."""
     for name, value in {
-        "$__rate_interval": "10s",
+        "$__rate_interval": "5m",  # It covers the load, however long the queries take.
         "$namespace": "",
         "$job": "raftkv",
         "$instance": ".*",

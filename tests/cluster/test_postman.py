@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import time
 from collections.abc import Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -21,6 +20,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.api.router import match
 from raftkv.rest.openapi import document
 from tests.unit.loadtest.test_postman import ALL
+from tests.waiting import wait_settled
 
 ROOT = Path(__file__).parents[2]
 
@@ -33,11 +33,7 @@ def local(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     directory = tmp_path_factory.mktemp("postman")
     with LocalCluster(directory, base_port=find_base_port(), tls=secure, auth=secure) as cluster:
         cluster.start_all()
-        cluster.wait_ready()
-        deadline = time.monotonic() + 120  # The leader creates the first token after its election.
-        while any(cluster.status(name) is None for name in cluster.names):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        wait_settled(cluster)
         yield cluster
 
 

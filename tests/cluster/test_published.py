@@ -135,9 +135,13 @@ def test_paused_osd_blocks_neither_writes_nor_compaction_and_publishing_resumes(
         wait_until(lambda: published.archive().get("state") == "failing", "the failure is reported")
         wait_until(lambda: writer.acknowledged > before + 1_000, "writes continue")
         assert writer.longest_s < STORE_TIMEOUT_S, "no write waits for the store"
-        leader = nodes.status(nodes.wait_leader())
-        assert leader is not None
-        assert leader["journal"]["last_index"] - leader["journal"]["first_index"] < 4 * 200 + 300
+
+        def compacted_leader() -> dict[str, Any] | None:
+            status = nodes.status(nodes.wait_leader())
+            entries = status["journal"]["last_index"] - status["journal"]["first_index"]
+            return status if entries < 4 * 200 + 300 else None
+
+        leader = wait_until(compacted_leader, "the journal is compacted")
         assert "Ceph" in leader["archive"]["error"]
         ceph.resume_osd()
         applied = leader["applied_index"]
@@ -163,11 +167,15 @@ def test_killed_publisher_leaves_no_partial_snapshot_and_the_next_leader_resumes
             kill_while_publishing(published)
     snapshot = published.client.create_snapshot(timeout_s=60)
     wait_until(lambda: published.archive().get("state") == "idle", "it is done")
-    snapshots = published.store.catalogue().snapshots
-    assert snapshot["id"] in [snapshot.snapshot for snapshot in snapshots]
-    expected = {name for snapshot in snapshots for name in snapshot.objects() if name != snapshot.pin_object}
-    names = published.ceph.object_names(published.location)
-    assert {name for name in names if snapshot_of(name)} == expected
+    assert snapshot["id"] in [each.snapshot for each in published.store.catalogue().snapshots]
+
+    def has_only_whole_snapshots() -> bool:
+        """The leader may prune a snapshot between the two listings."""
+        snapshots = published.store.catalogue().snapshots
+        expected = {name for each in snapshots for name in each.objects() if name != each.pin_object}
+        return set(filter(snapshot_of, published.ceph.object_names(published.location))) == expected
+
+    wait_until(has_only_whole_snapshots, "no partial snapshot is left")
 
 
 def snapshot_of(name: str) -> str:

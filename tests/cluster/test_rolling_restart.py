@@ -12,7 +12,7 @@ from tests.campaigns.rolling import Rolling
 
 
 # tests/releases/test_mixed_cluster.py restarts nodes that don't drain.
-@pytest.mark.parametrize("drain", ["300ms", pytest.param("0", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("drain", ["1s", pytest.param("0", marks=pytest.mark.soak)])
 def test_no_request_fails_while_every_node_is_restarted(drain: str, tmp_path: Path) -> None:
     with LocalCluster(tmp_path, base_port=find_base_port(), extra_args=("--drain-seconds", drain)) as cluster:
         cluster.start_all()

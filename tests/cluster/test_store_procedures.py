@@ -33,7 +33,7 @@ from tests.cluster.manual import follows
 from tests.cluster.store_site import LARGE_BYTES, SMALL_QUOTA, Site, running, under_writes
 from tests.cluster.test_values_in_store import command
 from tests.volumes import Volume
-from tests.waiting import wait_until
+from tests.waiting import wait_settled, wait_until
 
 soak = pytest.mark.soak
 
@@ -65,13 +65,16 @@ def test_a_move_under_writes_loses_nothing_and_a_forgotten_node_moves_nothing_ba
         revision = site.put("early")
         with under_writes(site):
             site.restart(site.flags_for(site.url("mirror"), site.url("third")), "n1", "n2")
+            wait_settled(site)
             site.raftkv("member", "transfer-leader", "--to", "n1")
             finished = f"The move from {site.url('store')} is finished"
-            wait_until(lambda: finished in command("backup", "status", "--from", site.url("mirror")).output)
-            assert (
-                f"moved to {site.url('mirror')}"
-                in command("backup", "status", "--from", site.url("store")).output
+            wait_until(
+                lambda: (
+                    finished in command("backup", "status", "--from", site.url("mirror"), code=None).output
+                )
             )
+            moved = f"moved to {site.url('mirror')}"
+            wait_until(lambda: moved in command("backup", "status", "--from", site.url("store")).output)
             site.raftkv("member", "transfer-leader", "--to", "n3")
             site.alarm("store_mismatch", f"restart this node with --snapshots {site.url('mirror')}")
             site.put("while n3 leads")

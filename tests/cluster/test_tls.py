@@ -29,7 +29,7 @@ from raftkv.model import Identity
 from raftkv.peers.handshake import AdmissionState, Dialer, Established, Refused, Send
 from raftkv.peers.transport import RELEASE
 from tests.certificates import Certificates, old_tls
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_settled, wait_until
 
 RESPONSES_MIN = 21  # the minimum for a meaningful run
 
@@ -41,7 +41,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     client_ca = ("--tls-client-ca", str(directory / "tls" / "ca.pem"))
     with LocalCluster(directory, base_port=find_base_port(), extra_args=client_ca, tls=True) as cluster:
         cluster.start_all()
-        cluster.wait_ready()
+        wait_settled(cluster)
         yield cluster
         cluster.stop_all()
         assert [cluster.exit_code(name) for name in cluster.names] == [0, 0, 0]
@@ -272,7 +272,7 @@ def test_members_reconnect_after_sigkill(nodes: LocalCluster) -> None:
         nodes.kill(leader)
         client.put("meanwhile", b"v")
         nodes.start(leader)
-        nodes.wait_ready()
+        wait_settled(nodes)
         assert client.get("meanwhile").value == b"v"
 
 
@@ -344,14 +344,12 @@ def renew_each(nodes: LocalCluster, certificates: Certificates) -> None:
         if name == "n1":  # The others reload on their own.
             os.kill(nodes.pid(name) or 0, signal.SIGHUP)
         wait_until(partial(has_new_certificate, nodes, name, old), f"{name} shows the old certificate")
-        security = (nodes.status(name) or {})["security"]
-        left = [
-            certificate["seconds_left"]
-            for certificate in security["certificates"]
-            if certificate["use"] in ("api", "peer")
-        ]
-        assert len(left) == 2
-        assert max(left) < 31 * 86_400
+        wait_until(partial(has_renewed_both_ports, nodes, name), f"{name} reports an old certificate")
+
+
+def has_renewed_both_ports(nodes: LocalCluster, name: str) -> bool:
+    certificates = nodes.status(name)["security"]["certificates"]
+    return {"api", "peer"} <= {each["use"] for each in certificates if each["seconds_left"] < 31 * 86_400}
 
 
 def test_invalid_certificate_file_only_raises_an_alarm(
@@ -361,14 +359,14 @@ def test_invalid_certificate_file_only_raises_an_alarm(
     right = [(nodes.tls_dir / f"n2{suffix}").read_bytes() for suffix in (".pem", ".key")]
     stranger = certificates.other_authority.node("n2")
     replace(nodes, "n2", stranger.certificate, stranger.key)
-    wait_until(
-        lambda: len((nodes.status("n2") or {})["security"]["reload_problems"]) == 2, "no problem is reported"
-    )
-    log = nodes.log_path("n2").read_text()
-    assert "ERROR raftkv.tls tls_reload_failed use=peer" in log
-    assert "ERROR raftkv.tls tls_reload_failed use=api" in log
-    for problem in (nodes.status("n2") or {})["security"]["reload_problems"]:
-        assert "would be refused by" in problem
+
+    def is_reported() -> bool:
+        """A node that has seen only the new key reports another problem first."""
+        problems, log = nodes.status("n2")["security"]["reload_problems"], nodes.log_path("n2").read_text()
+        is_logged = all(f"ERROR raftkv.tls tls_reload_failed use={use}" in log for use in ("peer", "api"))
+        return is_logged and ["would be refused by" in problem for problem in problems] == [True, True]
+
+    wait_until(is_reported, "the problem is not reported")
     replace(nodes, "n2", right[0], right[1])
     wait_until(lambda: not (nodes.status("n2") or {})["security"]["reload_problems"], "the problem stays")
     assert serial(nodes, "n2") == certificate

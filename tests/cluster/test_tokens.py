@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import tarfile
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -24,6 +23,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, Get, SyncClient
 from raftkv.client.responses import ClientError
 from tests.issuer import SUBJECT, Issuer, running
+from tests.waiting import wait_settled, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, issuer: Issuer) -> Iterato
     ) as local:
         for name in local.names:
             local.start(name)
-        local.wait_ready()
+        wait_settled(local)
         for url in local.api_urls():  # A ready node accepts the first token.
             with client_of(local, local.token, url) as admin:
                 assert status_of(lambda client=admin: client.get("none", stale=True)) == 404
@@ -243,15 +243,9 @@ def test_the_audit_file_can_be_rotated(cluster: LocalCluster) -> None:
         pid = cluster.pid(name)
         assert pid is not None
         os.kill(pid, signal.SIGHUP)
-    deadline = time.monotonic() + 30
-    while not path.exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-    with admin_of(cluster) as admin:
-        admin.put("rotated", b"")
-    while 'writes=["rotated"]' not in path.read_text():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_until(path.exists)
+    with admin_of(cluster) as admin:  # The nodes share the file, and one may reopen it later than another.
+        wait_until(lambda: admin.put("rotated", b"") and 'writes=["rotated"]' in path.read_text())
 
 
 def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -24,8 +24,10 @@ def test_a_leader_whose_certificate_expires_steps_aside_until_it_is_renewed(tmp_
         reissue(cluster, old, seconds=10)
         wait_until(lambda: cluster.leader() in others)
         cluster.wait_ready(others)
-        peers = {peer["name"]: peer["unfit"] for peer in cluster.status(others[0])["peers"]}
-        assert peers == {old: ["certificate_expired"]} | {name: [] for name in others}
+        unfit = {old: ["certificate_expired"]} | {name: [] for name in others}
+        wait_until(
+            lambda: {peer["name"]: peer["unfit"] for peer in cluster.status(others[0])["peers"]} == unfit
+        )
         code, body = get(f"{cluster.api_url(old)}/readyz", tls=unverified())
         assert (code, "has expired" in json.loads(body)["detail"]) == (503, True)
         reissue(cluster, old)

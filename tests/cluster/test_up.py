@@ -339,7 +339,7 @@ def test_tls_cluster_keeps_using_tls(tmp_path: Path) -> None:
     ca = str(data_dir / "tls" / "ca.pem")
     with Up(data_dir, "--base-port", str(base), "--tls") as up:
         up.wait_printed("ready: 3 of 3 nodes")
-        (command,) = re.findall(r"    (curl --cacert .* -X PUT .*)", up.printed)
+        command = up.wait_printed(r"    (curl --cacert .* -X PUT .*)\n")[1]
         assert subprocess.run(command.split(), capture_output=True, check=True).stdout == b'{"revision":2}'
         assert up.interrupt() == 0
     with Up(data_dir, "--no-tls") as up:

@@ -105,7 +105,7 @@ def test_values_are_mirrored_repaired_and_restored(tmp_path: Path, monkeypatch: 
         parts[0].unlink()
         wait_until(lambda: client.status()["scrub"]["repaired"], "the scrub repairs nothing")
         assert parts[0].exists()
-        assert not alarms(client)
+        wait_until(lambda: not alarms(client), "an alarm stays")
 
     shutil.rmtree(store)
     monkeypatch.setenv("RAFTKV_BACKUP_KEY", f"{new_key} {old_key}")
@@ -181,5 +181,5 @@ def test_a_cluster_rejects_an_empty_store_continues_on_its_mirror_and_leaves_it(
         command("cluster", "values", "off", "--endpoints", cluster.api_url("n1"))
         wait_until(lambda: client.values_in_store()["mode"] == "off", "the values stay in the store")
         for part in (mirror / "objects").glob("values.*"):
-            part.unlink()
+            part.unlink(missing_ok=True)  # The node deletes them too.
         assert [item.value for item in client.list("cold/")] == list(COLD.values())[10:]

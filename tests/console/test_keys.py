@@ -121,6 +121,10 @@ def test_a_late_response_does_not_hide_a_newer_value(
     expect(page.get_by_text("Changed at")).to_be_visible()  # reported by a watch
     client.put("app/late-response", "theirs")
     expect(value).to_have_value("theirs")
+    while (
+        not responses
+    ):  # The watch may be faster than the response. Handlers run only in Playwright's calls.
+        page.evaluate("0")
     ((route, response),) = responses
     route.fulfill(response=response)
     expect(page.get_by_text("Saved as revision" if action == "save" else "Deleted.")).to_be_visible()
@@ -134,6 +138,7 @@ def test_an_unnoticed_conflict_is_detected_by_the_node(
     page = open_page(nodes.api_url("n1"), key="app/late")
     page.get_by_role("textbox", name="Value").fill("mine")
     page.get_by_role("button", name="Save…").click()
+    expect(page.get_by_role("dialog")).to_be_visible()
     client.put("app/late", "theirs")  # while the diff is shown
     page.get_by_role("dialog").get_by_role("button", name="Save", exact=True).click()
     expect(page.get_by_role("dialog", name=CONFLICT)).to_be_visible()

@@ -7,6 +7,7 @@ from playwright.sync_api import expect
 
 from cluster.local import LocalCluster, find_base_port
 from tests.contract.large_values import LARGE
+from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -16,6 +17,7 @@ def nodes(tmp_path_factory):
     with LocalCluster(folder / "nodes", nodes=1, base_port=find_base_port(), extra_args=flags) as cluster:
         cluster.start_all()
         cluster.wait_ready()
+        wait_until(lambda: cluster.status("n1")["scrub"], "values are not in the store")
         yield cluster
 
 

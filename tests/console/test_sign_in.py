@@ -39,6 +39,7 @@ def test_a_token_signs_a_user_in_until_sign_out(
     nodes: LocalCluster, admin: SyncClient, open_page: OpenPage
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="other/secret")
+    expect(page.get_by_role("textbox", name="Token")).to_be_visible()
     assert find_violations(page) == []
     sign_in(page, "rkv_0000000000000000_" + "0" * 64)
     expect(page.get_by_text("This node does not know that token.")).to_be_visible()

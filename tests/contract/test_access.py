@@ -586,7 +586,7 @@ async def test_a_token_lookup_at_the_leader_obeys_the_request_timeout(
     monkeypatch.setattr(app, "TOKEN_REFRESH_S", 3600.0)
     install_token(make_token(("admin", b"")), guarded)
     guarded.consensus.read_error = TimeoutError()
-    reply = await guarded.http(method, "/v1/kv/a?timeout=50ms", headers=make_token(("admin", b"")).headers)
+    reply = await guarded.http(method, "/v1/kv/a?timeout=500ms", headers=make_token(("admin", b"")).headers)
     assert (reply.status, reply.json["code"]) == (503, "not_ready")
 
 

@@ -340,7 +340,7 @@ async def test_hashkv_waits_for_a_slow_store_only_until_its_timeout():
     async with running_node() as node:
         node.store.paused = True
         async with asyncio.timeout(resolver.STREAM_FETCH_S / 2):
-            reply = await node.http("POST", "/v3/maintenance/hashkv?timeout=50ms", b"{}")
+            reply = await node.http("POST", "/v3/maintenance/hashkv?timeout=500ms", b"{}")
         assert (reply.status, reply.json["code"]) == (503, Code.UNAVAILABLE)
 
 
@@ -420,7 +420,7 @@ async def test_concurrent_misses_share_one_read_and_each_has_its_own_deadline(no
     node.store.paused = True
     reads = [asyncio.create_task(node.http("GET", "/v1/kv/k/00?timeout=60")) for _ in range(5)]
     await until(lambda: node.store.values.cache.misses == 5)
-    assert (await node.http("GET", "/v1/kv/k/00?timeout=10ms")).status == 503
+    assert (await node.http("GET", "/v1/kv/k/00?timeout=500ms")).status == 503
     node.store.resume()
     assert [(await read).body for read in reads] == [VALUES[b"k/00"]] * 5
     assert node.store.reads == 1

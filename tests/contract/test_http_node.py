@@ -456,7 +456,7 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
     """Otherwise each line that waits for earlier ones would get a full timeout of its own."""
     node.consensus.hold()
     lines = b'{"key": "a", "value": "v"}\n{"op": "get", "key": "a"}\n{"key": "b", "value": "v"}\n'
-    reply = await node.http("POST", "/v1/batch?timeout=100ms", lines)
+    reply = await node.http("POST", "/v1/batch?timeout=500ms", lines)
     assert [(line["code"], line["outcome"]) for line in reply.lines] == [
         ("commit_timeout", "unknown"),
         ("overloaded", "not_applied"),

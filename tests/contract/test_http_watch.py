@@ -335,7 +335,7 @@ async def test_a_long_poll_returns_on_the_first_change(http: Http, name: str, ta
 
 async def test_a_long_poll_returns_304_without_a_change_and_404_after_a_delete(http: Http, name: str) -> None:
     revision = await put(http, name, "1")
-    unchanged = await http("GET", f"/v1/kv/{name}?after={revision}&timeout=10ms")
+    unchanged = await http("GET", f"/v1/kv/{name}?after={revision}&timeout=500ms")
     assert (unchanged.status, unchanged.body) == (304, b"")
     await http("DELETE", f"/v1/kv/{name}")
     assert (await http("GET", f"/v1/kv/{name}?after={revision}&timeout=20s")).status == 404

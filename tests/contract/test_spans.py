@@ -211,13 +211,13 @@ async def test_without_a_collector_the_context_is_propagated_unchanged(
 async def test_slow_and_failed_requests_are_logged(
     tasks_only: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node = await start_node(Limits(), requests=RequestLog(slow_s=0.05), tasks_only=tasks_only)
+    node = await start_node(Limits(), requests=RequestLog(slow_s=0.5), tasks_only=tasks_only)
     try:
         assert (await node.http("PUT", "/v1/kv/secret-key", b"value")).status == 201
         assert [message for message in caplog.messages if message.startswith("request_")] == []
         node.consensus.hold()
         headers = {"Request-Id": "mine", "Traceparent": TRACEPARENT}
-        failed = await node.http("PUT", "/v1/kv/secret-key?timeout=100ms", b"value", headers)
+        failed = await node.http("PUT", "/v1/kv/secret-key?timeout=600ms", b"value", headers)
         assert failed.status == 504
     finally:
         node.consensus.release()

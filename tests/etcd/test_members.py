@@ -19,7 +19,7 @@ from raftkv.model import Membership
 from raftkv.node.status import leadership_of
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, wait_settled
 
 
 class Cluster:
@@ -115,7 +115,7 @@ async def test_a_member_responds_to_the_update_of_its_own_address(tmp_path, role
     base = find_base_port(4)
     with LocalCluster(tmp_path, base_port=base) as local:
         local.start_all()
-        await asyncio.to_thread(local.wait_ready)
+        await asyncio.to_thread(wait_settled, local)
         leader = await asyncio.to_thread(local.wait_leader)
         name = leader if role == "leader" else next(name for name in local.names if name != leader)
         cluster = Cluster(local.api_port(name))

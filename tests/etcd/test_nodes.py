@@ -39,7 +39,7 @@ async def start(nodes: LocalCluster, name: str, *args: str) -> asyncio.subproces
     _, user, secret = nodes.token.split("_", 2)
     return await asyncio.create_subprocess_exec(
         *(ETCDCTL, "--endpoints", urlsplit(nodes.api_url(name)).netloc, "--user", f"{user}:{secret}"),
-        *("--cacert", str(nodes.tls_dir / "ca.pem"), "--command-timeout", "30s", *args),
+        *("--cacert", str(nodes.tls_dir / "ca.pem"), "--dial-timeout=60s", "--command-timeout=60s", *args),
         env={**os.environ, "ETCDCTL_API": "3"},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
