@@ -77,6 +77,12 @@ def _data_directory_errors(config: Config) -> Iterator[str]:
         yield f"--data-dir {config.data_dir}: {existing} is not a directory that this user can write to"
 
 
+def _abort(writer: asyncio.StreamWriter) -> None:
+    """A closing TLS connection waits for its client, which may take longer than the check's loop runs."""
+    with suppress(AttributeError):  # A TLS transport that was closed after its loss has nothing to abort.
+        writer.transport.abort()
+
+
 class _AddressCheck:
     def __init__(self, config: Config, security: Security, findings: Findings) -> None:
         self._config = config
@@ -114,6 +120,7 @@ class _AddressCheck:
         """Returns False if the port is in use. Raises ProbeFailed."""
 
         async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._stack.callback(_abort, writer)
             try:
                 with suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
                     await serve(reader, writer)

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gc
 import re
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -34,7 +36,7 @@ from raftkv.node.forming_member import FormingMember
 from raftkv.server import client_url, preflight
 from raftkv.server.node import NodeServer
 from tests.certificates import Certificates
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, until
 
 NAMES = ("n1", "n2")
 SECRET = "0123456789abcdef" * 2
@@ -341,6 +343,9 @@ async def running(site: Site) -> AsyncIterator[dict[str, str]]:
                 server.raft.halt()  # skips the leadership transfer
                 server.raft._member = FormingMember(lambda: "halted")
                 server.stop()
+    # A TLS connection that was closed at the last moment still waits for its other end.
+    transports = asyncio.get_running_loop()._transports
+    await until(lambda: all(transport.is_closing() for transport in transports.values()))
 
 
 async def readyz(site: Site, name: str) -> tuple[int, str]:
@@ -410,6 +415,22 @@ async def test_members_need_only_each_others_raft_port(site: Site, url: tuple[st
     assert re.search(cause, "\n".join(await check_errors(site)))
     async with running(site), asyncio.timeout(HANG_S):
         await use_every_node(site)
+
+
+def test_the_check_closes_a_connection_whose_client_is_slow_to_end_tls(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def request() -> None:
+        client.connect(("127.0.0.1", site.port("n1", "api")))
+        client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        assert client.recv(12) == b"HTTP/1.1 503"
+
+    monkeypatch.setattr(preflight, "probe", lambda *_: asyncio.to_thread(request))
+    with tls_context(site.certificates.ca).wrap_socket(
+        socket.socket(), server_hostname="127.0.0.1"
+    ) as client:
+        assert preflight.check(load(site.flags("n1"), {})).errors == []
+        gc.collect()  # An open transport would fail the test with a ResourceWarning.
 
 
 async def test_a_node_reads_its_capacity_before_it_serves(
