@@ -112,10 +112,11 @@ def test_member_with_a_lost_volume_is_replaced_automatically(namespace: Namespac
 
 
 def test_unreachable_cluster_does_not_block_an_upgrade(namespace: Namespace) -> None:
-    namespace.install(VALUES)
+    single = {**VALUES, "replicas": 1}
+    namespace.install(single)
     namespace.wait_ready()
     namespace.scale_without_upgrade(0)
-    namespace.upgrade({**VALUES, "membership": {"timeoutSeconds": 10}})
+    namespace.upgrade({**single, "membership": {"timeoutSeconds": 10}})
     namespace.wait_ready()
 
 

@@ -24,6 +24,8 @@ from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.client import BadRequest, NotFound, PreconditionFailed, SyncClient
+from tests.cluster.commands import run_bytes
+from tests.waiting import wait_settled
 
 LINES = 20_000
 
@@ -32,7 +34,7 @@ LINES = 20_000
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("cluster"), base_port=find_base_port()) as cluster:
         cluster.start_all()
-        cluster.wait_ready()
+        wait_settled(cluster)
         yield cluster
         cluster.stop_all()
         assert [cluster.exit_code(name) for name in cluster.names] == [0, 0, 0]
@@ -48,16 +50,19 @@ def raftkv(
     nodes: LocalCluster, *arguments: str, stdin: bytes = b"", only: str | None = None
 ) -> subprocess.CompletedProcess[bytes]:
     endpoints = nodes.api_url(only) if only else ",".join(nodes.api_urls())
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", *arguments, "--endpoints", endpoints],
-        input=stdin,
-        capture_output=True,
-    )
+    return run_bytes(*arguments, "--endpoints", endpoints, stdin=stdin)
+
+
+def as_process(
+    nodes: LocalCluster, *arguments: str, stdin: bytes = b""
+) -> subprocess.CompletedProcess[bytes]:
+    command = [sys.executable, "-m", "raftkv", *arguments, "--endpoints", ",".join(nodes.api_urls())]
+    return subprocess.run(command, input=stdin, capture_output=True)
 
 
 def test_value_round_trips_on_every_node(nodes: LocalCluster) -> None:
     value = bytes(range(256)) * 100
-    assert raftkv(nodes, "kv", "put", "dir/a key", "-", stdin=value).returncode == 0
+    assert as_process(nodes, "kv", "put", "dir/a key", "-", stdin=value).returncode == 0
     for name in nodes.names:
         result = raftkv(nodes, "kv", "get", "dir/a key", only=name)
         assert (result.returncode, result.stdout) == (0, value)
@@ -67,16 +72,16 @@ def test_value_round_trips_on_every_node(nodes: LocalCluster) -> None:
 def test_arguments_may_be_any_bytes(nodes: LocalCluster) -> None:
     value = bytes(range(1, 256))
     argument = os.fsdecode(value)
-    assert raftkv(nodes, "kv", "put", "binary", argument).returncode == 0
+    assert as_process(nodes, "kv", "put", "binary", argument).returncode == 0
     assert raftkv(nodes, "kv", "append", "binary", argument).returncode == 0
-    assert raftkv(nodes, "kv", "get", "binary").stdout == 2 * value
+    assert as_process(nodes, "kv", "get", "binary").stdout == 2 * value
     assert raftkv(nodes, "kv", "cas", "binary", argument, "--expected", 2 * argument).returncode == 0
     document = {"success": [{"get": {"key": "binary"}}]}
     result = raftkv(nodes, "kv", "txn", "-", stdin=json.dumps(document).encode())
     assert base64.b64decode(json.loads(result.stdout)["responses"][0]["base64"]) == value
-    assert raftkv(nodes, "kv", "put", argument, "a key").returncode == 0
+    assert as_process(nodes, "kv", "put", argument, "a key").returncode == 0
     assert raftkv(nodes, "kv", "get", argument).stdout == b"a key"
-    refused = raftkv(nodes, "lock", argument, "--", "true")
+    refused = as_process(nodes, "lock", argument, "--", "true")
     assert (refused.returncode, b"is not UTF-8" in refused.stderr) == (2, True)
 
 
@@ -224,7 +229,7 @@ def test_import_reports_rejected_lines_and_writes_the_rest(nodes: LocalCluster) 
 
 def test_failed_import_reports_lines_written(nodes: LocalCluster) -> None:
     lines = b'{"key": "broken/1", "value": "a"}\n{"key": "broken/2", "value": "b"}\n{"key": \n'
-    result = raftkv(nodes, "kv", "import", "-", stdin=lines)
+    result = as_process(nodes, "kv", "import", "-", stdin=lines)
     assert result.returncode == 2
     assert b"failed after 2 lines were written: line 3 is not JSON" in result.stderr
     assert raftkv(nodes, "kv", "list", "broken/", "--keys-only").stdout.count(b"broken/") == 2
@@ -329,7 +334,7 @@ def test_import_survives_leader_failures_and_all_nodes_agree(nodes: LocalCluster
     killed = [threading.Event(), threading.Event()]
     feeding = threading.Thread(target=lambda: feed(pipe, tmp_path / "load.ndjson", killed))
     result: list[subprocess.CompletedProcess[bytes]] = []
-    loading = threading.Thread(target=lambda: result.append(raftkv(nodes, "kv", "import", str(pipe))))
+    loading = threading.Thread(target=lambda: result.append(as_process(nodes, "kv", "import", str(pipe))))
     feeding.start()
     loading.start()
     for part, event in zip((0.2, 0.5), killed, strict=True):

@@ -23,7 +23,7 @@ VALUES = {"small": bytes(range(256)) * 4, "large": os.urandom(1 << 20)}
 PYTHON = """
 import asyncio, os
 from urllib.request import Request, urlopen
-import aiohttp, httpx, requests
+import LIBRARY
 
 url, (name, _, secret) = os.environ["URL"], os.environ["AUTH"].partition(": ")
 headers = {name: secret}
@@ -38,8 +38,7 @@ async def astream():
         yield piece
 
 async def main():
-    async with aiohttp.ClientSession() as session:
-        CODE
+    CODE
 
 asyncio.run(main())
 """
@@ -81,7 +80,9 @@ def command(client: str, code: str) -> list[str]:
         return ["bash", "-eo", "pipefail", "-c", code]
     if client.startswith("fetch"):
         return ["node", "--input-type=module", "-e", NODE.replace("CODE", code)]
-    return [sys.executable, "-c", PYTHON.replace("CODE", code)]
+    if client == "aiohttp":
+        code = f"async with aiohttp.ClientSession() as session: {code}"
+    return [sys.executable, "-c", PYTHON.replace("LIBRARY", client).replace("CODE", code)]
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,8 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import NotFound, SyncClient
-from tests.waiting import HANG_S, wait_settled
+from tests.cluster.commands import run_text
+from tests.waiting import HANG_S, wait_settled, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -32,11 +33,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 def raftkv(nodes: LocalCluster, *arguments: str, through: str = "n1") -> subprocess.CompletedProcess[str]:
     """Runs the command with the address of only one node."""
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", *arguments, "--endpoints", nodes.api_url(through)],
-        capture_output=True,
-        text=True,
-    )
+    return run_text(*arguments, "--endpoints", nodes.api_url(through))
 
 
 def test_top_shows_activity_of_all_nodes_between_two_samples(nodes: LocalCluster) -> None:
@@ -163,6 +160,7 @@ def health(
     deadline = time.monotonic() + 120
     while (result := raftkv(nodes, "cluster", "health", *arguments, through=through)).returncode != code:
         assert time.monotonic() < deadline, (result.returncode, result.stdout, result.stderr)
+        time.sleep(0.1)
     return result
 
 
@@ -191,8 +189,7 @@ def test_all_commands_report_quorum_loss_consistently(nodes: LocalCluster) -> No
         nodes.pause(name)
     pattern = rf"NO QUORUM: {', '.join(frozen)} silent for \d+ s; 2 of 3 needed"
     try:
-        while not re.search(pattern, health(nodes, 2, through=leader).stdout):
-            pass
+        wait_until(lambda: re.search(pattern, health(nodes, 2, through=leader).stdout))
         for command, code in (
             (("cluster", "health"), 2),
             (("status",), 5),

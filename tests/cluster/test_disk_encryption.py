@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import secrets
-import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
+from tests.cluster.commands import run_text
 from tests.waiting import wait_until
 
 VALUE = b"nobody reads this on a disk"
@@ -49,10 +48,6 @@ class Nodes(LocalCluster):
     def disk_key(self, name: str) -> str | None:
         key: str | None = (self.status(name) or {})["disk_key"]
         return key
-
-
-def raftkv(*args: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-m", "raftkv", *args], capture_output=True, text=True)
 
 
 def test_rolling_encryption_and_key_rotation(tmp_path: Path) -> None:
@@ -99,18 +94,19 @@ def check_commands(nodes: Nodes, tmp_path: Path) -> None:
     """Checks that commands access a stopped node's encrypted directory with the key, and fail without."""
     directory = nodes.node_dir("n1")
     keys = ("--backup-key-file", str(nodes.keys_path))
-    without = raftkv("journal", "verify", str(directory / "journal"))
+    without = run_text("journal", "verify", str(directory / "journal"))
     assert (without.returncode, "--backup-key-file" in without.stderr) == (1, True), without
-    verified = raftkv("journal", "verify", str(directory / "journal"), *keys)
+    verified = run_text("journal", "verify", str(directory / "journal"), *keys)
     assert (verified.returncode, "verdict       whole" in verified.stdout) == (0, True), verified
     single_member = ("--member", f"n1={nodes.raft_address('n1')},{nodes.api_url('n1')}")
     recovered_dir = tmp_path / "recovered"
-    recovered = raftkv(
+    recovered = run_text(
         *("cluster", "recover", "--unsafe", "--from", str(directory), "--data-dir", str(recovered_dir)),
         *(*single_member, *keys, "--encrypt-data-dir"),
     )
     assert recovered.returncode == 0, recovered
     assert not any(VALUE in path.read_bytes() for path in recovered_dir.rglob("*") if path.is_file())
     assert (
-        "encrypted with the key" in raftkv("journal", "inspect", str(recovered_dir / "journal"), *keys).stdout
+        "encrypted with the key"
+        in run_text("journal", "inspect", str(recovered_dir / "journal"), *keys).stdout
     )

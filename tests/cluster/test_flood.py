@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import re
-import time
 from pathlib import Path
 
 import pytest
@@ -14,11 +13,11 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns.flood import flooding, resident_bytes
+from tests.waiting import wait_until
 
 IDLE, DRIPPING = 100, 50
 HEADER_SECONDS = 2
 CONNECTION_BYTES_MAX = 128 << 10
-HANG_S = 120.0
 CUT = re.compile(rb'^raftkv_http_requests_total\{[^}]*status="408"[^}]*\} ([0-9.]+)$', re.MULTILINE)
 
 
@@ -39,12 +38,8 @@ def test_slow_requests_are_closed_and_idle_connections_are_kept(tmp_path: Path, 
             client.put("a", b"v")
             before = resident_bytes(pid)
             with flooding(cluster.api_url("n1"), idle=IDLE, dripping=DRIPPING, ca_file=ca_file) as flood:
-                began = time.monotonic()
                 # A replacement connection opens only after the first was seen to close.
-                while count_cut(cluster) < 2 * DRIPPING:
-                    for _ in range(100):
-                        client.put("a", b"v")  # raises on failure
-                    assert time.monotonic() - began < HANG_S
+                wait_until(lambda: client.put("a", b"v") and count_cut(cluster) >= 2 * DRIPPING)
                 after = resident_bytes(pid)
                 stats = flood.end()
         assert len(stats.cut_after_s) >= DRIPPING

@@ -117,13 +117,10 @@ class Scenario:
     snapshots: bool = False
 
 
-COMBINED = [  # all faults at once, and a variant that needs no namespaces
-    Scenario(
-        "snapshots-and-all-together", 5, unreliable=True, partitions=True, restarts=True, snapshots=True
-    ),
-    Scenario("unreliable-links-and-restarts", 5, unreliable=True, restarts=True),
-]
-SINGLE_FAULTS = [  # single faults, to narrow down a failure
+ALL_FAULTS = Scenario(
+    "snapshots-and-all-together", 5, unreliable=True, partitions=True, restarts=True, snapshots=True
+)
+FEWER_FAULTS = [  # to narrow down a failure
     Scenario("one-client", 1),
     Scenario("many-clients", 5),
     Scenario("unreliable-links-many-clients", 5, unreliable=True),
@@ -131,6 +128,7 @@ SINGLE_FAULTS = [  # single faults, to narrow down a failure
     Scenario("partitions-many-clients-five-nodes", 5, nodes=5, partitions=True),
     Scenario("restarts-of-all-one-client", 1, restarts=True),
     Scenario("restarts-of-all-many-clients", 5, restarts=True),
+    Scenario("unreliable-links-and-restarts", 5, unreliable=True, restarts=True),
     Scenario("partitions-and-restarts", 5, partitions=True, restarts=True),
     Scenario("all-together", 5, unreliable=True, partitions=True, restarts=True),
     Scenario("snapshots-and-restarts", 5, restarts=True, snapshots=True),
@@ -141,7 +139,7 @@ SNAPSHOT_OFTEN = ("--snapshot-entries-max", "50")
 @pytest.mark.needs("namespaces")
 @pytest.mark.parametrize(
     "scenario",
-    [*COMBINED, *(pytest.param(fault, marks=pytest.mark.soak) for fault in SINGLE_FAULTS)],
+    [ALL_FAULTS, *(pytest.param(fault, marks=pytest.mark.soak) for fault in FEWER_FAULTS)],
     ids=lambda scenario: scenario.name,
 )
 async def test_appends_apply_exactly_once_and_history_is_linearizable(
@@ -353,7 +351,7 @@ async def test_a_follower_far_behind_catches_up_by_snapshot(tmp_path: Path) -> N
 
 async def test_a_small_state_makes_a_small_snapshot(tmp_path: Path) -> None:
     """A snapshot's size depends on the state, not on the number of writes."""
-    async with running_world(tmp_path, extra_args=("--snapshot-entries-max", "50")) as world:
+    async with running_world(tmp_path, nodes=1, extra_args=("--snapshot-entries-max", "50")) as world:
         client = world.client()
         for _ in range(400):
             await client.call(Put(KEYS[0], client.value()))

@@ -317,6 +317,7 @@ def test_a_lost_disk_is_replaced_under_its_old_name(nodes: LocalCluster) -> None
         assert len(client.cluster()["members"]) == 3
 
 
+@pytest.mark.soak  # In `test_members_exchange_their_addresses`, all members move.
 def test_moved_member_is_reached_at_its_new_address(tmp_path: Path) -> None:
     """A member is identified by name. After it restarts with new addresses, its peers learn them."""
     with LocalCluster(tmp_path, base_port=find_base_port(4)) as cluster:

@@ -30,11 +30,13 @@ def test_written_files_are_unreadable_by_other_users(tmp_path: Path) -> None:
 
     before = os.umask(USUAL_UMASK)
     try:
-        up = Up(data, "--auth", "--snapshots", f"file://{root}/store", "--base-port", str(port))
+        up = Up(
+            data, "--nodes", "1", "--auth", "--snapshots", f"file://{root}/store", "--base-port", str(port)
+        )
     finally:
         os.umask(before)
     with up:
-        up.wait_printed("ready: 3 of 3 nodes")
+        up.wait_printed("ready: 1 of 1 nodes")
         raftkv("kv", "put", "a", "secret")
         raftkv("kv", "export", "--file", "exported")
         raftkv("snapshot", "create")

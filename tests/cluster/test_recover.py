@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from raftkv.node.salvage import read_salvaged
+from tests.cluster.commands import run_text
 
 
 @pytest.fixture
@@ -24,11 +24,10 @@ def old(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def recover(*args: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "raftkv", "cluster", "recover", *args]
-    return subprocess.run(command, capture_output=True, text=True)
+    return run_text("cluster", "recover", *args)
 
 
-@pytest.mark.parametrize("compacted", [False, True])
+@pytest.mark.parametrize("compacted", [pytest.param(False, marks=pytest.mark.soak), True])
 def test_cluster_recovers_from_the_newest_surviving_disk(
     old: LocalCluster, tmp_path: Path, compacted: bool
 ) -> None:

@@ -26,6 +26,7 @@ from raftkv.kv.operations import GrantLease, KeepHistory, LeasedPut
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns import backup_restore, packages
 from tests.ceph import Ceph
+from tests.cluster.commands import run_text
 from tests.s3 import S3Server
 from tests.unit.backup_samples import open_snapshots
 from tests.unit.snapshot_samples import publish, random_machine
@@ -72,17 +73,17 @@ def test_restore_from_s3_after_losing_all_disks(tmp_path: Path, s3: S3Server) ->
 def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) -> None:
     keys, url = tmp_path / "backup-keys", (tmp_path / "store").as_uri()
     keys.touch(0o600)
-    keys.write_text(raftkv("backup", "new-key").stdout)
+    keys.write_text(run_text("backup", "new-key").stdout)
     records = end_to_end(url, tmp_path, RAFTKV_BACKUP_KEY_FILE=str(keys))
     stored = [path.read_bytes() for path in (tmp_path / "store" / "objects").iterdir()]
     assert all(data.startswith(b"rkv-enc\x01") for data in stored)
     for package in records[:100]:
         assert not any(package.key.encode() in data for data in stored)
     for args in (("restore", "--data-dir", str(tmp_path / "without")), ("backup", "status")):
-        refused = raftkv(*args, "--from", url)
+        refused = run_text(*args, "--from", url)
         assert refused.returncode == 5
         assert "is encrypted: give its key with --backup-key-file FILE or RAFTKV_BACKUP_KEY" in refused.stderr
-    assert raftkv("backup", "status", "--from", url, "--backup-key-file", str(keys)).returncode == 0
+    assert run_text("backup", "status", "--from", url, "--backup-key-file", str(keys)).returncode == 0
     drill = raftkv("snapshot", "drill", "--from", url, "--nodes", "1", "--backup-key-file", str(keys))
     assert drill.returncode == 0, drill.stdout + drill.stderr  # its scratch directories are encrypted too
 
@@ -165,7 +166,7 @@ def test_members_for_several_machines_are_restored_one_by_one(tmp_path: Path, st
         ]
         for name in cluster.names:
             args = ("--from", store, "--only", name, "--new-cluster-id", "ab" * 16)
-            result = raftkv("restore", *args, "--data-dir", str(cluster.node_dir(name)), *members)
+            result = run_text("restore", *args, "--data-dir", str(cluster.node_dir(name)), *members)
             assert result.returncode == 0, result.stderr
         cluster.start_all()
         cluster.wait_ready()
@@ -177,7 +178,7 @@ def test_members_for_several_machines_are_restored_one_by_one(tmp_path: Path, st
 def test_revoked_token_stays_revoked_after_a_restore(tmp_path: Path) -> None:
     url, base_port = (tmp_path / "store").as_uri(), find_base_port()
     arguments = ("--snapshots", url)
-    with LocalCluster(tmp_path / "old", base_port=base_port, auth=True, extra_args=arguments) as old:
+    with LocalCluster(tmp_path / "old", nodes=1, base_port=base_port, auth=True, extra_args=arguments) as old:
         old.start_all()
         old.wait_ready()
         admin_token = old.token
@@ -189,9 +190,9 @@ def test_revoked_token_stays_revoked_after_a_restore(tmp_path: Path) -> None:
         backup_restore.wait_archived(old)
         old.kill_all()
     args = ("--from", url, "--data-dir", str(tmp_path / "new"), "--base-port", str(base_port))
-    result = raftkv("restore", *args, "--to-revision", str(revision))
+    result = run_text("restore", *args, "--nodes", "1", "--to-revision", str(revision))
     assert result.returncode == 0, result.stderr
-    with LocalCluster(tmp_path / "new", base_port=base_port, auth=True) as new:
+    with LocalCluster(tmp_path / "new", nodes=1, base_port=base_port, auth=True) as new:
         new.start_all()
         new.wait_ready()
         with SyncClient(new.api_urls(), token=admin_token) as admin:
@@ -213,7 +214,7 @@ def test_a_member_of_the_old_cluster_is_refused_by_the_new_one(tmp_path: Path) -
             client.put("a", b"1")
         backup_restore.wait_archived(old)
         old.kill_all()
-    result = raftkv(
+    result = run_text(
         "restore", "--from", url, "--data-dir", str(tmp_path / "new"), "--base-port", str(base_port)
     )
     assert result.returncode == 0, result.stderr

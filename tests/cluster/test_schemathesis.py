@@ -79,7 +79,12 @@ def send_examples(
 
 @pytest.mark.parametrize(
     ("node", "who"),
-    [("open", "nobody"), ("tokens", "admin"), ("tokens", "nobody"), ("tokens", "stranger")],
+    [
+        ("open", "nobody"),
+        ("tokens", "admin"),
+        ("tokens", "nobody"),
+        pytest.param("tokens", "stranger", marks=pytest.mark.soak),
+    ],
     indirect=["node"],
 )
 def test_nothing_fails_and_every_status_is_described(node: LocalCluster, who: str) -> None:

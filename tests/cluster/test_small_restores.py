@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shlex
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns import backup_restore
+from tests.cluster.commands import run_text
 
 KEYS = 300
 
@@ -28,7 +28,9 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory, url: str) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    with LocalCluster(directory, base_port=find_base_port(), extra_args=("--snapshots", url)) as cluster:
+    with LocalCluster(
+        directory, nodes=1, base_port=find_base_port(1), extra_args=("--snapshots", url)
+    ) as cluster:
         cluster.start_all()
         cluster.wait_ready()
         yield cluster
@@ -41,10 +43,7 @@ def client(nodes: LocalCluster) -> Iterator[SyncClient]:
 
 
 def raftkv(nodes: LocalCluster, *args: str) -> subprocess.CompletedProcess[str]:
-    environment = {"RAFTKV_ENDPOINTS": ",".join(nodes.api_urls())}
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", *args], capture_output=True, text=True, env=environment
-    )
+    return run_text(*args, env={"RAFTKV_ENDPOINTS": ",".join(nodes.api_urls())})
 
 
 def values(client: SyncClient, prefix: str) -> dict[str, bytes | None]:

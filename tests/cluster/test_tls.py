@@ -12,7 +12,6 @@ import signal
 import socket
 import ssl
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +28,7 @@ from raftkv.model import Identity
 from raftkv.peers.handshake import AdmissionState, Dialer, Established, Refused, Send
 from raftkv.peers.transport import RELEASE
 from tests.certificates import Certificates, old_tls
+from tests.cluster.commands import run_bytes
 from tests.waiting import HANG_S, wait_settled, wait_until
 
 RESPONSES_MIN = 21  # the minimum for a meaningful run
@@ -62,11 +62,7 @@ def raftkv(nodes: LocalCluster, *arguments: str, **environment: str) -> subproce
         "RAFTKV_KEY_FILE": str(nodes.tls_dir / "client.key"),
         "RAFTKV_ENDPOINTS": ",".join(nodes.api_urls()),
     }
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", *arguments],
-        capture_output=True,
-        env={**os.environ, **files, **environment},
-    )
+    return run_bytes(*arguments, env=files | environment)
 
 
 # --- rejections -------------------------------------------------------------------------------------------

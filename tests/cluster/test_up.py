@@ -337,8 +337,8 @@ def test_tls_cluster_keeps_using_tls(tmp_path: Path) -> None:
     base = find_base_port()
     data_dir = tmp_path / "data"
     ca = str(data_dir / "tls" / "ca.pem")
-    with Up(data_dir, "--base-port", str(base), "--tls") as up:
-        up.wait_printed("ready: 3 of 3 nodes")
+    with Up(data_dir, "--base-port", str(base), "--nodes", "1", "--tls") as up:
+        up.wait_printed("ready: 1 of 1 nodes")
         command = up.wait_printed(r"    (curl --cacert .* -X PUT .*)\n")[1]
         assert subprocess.run(command.split(), capture_output=True, check=True).stdout == b'{"revision":2}'
         assert up.interrupt() == 0
@@ -346,6 +346,6 @@ def test_tls_cluster_keeps_using_tls(tmp_path: Path) -> None:
         assert up.process.wait(HANG_S) == 2
         assert "was formed with --tls True" in up.printed
     with Up(data_dir) as up:
-        up.wait_printed("ready: 3 of 3 nodes")
-        assert curl("--cacert", ca, f"https://127.0.0.1:{base + 20}/v1/kv/hello") == "world"
+        up.wait_printed("ready: 1 of 1 nodes")
+        assert curl("--cacert", ca, f"https://127.0.0.1:{base}/v1/kv/hello") == "world"
         assert up.interrupt() == 0

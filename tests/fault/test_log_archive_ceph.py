@@ -34,7 +34,7 @@ def test_an_osd_outage_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: C
         written = 0
 
         def write_until(condition: Callable[[], bool], what: str) -> None:
-            """Writes continuously until the condition holds."""
+            """Keeps writing until the condition holds."""
             nonlocal written
             deadline = time.monotonic() + 120
             while not condition():
@@ -42,6 +42,7 @@ def test_an_osd_outage_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: C
                 for _ in range(20):
                     client.put(f"{written:06d}", b"x")
                     written += 1
+                time.sleep(0.1)  # Ceph needs the CPU to recover.
 
         write_until(lambda: log_archive(cluster)["index"] > 20, "a first range")
         ceph.run("kill-osd")

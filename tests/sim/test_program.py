@@ -109,6 +109,7 @@ def test_deleting_keys_is_enough_on_full_volumes() -> None:
     assert "1 full volume" in result.stdout
 
 
+@pytest.mark.soak  # A seed replays its bug only as long as the program's timing stays the same.
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS.values(), ids=REGRESSION_SEEDS)
 def test_a_seed_that_found_a_bug_passes(seed: int) -> None:
     result = simulate("--program", "--seed", str(seed))

@@ -37,6 +37,7 @@ REGRESSION_SEEDS = {
 }
 
 
+@pytest.mark.soak  # A seed replays its bug only as long as the program's timing stays the same.
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS.values(), ids=REGRESSION_SEEDS)
 def test_a_seed_that_found_a_bug_passes(seed: int) -> None:
     result = simulate("--program", "--stores", "--seed", str(seed))
