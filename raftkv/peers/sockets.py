@@ -11,6 +11,8 @@ from raftkv.errors import ConfigError
 # tcpi_min_rtt in struct tcp_info (linux/tcp.h): the minimum of the last five minutes, in microseconds. The
 # smoothed value would include the receiver's delayed ACKs, because a connection carries data one way only.
 _TCP_MIN_ROUND_TRIP = struct.Struct("=148xI")
+# Linux rejects more. That shortens no timeout there, because TCP_USER_TIMEOUT overrides the count.
+_KEEPALIVE_PROBES_MAX = 127
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -31,7 +33,7 @@ def set_socket_options(transport: asyncio.Transport, peer_timeout_ms: int) -> No
         ("TCP_USER_TIMEOUT", peer_timeout_ms),
         ("TCP_KEEPIDLE", seconds),
         ("TCP_KEEPINTVL", 1),
-        ("TCP_KEEPCNT", seconds),
+        ("TCP_KEEPCNT", min(seconds, _KEEPALIVE_PROBES_MAX)),
     ):
         if hasattr(socket, name):  # Linux has them all; elsewhere, a new connection replaces a dead one
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

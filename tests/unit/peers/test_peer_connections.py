@@ -142,3 +142,10 @@ async def test_a_stalled_message_counts_as_arriving_while_its_sender_responds(
             check = listener.admitted["n2"]._stall_check
             await until(lambda: listener.admitted["n2"]._stall_check is not check)
             assert bool(n1.parts) == is_alive
+
+
+@pytest.mark.needs("linux")
+def test_a_timeout_may_exceed_the_kernels_limit_on_keepalive_probes() -> None:
+    with socket.socket() as connection:
+        set_socket_options(asyncio.Transport({"socket": connection}), 4_800_000)
+        assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 4_800_000
