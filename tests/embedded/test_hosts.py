@@ -57,7 +57,9 @@ def run(*arguments: object) -> str:
     result = subprocess.run(
         [sys.executable, *map(str, arguments)], cwd=ROOT, capture_output=True, text=True, timeout=HANG_S
     )
-    assert (result.returncode, result.stderr) == (0, ""), result.stderr
+    # On a busy machine, a node rightly reports slow requests.
+    errors = [line for line in result.stderr.splitlines() if not line.startswith("request_slow ")]
+    assert (result.returncode, errors) == (0, []), result.stderr
     return result.stdout
 
 
