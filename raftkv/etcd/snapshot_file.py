@@ -81,7 +81,8 @@ class SnapshotFile:
         self._lease_view = machine.leases.leases.view()
         history = machine.history
         self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
-        self._batches: list[_Batch] = []  # all keys, by revision
+        self._batches: deque[_Batch] = deque()  # the keys that are yet to be sent, by revision
+        self._last_position = _ANY_POSITION  # of the newest key
         self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # in the last revision
         access = stored_auth.buckets(machine.tokens, protected=tokens_required or machine.tokens.enabled)
@@ -114,11 +115,13 @@ class SnapshotFile:
                 records = _measurable(batch) if batch.has_references else batch.records
                 self._dry_run.skip([_ANY_POSITION] * len(records), message_sizes(batch.keys, records))
                 yield
+        if self._batches:
+            self._last_position = self._batches[-1].positions()[-1]
         for _ in self._rest(self._dry_run):
             yield
 
     async def chunks(self, resolver: Resolver) -> AsyncIterator[bytes]:
-        """Yields the file. The last chunk is the hash."""
+        """Yields the file, once. The last chunk is the hash."""
         digest, chunk = hashlib.sha256(), bytearray()
         async for pages in self._pages(resolver):
             chunk += pages
@@ -136,7 +139,8 @@ class SnapshotFile:
     async def _pages(self, resolver: Resolver) -> AsyncIterator[bytes]:
         yield self._dry_run.head()
         writer = bbolt.Writer()
-        for batch in self._batches:
+        while self._batches:  # Releasing millions of keys at the end would block the loop.
+            batch = self._batches.popleft()
             records: Sequence[record.Record] = batch.records
             if batch.has_references:
                 records = await resolver.records(list(records), stream_deadline(), keep=False)
@@ -154,9 +158,7 @@ class SnapshotFile:
 
     def _tombstones(self) -> Iterator[bbolt.Pair]:
         """As in etcd, the last revision's deletions stay: `etcdutl` reports the last key's revision."""
-        revision, _, sub = _REVISION.unpack(
-            self._batches[-1].positions()[-1] if self._batches else _ANY_POSITION
-        )
+        revision, _, sub = _REVISION.unpack(self._last_position)
         first = sub + 1 if revision == self.revision else 0
         for sub, key in enumerate(self._deleted, first):
             yield _REVISION.pack(self.revision, b"_", sub) + _TOMBSTONE, KeyValue(key=key).SerializeToString()
