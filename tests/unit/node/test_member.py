@@ -133,11 +133,13 @@ async def test_a_leader_whose_removal_is_refused_does_not_try_to_hand_over(leade
     assert not isinstance(refusal.value, TransferFailed)
 
 
-async def test_changes_get_the_right_time_after_the_clock_is_set(leader: RaftNode, monkeypatch) -> None:
-    engine, tomorrow = leader.engine_if_formed(), time.time() + 86_400
-    monkeypatch.setattr(running_member, "time", SimpleNamespace(time=lambda: tomorrow))
-    engine._unix_time = lambda: tomorrow
-    await until(lambda: leader.machine.history.unix_ms(leader.log_time_ms()) > (tomorrow - 3600) * 1000)
+async def test_changes_get_the_right_time_after_the_clock_is_set(tmp_path: Path, monkeypatch) -> None:
+    step_s = 0
+    monkeypatch.setattr(running_member, "time", SimpleNamespace(time=lambda: time.time() + step_s))
+    async with started(tmp_path, ALONE) as node:
+        await node.wait_ready()
+        step_s = 86_400
+        await until(lambda: node.machine.history.unix_ms(node.log_time_ms()) / 1000 > time.time() + 80_000)
 
 
 async def test_a_node_stops_when_it_could_not_restart(leader, fatals, tmp_path: Path, monkeypatch) -> None:
