@@ -33,7 +33,7 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="move",
-        seed=10,
+        seed=18,
     ),
     Mutant(
         "mirror-reflects-the-store",
