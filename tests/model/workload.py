@@ -128,6 +128,7 @@ class KeyClient(Writer):
         super().__init__(workload, name, rng)
         self._keyed = rng.choice((0.0, 0.5, 1.0) if self.rest in self.protocols else (0.0, 0.3))
         self._recent: deque[tuple[Call, str]] = deque(maxlen=10)  # Writes and their idempotency keys.
+        self._last_finished: tuple[Call, str] | None = None  # The latest of them that got its response.
         self._sequence = 0
         self._mod_revisions: dict[str, int] = {}
 
@@ -150,8 +151,13 @@ class KeyClient(Writer):
         operation = self._pick(self._writes)
         key = None if _only_reads(operation) else self.idempotency_key()
         call = await self.call(operation, attempts=self.rng.choice((1, 2, 5)), idempotency_key=key)
-        if key is not None:
-            self._recent.append((call, key))
+        if key is None:
+            return
+        self._recent.append((call, key))
+        if call.response is not None:
+            self._last_finished = call, key
+        elif self._last_finished and any(failure.code == "overloaded" for _, failure in call.failures):
+            await self._send_again(*self._last_finished)  # No room for new keys must not affect a known one.
 
     async def _repeat(self) -> None:
         """Sends an earlier write again, sometimes after running so far ahead that its outcome is gone."""
@@ -160,7 +166,9 @@ class KeyClient(Writer):
         if self.rng.random() < 0.2:
             self._sequence += OUTCOMES_KEPT
             await self.call(Put(KEYS[0], self.value()), idempotency_key=f"{self.name}/{self._sequence}")
-        call, key = self.rng.choice(self._recent)
+        await self._send_again(*self.rng.choice(self._recent))
+
+    async def _send_again(self, call: Call, key: str) -> None:
         if self.history.now() - call.invoked < REPEAT_S_MAX:
             await self.attempt(call, key)
 

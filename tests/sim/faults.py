@@ -31,6 +31,7 @@ KINDS: dict[str, int] = {
     "trap": 5,
     "crash_at_job": 5,
     "depose": 2,
+    "usurp": 3,
 }
 
 

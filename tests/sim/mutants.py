@@ -86,7 +86,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader keeps its lease after it told its successor to campaign",
         (transfer.Transfer, "send_timeout_now", "core.replication.timeout_now_sent = True", "pass"),
         read_lease=True,
-        seed=903,
     ),
     # --- commit and the log ---
     _mutant(
@@ -98,7 +97,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "min(message.commit_index, verified_index)",
             "message.commit_index",
         ),
-        seed=298,
     ),
     _mutant(
         "commit-notice-unverified",
@@ -109,7 +107,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "raft.term_at(message.index) == message.index_term",
             "message.index <= raft.last_index",
         ),
-        seed=932,
     ),
     _mutant(
         "snapshot-acks-whole-log",
@@ -130,19 +127,16 @@ MUTANTS: tuple[Mutant, ...] = (
             "sequence, True, index)",
             "sequence, True, raft.last_index)",
         ),
-        seed=300,
     ),
     _mutant(
         "truncate-without-conflict",
         "an append truncates the entries after it even without a conflict [2]",
         (guards, "hide_unverified_entries", "raft.visible_index = verified_index", "pass"),
-        seed=49,
     ),
     _mutant(
         "skip-log-match",
         "a follower appends without checking the previous entry's term",
         (SyncObj, "_SyncObj__onMessageReceived", "if prevEntries[0][2] != prevLogTerm:", "if False:"),
-        seed=51,
     ),
     _mutant(
         "old-term-commit",
@@ -166,7 +160,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "a duplicate vote is counted twice [6]",
         (guards, "is_new_vote", " and vote not in counted", ""),
         nodes=5,
-        seed=148,
     ),
     _mutant(
         "vote-twice",
@@ -183,7 +176,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "lastLogTerm = message['term']",
         ),
         (election.Election, "on_pre_vote", ">= (raft.last_term, raft.last_index)", ">= (0, 0)"),
-        seed=6,
     ),
     _mutant(
         "stale-votes",
@@ -194,7 +186,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "'response_vote' and message['term'] == self.__raftCurrentTerm",
             "'response_vote'",
         ),
-        seed=133,
     ),
     _mutant(
         "stale-acknowledgements",
@@ -202,7 +193,6 @@ MUTANTS: tuple[Mutant, ...] = (
         (guards, "is_for_this_term", " and message.term == raft.term", ""),
         (replication.Replication, "_on_acknowledgement", "if index > raft.last_index:", "if False:"),
         nodes=5,  # With three nodes, the leader and the acknowledging follower are a majority.
-        seed=7,
     ),
     _mutant(
         "stale-leader-obeyed",
@@ -214,7 +204,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "'append_entries'",
         ),
         (follower.Follower, "_leader_accepted", "if term != raft.term:", "if False:"),
-        seed=120,
     ),
     _mutant(
         "vote-forgotten",
@@ -225,7 +214,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "self.core.start_from(",
             "self.core.voted_for = None\n    self.core.start_from(",
         ),
-        seed=11,
     ),
     _mutant(
         "term-forgotten",
@@ -287,19 +275,16 @@ MUTANTS: tuple[Mutant, ...] = (
         "a failed sync is treated as successful",
         (writer.Writer, "_sync", "file.sync()", "try: file.sync()\n    except OSError: pass"),
         (writer.Writer, "begin_append", "if error is None:", "if True:"),
-        seed=507,
     ),
     _mutant(
         "directory-not-synced",
         "a new segment's name is not synced",
         (writer.Writer, "_publish", "self._disk.sync_directory()", "pass"),
-        seed=10,
     ),
     _mutant(
         "truncation-not-journaled",
         "a truncation happens in memory only",
         (wal.Wal, "deleteEntriesFrom", "self._stage(encode_truncate(index))", "self.position += 1"),
-        seed=31,
     ),
     _mutant(
         "term-not-journaled",
@@ -315,7 +300,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "case Action.CUT:",
             "case Action.CUT:\n                raise damaged(self.name, at, reason)",
         ),
-        seed=377,
     ),
     # --- snapshots ---
     _mutant(
@@ -332,7 +316,6 @@ MUTANTS: tuple[Mutant, ...] = (
             'if log[-1][0] < index:\n        return "reset"',
             'if log[-1][0] < index:\n        return "keep"',
         ),
-        seed=248,
     ),
     _mutant(
         "snapshot-after-compaction",
@@ -343,7 +326,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "self._step(None)",
             "self._wanted_first = self._first_to_keep(index)\n    self._drop_entries()\n    self._step(None)",
         ),
-        seed=95,
     ),
     _mutant(
         "older-snapshot-installed",
@@ -358,7 +340,6 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         (core.Core, "installed", "assert index > self.last_applied", "pass"),
         (engine.Engine, "replace_state", "if core.term_at(index) == term:", "if False:"),
-        seed=166,
     ),
     _mutant(
         "offer-acknowledged",
@@ -402,7 +383,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "False",
         ),
         members=True,
-        seed=5,
     ),
     _mutant(
         "change-before-no-op",
@@ -410,14 +390,12 @@ MUTANTS: tuple[Mutant, ...] = (
         (membership_changes.MembershipChanges, "plan", "not core.leading or core", "core"),
         nodes=4,
         members=True,
-        seed=3,
     ),
     _mutant(
         "learner-votes",
         "the vote of a learner counts",
         (membership_tracker.MembershipTracker, "_read_membership", "membership.voters", "membership.names"),
         members=True,
-        seed=4,
     ),
     _mutant(
         "learner-acknowledges",
@@ -430,7 +408,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "            if count <= (len(self.__otherNodes) + 1) / 2:\n                break",
         ),
         members=True,
-        seed=6,
     ),
     _mutant(
         "amnesiac-votes",
@@ -462,7 +439,6 @@ MUTANTS: tuple[Mutant, ...] = (
         (membership_tracker.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
         (core.Core, "receive", "type(message) in RESPONSES", "False"),
         members=True,
-        seed=4,
     ),
     _mutant(
         "only-empty-disks",
@@ -474,14 +450,12 @@ MUTANTS: tuple[Mutant, ...] = (
             'if known == hello.instance or (known == "" and not hello.cluster):',
         ),
         members=True,
-        seed=5,
     ),
     _mutant(
         "new-disk-votes-as-old",
         "a re-added node mistakes itself for the old voter in its lagging log",
         (membership_tracker.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
         members=True,
-        seed=4,
     ),
     _mutant(
         "votes-by-name",
@@ -489,21 +463,18 @@ MUTANTS: tuple[Mutant, ...] = (
         (guards, "is_from_member", "disks.get(peer) == instance", "peer in disks"),
         nodes=5,
         members=True,
-        seed=308,
     ),
     _mutant(
         "removed-node-keeps-running",
         "a removed node keeps running although a majority rejects it",
         (known_members.KnownMembers, "refused_by_majority", ">= majority(len(others))", "< 0"),
         members=True,
-        seed=6,
     ),
     _mutant(
         "truncated-membership-stays",
         "a membership stays in effect after its entry was truncated",
         (membership_tracker.MembershipTracker, "truncate", "if self.index >= index:", "if False:"),
         members=True,
-        seed=25,
     ),
     _mutant(
         "membership-when-committed",
@@ -527,7 +498,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "a restart knows only the membership of its snapshot",
         (startup, "configurations_of", "return (covered, *later)", "return (covered,)"),
         members=True,
-        seed=1,
     ),
     # --- reads and responses ---
     _mutant(
@@ -539,7 +509,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "return self._majority_reached(",
             "return self.sequence\n    return self._majority_reached(",
         ),
-        seed=300,
     ),
     _mutant(
         "followers-read-without-quorum",
@@ -551,19 +520,16 @@ MUTANTS: tuple[Mutant, ...] = (
             "respond(core.commit_index)",
         ),
         nodes=5,
-        seed=436,
     ),
     _mutant(
         "followers-read-before-no-op",
         "a new leader returns a read index to a follower before its no-op is committed",
         (read_index.ReadIndex, "on_request", " and core.last_applied >= core.noop_index", ""),
-        seed=170,
     ),
     _mutant(
         "read-before-no-op",
         "a new leader serves reads before its no-op is committed",
         (read_index.ReadIndex, "_start_round", "if core.last_applied < core.noop_index:", "if False:"),
-        seed=258,
     ),
     _mutant(
         "read-before-apply",
@@ -574,7 +540,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "and self._confirmed[0].index <= self._core.last_applied",
             "",
         ),
-        seed=62,
     ),
     _mutant(
         "proposed-refused",
@@ -588,7 +553,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "    self._proposed.clear()\n"
             "    waiting, self._waiting = self._waiting, deque()",
         ),
-        seed=65,
     ),
     _mutant(
         "callers-forgotten",
@@ -599,7 +563,6 @@ MUTANTS: tuple[Mutant, ...] = (
             "self._proposed.setdefault(index, {})[self._core.term] = tickets",
             "self._proposed[index] = {self._core.term: tickets}",
         ),
-        seed=245,
     ),
     _mutant(
         "log-time-jumps",
@@ -611,7 +574,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "a proposer gets the result of another term's entry at the same index",
         (proposals.Proposals, "applied", "if proposed_term == term:", "if len(tickets) <= len(results):"),
         (proposals, "_complete", "assert at == len(results)", "pass"),
-        seed=71,
     ),
 )
 

@@ -139,6 +139,7 @@ class NodeHost:
         self.tick_s = shape.choice((0.02, 0.03))
         # A request may outlast its client, and several elections.
         self.timeout_s_min = world.rng("timeouts").choice((0.0, TIMEOUT_S_MAX / 2, TIMEOUT_S_MAX))
+        self.probes_reads = world.rng("read probes").random() < 0.3
         self._form()
 
     def _form(self) -> None:
@@ -412,6 +413,8 @@ class NodeProcess:
     def _tick(self) -> None:
         self.engine.tick()
         self._can_read_at_once()
+        if self._host.probes_reads and (self._core.leader is None or self._rng.random() < 0.2):
+            self._probe_read()
         now = self.clock()
         for caller in self.callers:
             late_s = now - caller.deadline
@@ -470,6 +473,18 @@ class NodeProcess:
         if able and self.last_applied < self._world.invariants.last_committed:
             raise Violation("read lease", f"{self.name} would serve a stale read under its lease")
         return able
+
+    def _probe_read(self) -> None:
+        """A read must see all that was committed before it. Clients notice a stale one only if it concerns a
+        key that has changed, and during a fault most of them are stuck in a write."""
+        committed = self._world.invariants.last_committed
+
+        def done(error: RaftkvError | None) -> None:
+            if error is None and self.last_applied < committed:
+                raise Violation("stale read", f"{self.name} reads at {self.last_applied}, before {committed}")
+
+        with contextlib.suppress(RaftkvError):
+            self.engine.read_index(done, timeout_s=1.0)
 
     def _read(self, key: bytes, respond: Respond, timeout_s: float) -> None:
         def done(error: RaftkvError | None) -> None:

@@ -459,6 +459,12 @@ class World:
         name = self._victim(rng)
         if self.processes[name] is not None:
             self.hosts[name].fail_next_sync()
+            if rng.random() < 0.5:  # Until a power cut, the page cache hides what the sync has lost.
+                self.scheduler.after(rng.uniform(0.05, 0.3), None, self._cut_power, name, lasts_s)
+
+    def _cut_power(self, name: str, down_s: float) -> None:
+        if not self.settling:
+            self.stop(name, power_cut=True, down_s=down_s, reason="power cut")
 
     def _fault_transfer(self, rng: random.Random, lasts_s: float) -> None:
         leader = self._leader()
@@ -467,6 +473,33 @@ class World:
             assert process is not None
             to = rng.choice([None, *(name for name in self.names if name != leader)])
             self.scheduler.after(0.0, process.owner, process.transfer_leadership, to)
+            if rng.random() < 0.5:  # It learns late that its successor has won.
+                others = [name for name in self.names if name != leader]
+                self._traps["hand over"] = (lambda *_: self._delay(others, [leader], lasts_s), 0.0)
+
+    def _delay(self, sources: list[str], targets: list[str], lasts_s: float) -> None:
+        links = [self.network.links[source, target] for source in sources for target in targets]
+        for link in links:
+            link.delay_s = 0.3
+        self.scheduler.after(lasts_s, None, self._restore_links, links)
+
+    def _fault_usurp(self, rng: random.Random, lasts_s: float) -> None:
+        """Cuts off the leader with a minority, and lets the others elect twice before it notices.
+
+        Meanwhile the minority's reads would be stale. Afterwards its logs conflict with the new leader's, and
+        stay so for a while, because its responses are slow.
+        """
+        leader = self._leader()
+        if leader is None or len(self.names) < 3:
+            return
+        others = rng.sample([name for name in self.names if name != leader], majority(len(self.names)))
+        minority = [name for name in self.names if name not in others]
+        self._partition(minority, 0.7)
+        self._delay(minority, others, 0.7 + lasts_s)
+        self.scheduler.after(rng.uniform(0.0, 0.2), None, self._campaign, others[0])
+        self.scheduler.after(rng.uniform(0.3, 0.5), None, self._campaign, others[1])
+        for name in others:  # What the first of the two has sent must not arrive after all.
+            self.scheduler.after(0.6, None, self.network.reset, name, leader)
 
     def _fault_contest(self, rng: random.Random, lasts_s: float) -> None:
         """Makes several nodes campaign at once without a pre-vote, which Raft allows at any time."""

@@ -98,11 +98,13 @@ class Shape:
         if scenario == "distance":
             election_timeout_ms, heartbeat_ms = 500, 100
         roomy = scenario in ("distance", "handovers", *PLOTTED_SCENARIOS)
+        # Only without faults can the checker tell whether a full table has rejected the right writes.
+        few_outcomes = 0.0 if roomy else 0.35 if scenario == "calm" else 0.1
         limits = Limits(
             writes_in_flight_max=10_000 if roomy else rng.choice((2, 5, 10_000, 10_000)),
             batch_in_flight_max=rng.choice((2, 5, 256)),
             timeout_seconds=rng.choice((1, 2, 5)),
-            idempotency_bytes_max=OUTCOMES_FEW_BYTES if rng.random() < 0.1 and not roomy else 256 << 20,
+            idempotency_bytes_max=OUTCOMES_FEW_BYTES if rng.random() < few_outcomes else 256 << 20,
             history_changes_max=rng.choice((10, 50, 100_000)),
             delete_keys_max=rng.choice((5, 10_000)),
         )
