@@ -21,6 +21,7 @@ from time import monotonic
 from typing import cast
 
 from raftkv.errors import ConfigError
+from raftkv.levels import WITH_PINGS
 from raftkv.net.addresses import both_families
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import SecurePort, listening_socket
@@ -138,6 +139,10 @@ class Listener:
             return None
         return connection.peer
 
+    def is_sending(self, name: str) -> bool:
+        """Returns whether a message of the member is arriving in parts."""
+        return self._active_caller(name) is not None and self.admitted[name].has_partial_message
+
     def check_peer(self, hello: Hello) -> Refusal | None:
         connected = self._dialed(hello.name) or self._active_caller(hello.name)
         return self.context.check_peer(hello) or check_duplicate(hello, connected, self._both_run)
@@ -221,6 +226,10 @@ class InboundConnection(asyncio.Protocol):
         """The remote address without the port."""
         return self._address.rpartition(":")[0]
 
+    @property
+    def has_partial_message(self) -> bool:
+        return self._opener is not None and self._opener.buffered_bytes > 0
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports don't subclass it
         peername = transport.get_extra_info("peername")
@@ -270,6 +279,9 @@ class InboundConnection(asyncio.Protocol):
         frame_bytes_max = self._context.limits.frame_bytes_max
         self._opener = Opener(event.frame_key, event.frame_form, frame_bytes_max=frame_bytes_max)
         self._sealer = Sealer(reverse_key(event.frame_key))
+        if event.peer.protocol >= WITH_PINGS:  # The dialer decides when the connection is dead.
+            assert self._transport is not None
+            set_socket_options(self._transport, STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms)
         if self._deadline is not None:
             self._deadline.cancel()
         self._listener.admit(self, event.peer)

@@ -45,7 +45,8 @@ class Connector:
     """Keeps one connection to one peer until `stop`. `problem` says why it is down, or is empty.
 
     `other_addresses` returns where the peer may have moved. `on_linked` is called before the node learns of a
-    new connection, and `on_closed_port` whenever nothing listens at the peer's address.
+    new connection, and `on_closed_port` whenever nothing listens at the peer's address. `is_sending` returns
+    whether a large message of the peer is arriving.
     """
 
     def __init__(
@@ -60,7 +61,9 @@ class Connector:
         other_addresses: Callable[[], Iterable[str]],
         on_linked: Callable[[], None],
         on_closed_port: Callable[[], None],
+        is_sending: Callable[[], bool],
     ) -> None:
+        self._is_sending = is_sending
         self._other_addresses = other_addresses
         self._on_linked = on_linked
         self._on_closed_port = on_closed_port
@@ -147,7 +150,7 @@ class Connector:
         connected_at = loop.time()
         try:
             self._connected(link, link.ready.result().peer)
-            reason = await link.watch()
+            reason = await link.watch(self._is_sending)
         finally:
             link.end("closed")
             self._disconnected()
@@ -414,10 +417,10 @@ class OutboundConnection(asyncio.Protocol):
                 case Refused():
                     self.ready.set_result(event)
 
-    async def watch(self) -> str:
+    async def watch(self, is_sending: Callable[[], bool]) -> str:
         """Pings the peer until the connection ends, and returns why it did."""
         while self._pongs is not None and not self.lost.done():
-            if self.pings.is_silent:
+            if self.pings.is_silent and not (self.pings.may_be_crowded_out and is_sending()):
                 self.end("the connection is open, but the peer does not respond")
             else:
                 self._ping()

@@ -13,7 +13,8 @@ unused. A ping may wait behind megabytes, so the acceptor also confirms that byt
 After heavy packet loss, TCP can take seconds to fill the gap in a large message, and delivers nothing behind
 it meanwhile. The acceptor knows better than the dialer that this is no outage: it has a part of a message,
 and the peer responds on the other connection between the two. For a limited time, it then acts as if bytes
-kept arriving.
+kept arriving. Likewise, a dialer waits longer while a large message of its peer is arriving, because that may
+crowd out the pongs.
 
 An acceptor sends nothing before the first ping, because an older dialer would take that for an error.
 """
@@ -51,6 +52,11 @@ class Pings:
     @property
     def is_silent(self) -> bool:
         return self._silent_pings >= SILENT_PINGS_MAX
+
+    @property
+    def may_be_crowded_out(self) -> bool:
+        """Whether the silence is short enough to be explained by a full link."""
+        return self._silent_pings < STALL_TIMEOUTS_MAX * SILENT_PINGS_MAX
 
     @property
     def is_prompt(self) -> bool:

@@ -139,6 +139,7 @@ class Transport:
                     rng=self._rng,
                     other_addresses=partial(self._other_addresses, name),
                     on_linked=self._listener.recheck_peers,
+                    is_sending=partial(self._listener.is_sending, name),
                     on_closed_port=partial(self._on_closed_port, name),
                 )
         self._listener.recheck_peers()

@@ -12,8 +12,9 @@ import pytest
 
 from raftkv.errors import ConfigError
 from raftkv.peers import inbound
-from raftkv.peers.frames import HEADER_BYTES
+from raftkv.peers.frames import HEADER_BYTES, Sealer
 from raftkv.peers.handshake import AdmissionState
+from raftkv.peers.outbound import OutboundConnection
 from raftkv.peers.pings import PING, PONG, RECEIPT
 from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
 from raftkv.peers.transport import Limits
@@ -149,3 +150,13 @@ def test_a_timeout_may_exceed_the_kernels_limit_on_keepalive_probes() -> None:
     with socket.socket() as connection:
         set_socket_options(asyncio.Transport({"socket": connection}), 4_800_000)
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 4_800_000
+
+
+@pytest.mark.parametrize(("is_sending", "pings"), [(False, 4), (True, 16)])
+async def test_pongs_may_be_later_while_the_peer_fills_the_link(is_sending: bool, pings: int) -> None:
+    context = Node("n1", limits=Limits(ping_seconds=0)).transport._context
+    link, sent = OutboundConnection(context, "n2", "", SECRET, lambda link: None), []
+    link.transport = SimpleNamespace(write=sent.append, is_closing=lambda: False, abort=lambda: None)
+    link.sealer, link._pongs = Sealer(bytes(32)), object()
+    assert "does not respond" in await link.watch(lambda: is_sending)
+    assert len(sent) == pings
