@@ -12,10 +12,7 @@ simulation replays any failure from its seed.
 
 **Where to start.**
 
-    core.py               one Raft member: passes each input to one of the next three
-    election.py           pre-votes and votes
-    follower.py           appends what a leader sends
-    replication.py        sends and commits a leader's log
+    core.py               one member: passes each input to `election.py`, `follower.py` or `replication.py`
     election_timer.py     when a member campaigns, and when it helps another one to
     guards.py             a small function for each bug of PySyncObj that must not fire
     pysyncobj_adapter.py  PySyncObj behind a typed interface; the only module that knows its private names

@@ -74,9 +74,8 @@ def _mutant(
     nodes: int = 3,
     members: bool = False,
     read_lease: bool = False,
-    seed: int = 0,
 ) -> Mutant:
-    return Mutant(name, description, tuple(Edit(*edit) for edit in edits), nodes, members, read_lease, seed)
+    return Mutant(name, description, tuple(Edit(*edit) for edit in edits), nodes, members, read_lease)
 
 
 MUTANTS: tuple[Mutant, ...] = (

@@ -95,7 +95,7 @@ def mutant_outcomes() -> dict[str, str]:
 @pytest.mark.soak
 @pytest.mark.parametrize("mutant", [mutant.name for mutant in MUTANTS])
 def test_a_planted_bug_is_found(mutant: str, mutant_outcomes: dict[str, str]) -> None:
-    """The search starts at a seed that once detected the mutant, and tries up to 1,000 seeds."""
+    """The search tries up to 1,000 seeds. If a bug needs hundreds, add a fault that provokes it."""
     assert re.search(r" s  seed +\d+ \(", mutant_outcomes[mutant]), mutant_outcomes[mutant]
 
 
