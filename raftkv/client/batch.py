@@ -66,6 +66,7 @@ class Batch:
     _to_retry: list[_Line] = field(default_factory=list)  # to retry on the next stream
     _keys: set[object] = field(default_factory=set)  # of all lines without a result
     _bytes: int = 0
+    _silent_streams: int = 0  # in a row; each doubles the next wait, since a large line may just be slow
     _exhausted: bool = False
     _has_responded: bool = False  # a response has proved the endpoints right, so longer waits are worthwhile
     _source_error: Exception | None = None
@@ -180,12 +181,15 @@ class Batch:
     async def _match_responses(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
         """Matches each response to its line. Returns Accept if the stream ended cleanly."""
         retry: Again | None = None
+        silence_s = SILENCE_SECONDS_MAX * 2 ** min(self._silent_streams, 2)
         try:
-            async for text in read_lines(response, SILENCE_SECONDS_MAX, is_idle=self._awaits_source):
+            async for text in read_lines(response, silence_s, is_idle=self._awaits_source):
+                self._silent_streams = 0
                 if not self._sent:  # the node is aborting the stream, for example after a timeout
                     return attempts.lost(f"batch on {response.url.origin()}: {text[:200]!r}")
                 retry = self._handle_response(self._sent.popleft(), text) or retry
         except TRANSPORT_ERRORS as error:
+            self._silent_streams += isinstance(error, TimeoutError)
             return attempts.lost(f"batch on {response.url.origin()}: {str(error) or 'no response'}")
         if self._sent:
             return attempts.lost(f"batch on {response.url.origin()}: it ended early")

@@ -15,6 +15,7 @@ import aiohttp
 import pytest
 
 from raftkv.client import BadRequest, Client, LineResult, OutcomeUnknown, StreamCut, Unavailable
+from raftkv.client.connections import read_lines
 from tests.unit.fake_node import FakeNode, Raw, Reply, problem, refused_port, written
 from tests.waiting import HANG_S
 
@@ -185,6 +186,20 @@ async def test_batch_completes_if_the_end_of_its_stream_is_lost(monkeypatch: pyt
     monkeypatch.setattr("raftkv.client.batch.SILENCE_SECONDS_MAX", 0.05)
     async with BatchNode(Store(), Stream(ends=False)) as node:
         assert len(await run(node.url, operations(10))) == 10
+
+
+async def test_batch_waits_longer_after_each_silent_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    def respond_after_30_s(response, silence_s: float, **options):
+        waits_s.append(silence_s)
+        if silence_s < 30:
+            raise TimeoutError
+        return read_lines(response, silence_s, **options)
+
+    waits_s: list[float] = []
+    monkeypatch.setattr("raftkv.client.batch.read_lines", respond_after_30_s)
+    async with BatchNode(Store(), Stream(), Stream(), Stream()) as node:
+        assert [result.error for result in await run(node.url, operations(1))] == [None]
+    assert waits_s == [10, 20, 40]
 
 
 async def test_batch_continues_if_a_stream_fails_while_closing(monkeypatch: pytest.MonkeyPatch) -> None:
