@@ -15,12 +15,7 @@ from raftkv.raft import guards
 from raftkv.raft.durability_gate import SendAfterSync
 from raftkv.raft.election_timer import ElectionTimer
 from raftkv.raft.membership_tracker import MembershipTracker
-from raftkv.raft.messages import (
-    PreVote,
-    PreVoteReply,
-    RequestVote,
-    VoteReply,
-)
+from raftkv.raft.messages import PreVote, PreVoteReply, RequestVote, VoteReply
 from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from raftkv.raft.quorum import is_majority
 from raftkv.raft.standing import Standing
@@ -80,9 +75,8 @@ class Election:
             return
         self._standing.step_down(raft.term)
         now = self._clock()
-        self._timer.leader_gone(
-            now, turn=sum(voter < raft.name for voter in self._members.voters if voter != peer)
-        )
+        turn = sum(voter < raft.name for voter in self._members.voters if voter != peer)
+        self._timer.leader_gone(now, turn)
         self.tick(now)
 
     def _on_timeout(self) -> None:
@@ -165,12 +159,10 @@ class Election:
 
     def on_vote_reply(self, peer: str, message: VoteReply) -> None:
         """A vote counts even after the timer has run out, as long as the candidacy lasts."""
-        vote, candidacy = (peer, message.term), self._candidacy
+        vote, candidacy, voters = (peer, message.term), self._candidacy, self._members.voters
         if message.term > self._raft.term:
             self._standing.step_down(message.term)
-        elif (
-            message.granted and candidacy and guards.is_new_vote(vote, self._members.voters, candidacy.votes)
-        ):
+        elif message.granted and candidacy and guards.is_new_vote(vote, voters, candidacy.votes):
             candidacy.votes.add(vote)
             self._raft.pysyncobj_count_vote(peer, message.term)
             self._standing.report()

@@ -17,12 +17,7 @@ from raftkv.raft import guards
 from raftkv.raft.durability_gate import SendAfterSync
 from raftkv.raft.election_timer import ElectionTimer, Timing
 from raftkv.raft.liveness import Liveness
-from raftkv.raft.messages import (
-    AppendEntries,
-    AppendReply,
-    Commit,
-    Echo,
-)
+from raftkv.raft.messages import AppendEntries, AppendReply, Commit, Echo
 from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from raftkv.raft.standing import Standing
 

@@ -22,7 +22,8 @@ class Configuration(NamedTuple):
 class MembershipTracker:
     """`configurations` holds (index, membership) for the memberships in the log, oldest first.
 
-    The first one stands for all that precede it. `instance` identifies this member's disk.
+    The first one stands for all that precede it. `instance` identifies this member's disk. `on_change` is
+    called whenever the peers or the voters may have changed.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class MembershipTracker:
 
     @property
     def index(self) -> int:
+        """The index of the entry with the membership in effect."""
         return self.configurations[-1].log_index
 
     def at(self, index: int) -> Membership:
@@ -80,6 +82,7 @@ class MembershipTracker:
         self._set_configurations([*self.configurations, Configuration(index, membership)])
 
     def truncate(self, index: int) -> None:
+        """Forgets the memberships from `index` on, whose entries were removed."""
         if self.index >= index:
             self._set_configurations([each for each in self.configurations if each.log_index < index])
 

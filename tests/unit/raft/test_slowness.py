@@ -24,6 +24,7 @@ from raftkv.raft.messages import (
     ReadIndexReply,
     ReadIndexRequest,
     RequestVote,
+    SnapshotOffer,
     SnapshotPart,
     VoteReply,
 )
@@ -182,6 +183,24 @@ def test_a_follower_that_is_unheard_for_a_while_needs_only_one_snapshot(has_begu
     lagging.engine.peer_connected(leader.name)
     trio.wait(3)
     assert (lagging.engine.machine.keys, lagging.engine.catch_up.installed) == (70, 1)
+
+
+def test_an_offer_that_crosses_the_acknowledgement_starts_no_second_transfer() -> None:
+    trio, leader, lagging = leader_with_lagging_follower()
+    catch_up = lagging.engine.catch_up
+    lagging.held_lanes = {"journal"}  # The acknowledgement waits for a slow sync.
+    trio.reconnect()
+    trio.wait(0.5)
+    assert catch_up.installed == 1
+    for number in range(30):
+        leader.put(b"more %d" % number)
+        trio.wait(0.02)
+    newer = leader.engine.compaction.manifest_to_offer()
+    tell(lagging, leader.name, SnapshotOffer(leader.engine.core.term, 1, newer))
+    assert not catch_up.running
+    lagging.held_lanes = set()
+    trio.wait(3)
+    assert (lagging.engine.machine.keys, catch_up.installed) == (70, 1)
 
 
 # --- the store, and the client -----------------------------------------------------------------------------
