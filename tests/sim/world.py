@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from raftkv.raft.quorum import majority
-from tests.campaigns.linearizability import Operation
+from tests.campaigns.linearizability import Operation, Put
 from tests.sim.client import Client, Request, Respond, check_history
 from tests.sim.faults import Fault, schedule
 from tests.sim.invariants import Entry, Invariants, RaftState, Violation
@@ -560,6 +560,10 @@ class World:
         followers = [name for name in self.names if name != leader]
         isolated_s = rng.uniform(0.1, 0.8)
         self._cut([(leader, follower) for follower in followers], isolated_s)
+        if (process := self.processes[leader]) is not None:
+            for number in range(8):  # Each client waits after one write, which makes too few entries.
+                write = Request(b"unchecked", Put(b"")), lambda _: None, 3.0
+                self.scheduler.after(isolated_s * number / 10, process.owner, process.submit, *write)
         self.scheduler.after(isolated_s - 0.02, None, self._campaign, rng.choice(followers))
         for _ in range(3):
             self.scheduler.after(isolated_s + rng.uniform(0.0, 0.1), None, self._campaign, leader)
