@@ -13,6 +13,7 @@ from raftkv.client.requests import Request, Requests, json_request
 from raftkv.client.responses import Json, Unavailable, integer_of, transient
 
 OPERATION_POLL_SECONDS: Final = 0.1
+_AS_STORED: Final = {"Raftkv-Snapshot-Format": "6"}  # the newest format of this release
 _VALUES: Final = "/v1/cluster/values"
 _MEMBERS: Final = "/v1/cluster/members"
 
@@ -299,7 +300,7 @@ class Administration:
         >>> manifest = await client.snapshot_manifest(created["id"])
         """
         path = f"/v1/snapshots/{name}/manifest"
-        return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).body
+        return (await self._requests.read(path, headers=_AS_STORED, only=endpoint, timeout_s=timeout_s)).body
 
     async def snapshot_chunk(
         self, name: str, number: int, endpoint: str | None = None, *, timeout_s: float | None = None
@@ -310,7 +311,7 @@ class Administration:
         >>> first = await client.snapshot_chunk(created["id"], 0)
         """
         path = f"/v1/snapshots/{name}/chunks/{number}"
-        return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).body
+        return (await self._requests.read(path, headers=_AS_STORED, only=endpoint, timeout_s=timeout_s)).body
 
     async def _operation(
         self,

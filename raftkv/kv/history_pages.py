@@ -145,6 +145,14 @@ def encode(changes: Iterable[NumberedChange], floor: int, supplied: Tally) -> It
             yield pack(revision, time, number, len(old)) + key, old + new
 
 
+def decode(positions: Sequence[bytes], records: Sequence[bytes]) -> Iterator[NumberedChange]:
+    """Reverses `encode`, except that an old record which is not repeated becomes None."""
+    for position, stored in zip(positions, records, strict=True):
+        revision, time, number, old_length = _POSITION.unpack_from(position)
+        new_at = 0 if old_length == _PREVIOUS else old_length
+        yield revision, number, time, position[_POSITION.size :], stored[:new_at] or None, stored[new_at:]
+
+
 class Loader:
     """Loads the items, and then replays the changes onto them. Every method raises ValueError for pages that
     contradict each other.

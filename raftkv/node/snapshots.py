@@ -4,18 +4,26 @@ node's own disk."""
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from raftkv.backup.backup import Backup
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
 from raftkv.errors import BadRequest, SnapshotDamaged
+from raftkv.kv.image import Layout
 from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
-from raftkv.snapshot.codec import Chunk, Manifest
+from raftkv.snapshot.codec import FORMATS, Chunk, Manifest
+from raftkv.snapshot.conversion import Conversion
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, stored_chunk
+from raftkv.snapshot.store import Reader
 from raftkv.system.futures import callback_for
+
+CONVERSIONS_MAX: Final = 2  # Each holds a copy of the recent values. Two nightly jobs may overlap.
+CONVERSION_IDLE_S: Final = 300.0  # long enough for a job that has timed out to run again
 
 
 class Snapshots:
@@ -38,6 +46,7 @@ class Snapshots:
         self._executors = executors
         self._running = running
         self._cluster = cluster
+        self._converter = _Converter(executors)
 
     @property
     def backup(self) -> Backup | None:
@@ -91,14 +100,23 @@ class Snapshots:
             return await self._executors.call_store(published.list)
         return [Listed(snapshot) for snapshot in await self._executors.call_store(self._local.list)]
 
-    async def manifest(self, name: str) -> Manifest:
-        """Raises SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
+    async def manifest(self, name: str, format_max: int = FORMATS[-1]) -> Manifest:
+        """`format_max` is the newest format that the client reads. Raises SnapshotMissing, SnapshotDamaged or
+        StoreUnavailable."""
         reader = self.published() or self._local
-        return await self._executors.call_store(lambda: reader.manifest(name))
+        stored = await self._executors.call_store(lambda: reader.manifest(name))
+        if _needs_conversion(stored, format_max):
+            return (await self._converter.convert(reader, stored)).manifest
+        return stored
 
-    async def chunk(self, name: str, number: int) -> tuple[Chunk, bytes]:
-        """Returns a verified chunk as stored. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
+    async def chunk(self, name: str, number: int, format_max: int) -> tuple[Chunk, bytes]:
+        """Returns a verified chunk of that `manifest`, and raises like it."""
         reader = self.published() or self._local
+        if format_max < FORMATS[-1]:
+            stored = await self.manifest(name)
+            if _needs_conversion(stored, format_max) and number < len(stored.chunks):
+                conversion = await self._converter.convert(reader, stored)
+                return await self._executors.call_store(lambda: conversion.chunk(number))
         return await self._executors.call_store(lambda: stored_chunk(reader, name, number))
 
     async def verify(self, name: str) -> Manifest:
@@ -130,3 +148,36 @@ class Snapshots:
                 "snapshot first"
             )
         await self._executors.call("snapshot", lambda: local.delete(name))
+
+
+def _needs_conversion(stored: Manifest, format_max: int) -> bool:
+    return stored.layout is Layout.SHARED and stored.format > format_max
+
+
+class _Converter:
+    """Keeps the latest conversions until downloads have ceased.
+
+    Only the thread "conversion" touches them. So the work outlives a request that times out, and the retry
+    finds the result."""
+
+    def __init__(self, executors: Executors) -> None:
+        self._executors = executors
+        self._kept: deque[Conversion] = deque(maxlen=CONVERSIONS_MAX)
+        self._expiry: asyncio.TimerHandle | None = None
+
+    async def convert(self, reader: Reader, stored: Manifest) -> Conversion:
+        def work() -> Conversion:
+            for conversion in self._kept:
+                if conversion.manifest.id == stored.id:
+                    return conversion
+            self._kept.append(Conversion(reader, stored))
+            return self._kept[-1]
+
+        try:
+            return await self._executors.call("conversion", work)
+        finally:
+            if self._expiry is not None:
+                self._expiry.cancel()
+            self._expiry = asyncio.get_running_loop().call_later(
+                CONVERSION_IDLE_S, self._executors.run, "conversion", self._kept.clear, lambda _: None
+            )

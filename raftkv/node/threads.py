@@ -4,6 +4,7 @@ loop as callbacks.
     journal         writes group commits that are large or need a new segment
     snapshot        creates, receives and prunes snapshots
     snapshot-read   serves a snapshot to a follower, and does small chores in the data directory
+    conversion      converts a snapshot that an older client downloads
     store-probe     checks that the backup store responds, and `mirror-probe` its mirror
     values-…        the pools of `values/store.py`
 

@@ -62,6 +62,7 @@ HEADER_HELP = {
     "If-Range": "An ETag. If the key has another revision, Range is ignored.",
     "Last-Event-ID": "Like `after`. Browsers send it when they reconnect.",
     "Raftkv-Route": "What a follower does with a write: forward, redirect or local.",
+    "Raftkv-Snapshot-Format": "The newest format that you read, by default 5. A newer snapshot is converted.",
     "Range": "One range of the raw value, such as bytes=0-99, bytes=100- or bytes=-100.",
     "Request-Id": "1 to 128 printable characters. The response and the logs have it too.",
 }

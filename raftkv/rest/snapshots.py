@@ -16,6 +16,7 @@ from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest import schemas
 from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import encode_manifest
+from raftkv.snapshot.older_formats import FORMAT_WITH_RENEWALS
 from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.problems import NoSuchOperation
 from raftkv.wire.responses import Response, json_response
@@ -39,7 +40,8 @@ async def get_snapshot(request: Request) -> Response:
 
 
 async def get_manifest(request: Request) -> Response:
-    data = encode_manifest(await request.service.consensus.snapshots.manifest(path_parameter(request, "id")))
+    name, snapshots = path_parameter(request, "id"), request.service.consensus.snapshots
+    data = encode_manifest(await snapshots.manifest(name, _format_max(request)))
     return _octets(data, hashlib.sha256(data).hexdigest())
 
 
@@ -59,7 +61,7 @@ class Downloads:
         name, number = _chunk_address(request)
         if self._chunks_sent >= CHUNKS_SENT_MAX:
             raise Overloaded(f"{self._chunks_sent} snapshot chunks are already being sent; try again shortly")
-        chunk, data = await request.service.consensus.snapshots.chunk(name, number)
+        chunk, data = await request.service.consensus.snapshots.chunk(name, number, _format_max(request))
         return Streamed(_octets(b"", chunk.sha256), self._pieces(data))
 
     async def _pieces(self, data: bytes) -> AsyncIterator[bytes]:
@@ -159,6 +161,16 @@ def _chunk_address(request: Request) -> tuple[str, int]:
     if not _NUMBER.fullmatch(number):
         raise BadRequest(f"path: the chunk number must be 0, 1, 2 and so on, not {quoted(number)}")
     return decoded(name, "path: id").decode(), int(number)
+
+
+def _format_max(request: Request) -> int:
+    """Returns the newest format that the client reads. Those up to 0.3.0 don't say. It is a header, because
+    older nodes reject unknown query parameters."""
+    oldest = FORMAT_WITH_RENEWALS
+    given = request.headers.get("Raftkv-Snapshot-Format", str(oldest))
+    if not _NUMBER.fullmatch(given.encode()) or int(given) < oldest:
+        raise BadRequest(f"header Raftkv-Snapshot-Format: must be {oldest} or more, not {quoted(given)}")
+    return int(given)
 
 
 def _octets(data: bytes, sha256: str) -> Response:

@@ -15,6 +15,7 @@ doesn't exist.
     directory.py   the directory in which a node keeps its snapshots
     encrypted.py   encrypts the files of that directory
     loader.py      verifies a snapshot, and loads it into a state machine
+    conversion.py  converts a snapshot to format 5, for the downloads of older clients
     lull.py        when an early snapshot is worth it, to shorten a restart
 
 `raft/compaction.py` decides when to take one, `raft/catch_up.py` sends it to followers that are far behind,

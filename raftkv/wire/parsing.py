@@ -307,6 +307,7 @@ HEADERS = {
         "Origin",
         "Raftkv-Forwarded-By",
         "Raftkv-Route",
+        "Raftkv-Snapshot-Format",
         "Range",
         "Repr-Digest",
         "Request-Id",

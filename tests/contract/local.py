@@ -313,7 +313,7 @@ class LocalSnapshots:
     async def listed(self) -> Sequence[Listed]:
         return [Listed(manifest) for manifest in self._manifests]
 
-    async def manifest(self, name: str) -> Manifest:
+    async def manifest(self, name: str, format_max: int = 0) -> Manifest:
         if self.reader is not None:
             return self.reader.manifest(name)
         for manifest in self._manifests:
@@ -321,7 +321,7 @@ class LocalSnapshots:
                 return manifest
         raise SnapshotMissing(f"there is no snapshot {name!r}")
 
-    async def chunk(self, name: str, number: int) -> tuple[Chunk, bytes]:
+    async def chunk(self, name: str, number: int, format_max: int) -> tuple[Chunk, bytes]:
         if self.reader is None:
             raise SnapshotMissing(f"there is no snapshot {name!r}")
         return stored_chunk(self.reader, name, number)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import ClientError, SyncClient
+from raftkv.snapshot.codec import FORMATS, decode_manifest
 from tests.campaigns.rolling import Rolling
 from tests.ceph import Ceph
 from tests.cluster.advice import Operator
@@ -74,6 +75,17 @@ class Upgrade:
             assert client.lock_holder("job") is not None
         client.end_lease(lease)
         assert list(client.list("leased/")) == []
+
+    def assert_downloads(self, build: Build, directory: Path) -> None:
+        """A nightly job with the command of this build gets a copy that it can load."""
+        url = self.cluster.api_url("n1")
+        with SyncClient(url, timeout_s=100) as client:
+            stored = decode_manifest(client.snapshot_manifest(client.create_snapshot()["id"]))
+        assert stored.format == FORMATS[-1]
+        build.raftkv(
+            "snapshot", "download", stored.id, str(directory), "--endpoints", url, "--timeout", "100"
+        )
+        build.raftkv("snapshot", "verify", stored.id, "--from", directory.as_uri())
 
     def assert_restores(self, build: Build, directory: Path, last_key: str) -> None:
         """Restores the revision of `last_key` with this build, which needs a snapshot and the log."""
@@ -173,6 +185,9 @@ async def upgrade_and_roll_back(old: Build, directory: Path, store: str) -> None
         assert report.operations > 0
         upgrade.assert_restores(TODAY, directory / "before", shipped_by_new_leader)
         upgrade.assert_restores(TODAY, directory / "after", list(upgrade.written)[-1])
+
+        if old.level >= 5:
+            upgrade.assert_downloads(old, directory / "download")
 
         refused = old.raftkv("restore", "--from", store, "--data-dir", str(directory / "no"), check=False)
         if old.level < 5 or refused.returncode:

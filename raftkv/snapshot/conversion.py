@@ -1,0 +1,142 @@
+"""Converts a snapshot from format 6 to format 5, for the downloads of older clients. Every function blocks.
+
+A node has no room for a second copy of its state, in memory or on disk. So the snapshot is converted once to
+compute the manifest, and each chunk again when it is requested. Only the shared records stay in memory.
+
+The result has as many chunks as the original, because a client may take that number from `/v1/snapshots/ID`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from raftkv.kv import format_5, history_pages
+from raftkv.kv.changes import is_gone
+from raftkv.kv.image import Page, Section
+from raftkv.kv.record import Key, Record
+from raftkv.snapshot.codec import (
+    PAGE_BYTES,
+    Chunk,
+    Manifest,
+    chunk_name,
+    compress,
+    decode_pages,
+    decompress,
+    encode_page,
+)
+from raftkv.snapshot.loader import stored_chunk
+from raftkv.snapshot.older_formats import FORMAT_WITH_RENEWALS
+from raftkv.snapshot.store import Reader, damaged
+
+_CUTTING: Final = 0  # No writer has this, so nobody compares the hash with that of another snapshot.
+
+
+class _Place(NamedTuple):
+    chunk: int  # of the original
+    page: int  # among those that this chunk is converted to
+
+
+class _Span(NamedTuple):
+    start: _Place
+    pages: int
+
+
+class Conversion:
+    """The constructor and `chunk` raise SnapshotMissing and SnapshotDamaged. Threads may share it."""
+
+    def __init__(self, store: Reader, original: Manifest) -> None:
+        self._store = store
+        self._original = original
+        self._shared = self._shared_records()
+        self._spans: list[_Span] = []  # one for each converted chunk
+        chunks: list[Chunk] = []
+        digest = hashlib.sha256()
+        for number, (start, pages) in enumerate(self._cut()):
+            raw = b"".join(pages)
+            digest.update(raw)
+            data, name = compress(raw), chunk_name(original.id, number)
+            chunks.append(Chunk(name, len(data), len(raw), hashlib.sha256(data).hexdigest()))
+            self._spans.append(_Span(start, len(pages)))
+        self.manifest = replace(
+            original,
+            format=FORMAT_WITH_RENEWALS,
+            cutting=_CUTTING,
+            shared_bytes=UNSET,
+            chunks=tuple(chunks),
+            bytes=sum(chunk.bytes for chunk in chunks),
+            raw_bytes=sum(chunk.raw_bytes for chunk in chunks),
+            sha256=digest.hexdigest(),
+        )
+
+    def chunk(self, number: int) -> tuple[Chunk, bytes]:
+        span = self._spans[number]
+        raw = b"".join(page for _, page in islice(self._converted(span.start), span.pages))
+        return self.manifest.chunks[number], compress(raw)
+
+    def _stored(self, number: int) -> Iterator[Page]:
+        return decode_pages(decompress(*stored_chunk(self._store, self._original.id, number)))
+
+    def _shared_records(self) -> dict[Key, Record]:
+        """Returns each key's last record in the history. Reading backwards keeps no overwritten record, and
+        skips the items."""
+        shared: dict[Key, Record] = {}
+        for number in reversed(range(len(self._original.chunks))):
+            for page in reversed(list(self._stored(number))):
+                if page.section < Section.HISTORY:
+                    return shared
+                if page.section is Section.HISTORY:
+                    for *_, key, _, new in history_pages.decode(page.keys[::-1], page.records[::-1]):
+                        shared.setdefault(key, new)
+        return shared
+
+    def _cut(self) -> Iterator[tuple[_Place, list[bytes]]]:
+        """Yields the start and the pages of each chunk. A chunk ends when it has its share of the bytes. It
+        ends earlier if the original is a chunk ahead, so that enough pages remain for the rest."""
+        count = len(self._original.chunks)
+        share = (self._original.raw_bytes + (self._original.shared_bytes or 0)) / count
+        start, number, size = _Place(0, 0), 0, 0
+        pages: list[bytes] = []
+        for place, page in self._converted(start):
+            if number < place.chunk or (number < count - 1 and size >= share * (number + 1)):
+                yield start, pages
+                start, number, pages = place, number + 1, []
+            pages.append(page)
+            size += len(page)
+        yield start, pages
+
+    def _converted(self, start: _Place) -> Iterator[tuple[_Place, bytes]]:
+        for number in range(start.chunk, len(self._original.chunks)):
+            pages = (part for page in self._stored(number) for part in self._convert(page))
+            for at, page in enumerate(pages):
+                if (place := _Place(number, at)) >= start:
+                    yield place, encode_page(page)
+
+    def _convert(self, page: Page) -> Iterator[Page]:
+        if page.section is Section.HISTORY:
+            # The old records that `decode` yields are to be stored, and none is above this floor.
+            pairs = format_5.encode(history_pages.decode(page.keys, page.records), self._original.revision)
+            yield Page(page.section, *zip(*pairs, strict=True))
+        elif page.section is Section.ITEMS and not all(page.records):
+            yield from self._filled(page)
+        else:
+            yield page
+
+    def _filled(self, page: Page) -> Iterator[Page]:
+        """Gives the items their records, in as many pages as those need."""
+        records: list[Record] = []
+        size = 0
+        for end, (key, stored) in enumerate(zip(page.keys, page.records, strict=True), 1):
+            record = stored or self._shared.get(key, stored)
+            if is_gone(record):
+                raise damaged(self._store, self._original.id, "the history lacks the record of an item")
+            records.append(record)
+            size += len(record)
+            if size >= PAGE_BYTES or end == len(page.keys):
+                yield Page(page.section, page.keys[end - len(records) : end], records)
+                records, size = [], 0
