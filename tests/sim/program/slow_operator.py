@@ -14,6 +14,7 @@ import itertools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
+from unittest import mock
 
 from tests.campaigns.plain_http import Connection
 from tests.model.history import Violation
@@ -166,10 +167,21 @@ class SlowOperator(Writer):
     async def _check_transfer(self, node: Node) -> None:
         catch_up, fetch = node.engine.catch_up, node.engine.catch_up._fetch
         link, size_bytes = self._world.network.links[fetch.peer, node.name], fetch.manifest.bytes
-        before = link.carried_bytes
+        before, sent, end = link.carried_bytes, 0, catch_up._ended
+
+        def count_and_end(ended: object) -> None:
+            """The next poll would also count the log entries that follow the snapshot."""
+            nonlocal sent
+            sent = link.carried_bytes - before
+            end(ended)
+
         limit_s = self._time_s(1.0, trips=8, size_bytes=size_bytes / LINK_SHARE_MIN)
-        await self._until(f"a snapshot of {size_bytes} bytes", limit_s, lambda: catch_up._fetch is not fetch)
-        if (sent := link.carried_bytes - before) > 1.1 * size_bytes + HEARTBEAT_BYTES_PER_S * limit_s:
+        with mock.patch.object(catch_up, "_ended", count_and_end):
+            await self._until(
+                f"a snapshot of {size_bytes} bytes", limit_s, lambda: catch_up._fetch is not fetch
+            )
+        self._world.log(f"{sent} bytes were sent for it")
+        if sent > 1.1 * size_bytes + HEARTBEAT_BYTES_PER_S * limit_s:
             raise Violation("progress", f"{sent} bytes were sent for a snapshot of {size_bytes}")
         if not catch_up.installed and self._leader.name == fetch.peer:
             raise Violation("progress", "a transfer was given up")
