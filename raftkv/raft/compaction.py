@@ -182,7 +182,7 @@ class Compaction:
             unneeded = min(self.manifest.index, self._core.last_applied, self._wal.durable_index)
             self._wanted_first = max(self._wanted_first, unneeded)
             self._drop_entries()
-        deleted = 0 if self.manifest is None else self.manifest.raw_bytes - self._machine().image_bytes
+        deleted = 0 if self.manifest is None else self.manifest.image_bytes - self._machine().image_bytes
         gain_bytes = self.journal_bytes + max(0, deleted)
         if (gain_bytes >= gain_bytes_min or self.journal_waits()) and self._may_start():
             self.start()

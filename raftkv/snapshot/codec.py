@@ -107,6 +107,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     shared_bytes: int | msgspec.UnsetType = msgspec.UNSET
 
     @property
+    def image_bytes(self) -> int:
+        """The size before compression if shared records count twice, as they do in `Machine.image_bytes`."""
+        return self.raw_bytes + (self.shared_bytes or 0)
+
+    @property
     def layout(self) -> Layout:
         return Layout.SHARED if self.format >= FORMAT_WITH_SHARED_RECORDS else Layout.REPEATED
 

@@ -99,7 +99,7 @@ class Conversion:
         """Yields the start and the pages of each chunk. A chunk ends when it has its share of the bytes. It
         ends earlier if the original is a chunk ahead, so that enough pages remain for the rest."""
         count = len(self._original.chunks)
-        share = (self._original.raw_bytes + (self._original.shared_bytes or 0)) / count
+        share = self._original.image_bytes / count
         start, number, size = _Place(0, 0), 0, 0
         pages: list[bytes] = []
         for place, page in self._converted(start):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 
+import msgspec
 import pytest
 
 from raftkv.kv.command import encode
@@ -159,6 +160,16 @@ def test_on_a_low_disk_a_snapshot_is_due_once_it_frees_enough(change) -> None:
     for room, wanted, starts in ((None, 0, False), (10**6, gain + 1, False), (10**6, gain, True)):
         solo.snapshots.save_space(room, gain_bytes_min=wanted)
         assert solo.snapshots.running == starts
+
+
+def test_deleted_records_count_although_the_snapshot_had_shared_them() -> None:
+    solo = Solo()
+    solo.write(1)
+    solo.request()
+    solo.snapshots.manifest = msgspec.structs.replace(solo.snapshots.manifest, shared_bytes=2 * 10**6)
+    solo.write(1)
+    solo.snapshots.save_space(10**6, gain_bytes_min=10**6)
+    assert solo.snapshots.running
 
 
 def test_any_gain_is_enough_while_the_journal_waits_for_space() -> None:
