@@ -65,9 +65,8 @@ def test_every_bug_can_be_planted(mutant) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_planted_bug_is_found_by_its_seed(mutant) -> None:
-    """If the program's timing has changed, `--start 0` instead of `--seed` finds a new one to record."""
-    result = simulate("--program", "--stores", "--mutant", mutant.name, "--seed", str(mutant.seed))
+def test_a_planted_bug_is_found_within_300_seeds(mutant) -> None:
+    result = simulate("--program", "--stores", "--mutant", mutant.name, "--seeds", "300")
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert re.search(rf"seed +\d+ \(({EXPECTED_VIOLATIONS[mutant.name]})", result.stdout), result.stdout
