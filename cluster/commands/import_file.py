@@ -1,0 +1,290 @@
+"""Writes the records of a file to a cluster, for `raftkv kv import`.
+
+A partial import streams them as one batch, and reports those that the cluster rejects. Otherwise a rehearsal
+first shows that the cluster accepts every key. The file is then written as one transaction if it fits into
+one, and else as a batch. After a failure, the message says how much may have been written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cluster.commands.connection import (
+    EXIT_OTHER,
+    EXIT_UNKNOWN,
+    EXIT_USAGE,
+    describe,
+    exit_code_of,
+    report_retries,
+)
+from cluster.commands.import_plan import Plan
+from cluster.commands.output import escaped, print_json
+from cluster.commands.progress import Progress
+from cluster.commands.transfers import upload_progress
+from cluster.formats.records import Damaged, Doubt, FormatError, Record, is_claim
+from raftkv.client import (
+    BadRequest,
+    Client,
+    ClientError,
+    LineResult,
+    NotFound,
+    PreconditionFailed,
+    Unavailable,
+)
+from raftkv.client.compat import Compat
+from raftkv.config.limits import LIMIT_BY_NAME
+
+if TYPE_CHECKING:
+    from cluster.formats.source import Source
+
+INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum  # a longer file that is rejected ends the import
+MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
+TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
+TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
+UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires it changes nothing
+
+
+class _Stopped(Exception):
+    """A record failed in a way that the following ones would too."""
+
+    def __init__(self, reason: str, exit_code: int) -> None:
+        super().__init__(reason)
+        self.exit_code = exit_code
+
+
+@dataclass(slots=True)
+class Counts:
+    """What became of the records so far. Those of the rehearsal count only if they are refused."""
+
+    sent: int = 0  # In the batch, or in a transaction that is not known to have failed.
+    written: int = 0  # The cluster has acknowledged them.
+    refused: int = 0
+    leased: int = 0  # They had a lease, and are imported without it.
+    claims: int = 0  # They were skipped, because a lock without a lease would never be released.
+    warnings: int = 0
+
+
+class FileImport:
+    """Sends records as a transaction or a batch. With a plan it is a dry run, which only reads each key."""
+
+    def __init__(self, prefix: str, plan: Plan | None, *, partial: bool | None, strict: bool) -> None:
+        self.counts = Counts()
+        self._prefix = prefix
+        self._plan = plan
+        self._partial = partial  # If None, `_send` decides once the format is known.
+        self._strict = strict
+        self._in_flight: dict[int, Record] = {}  # The batch's lines without a result, by number.
+        self._progress = Progress("import")
+        self._started_at = time.monotonic()
+
+    def run(self, name: str, read: Callable[[], Source], connect: Callable[[], Client]) -> int:
+        """Returns an exit code, after explaining any failure on stderr."""
+        shown = "stdin" if name == "-" else name
+        streamed = False
+        try:
+            with self._progress, report_retries():
+                source = read()
+                streamed = not source.repeatable
+                if source.description:
+                    self._progress.report(escaped(f"raftkv: reading {shown} as {source.description}"))
+                asyncio.run(self._send(source, connect))
+        except FormatError as error:
+            reason, code = str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+        except ClientError as error:
+            reason, code = describe(error), exit_code_of(error)
+        except _Stopped as error:
+            reason, code = str(error), error.exit_code
+        except KeyboardInterrupt:
+            reason, code = "interrupted", EXIT_OTHER
+        else:
+            return 0
+        message = self._explain_failure(shown, reason, code, streamed=streamed)
+        click.echo(escaped(f"raftkv: {message}"), err=True)
+        return code
+
+    def _explain_failure(self, name: str, reason: str, code: int, *, streamed: bool) -> str:
+        """Says what may have been written. A pipe is `streamed`, so it is never all or nothing."""
+        if self._plan is not None:
+            return f"the dry run failed: {reason}"
+        counts = self.counts
+        if not (streamed or counts.written or self._in_flight):
+            if counts.sent:
+                return (
+                    f"the import failed: {reason}. Either all keys were written or none; importing again is "
+                    "safe"
+                )
+            if code != EXIT_UNKNOWN:  # Otherwise the upload of a long file may have succeeded.
+                return f"cannot import {name}: {reason}. Nothing was written"
+        message = f"the import failed after {counts.written} lines were written: {reason}"
+        if self._in_flight:
+            message += ". Later lines may have been written; importing the same puts again is safe"
+        return message
+
+    async def _send(self, source: Source, connect: Callable[[], Client]) -> None:
+        if self._partial is None:
+            # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
+            self._partial = source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
+        async with connect() as client:
+            if not self._partial and self._plan is None:
+                await self._rehearse(client, source)
+                if await self._write_at_once(client, source):
+                    return
+            await client.batch(self._operations(client, iter(source)), self._on_result)
+
+    async def _rehearse(self, client: Client, source: Source) -> None:
+        """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
+
+        That applies the cluster's own limits and permissions, which a check in the client would duplicate.
+        """
+        if not source.repeatable:
+            raise FormatError("--no-partial needs a file, because a pipe of NDJSON can't be read twice")
+        locations: dict[int, str] = {}
+
+        async def puts() -> AsyncIterator[dict[str, Any]]:
+            numbers = count(1)
+            async for record in self._records(iter(source)):
+                if record.operation.get("op", "put") == "put" and not is_claim(record.key, record.lease):
+                    locations[next(numbers)] = record.location
+                    put = {
+                        name: value for name, value in record.operation.items() if not name.startswith("if_")
+                    }
+                    yield put | {"if_revision": UNREACHABLE_REVISION}
+
+        def on_result(result: LineResult) -> None:
+            location, error = locations.pop(result.number), result.error
+            if isinstance(error, BadRequest):
+                self._refused(location, error)
+            elif error is not None and not isinstance(error, PreconditionFailed):
+                raise _Stopped(f"{location}: {describe(error)}", exit_code_of(error))
+
+        await client.batch(puts(), on_result)
+        if refused := self.counts.refused:
+            raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
+
+    async def _write_at_once(self, client: Client, source: Source) -> bool:
+        """Writes the file as one transaction, which neither an outage nor a full quota can leave half done.
+
+        Returns False, with nothing written, if the file is too much for a transaction.
+        """
+        puts: list[dict[str, Any]] = []
+        size = 0
+        async for record in self._records(iter(source)):
+            size += len(record.operation.get("value", ""))
+            if not record.is_plain_put or len(puts) == TRANSACTION_KEYS_MAX or size > TRANSACTION_BYTES_MAX:
+                return False
+            puts.append({"put": record.operation})
+        if not puts:
+            return True
+        self.counts.sent = len(puts)
+        try:
+            await client.txn(success=puts)
+        except BadRequest:  # The rehearsal has accepted each key, so this cluster's transactions are smaller.
+            self.counts.sent = 0
+            return False
+        except Unavailable:  # It is certain that nothing was written.
+            self.counts.sent = 0
+            raise
+        self.counts.written = len(puts)
+        return True
+
+    async def _records(self, batches: Iterator[Iterable[Record]]) -> AsyncIterator[Record]:
+        while (batch := await _next_in_thread(batches)) is not None:
+            for record in batch:
+                yield record.with_key(self._prefix + record.key) if self._prefix else record
+
+    async def _operations(
+        self, client: Client, batches: Iterator[Iterable[Record]]
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Yields the lines of the batch."""
+        async for record in self._records(batches):
+            if record.lease is not None:
+                if is_claim(record.key, record.lease):
+                    self.counts.claims += 1
+                    continue
+                self.counts.leased += 1
+            if record.file is not None and self._plan is None:
+                await self._upload(client, record, record.file)
+                continue
+            self.counts.sent += 1
+            self._in_flight[self.counts.sent] = record
+            yield record.operation if self._plan is None else {"op": "get", "key": record.key}
+
+    async def _upload(self, client: Client, record: Record, path: Path) -> None:
+        """Streams a long file. Such files precede all lines of the batch."""
+        try:
+            with path.open("rb") as file, upload_progress(file) as source:
+                await client.put(record.key, source, content_type=record.operation.get("content_type"))
+        except OSError as error:
+            raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
+        except BadRequest as error:
+            if not self._partial or error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
+                raise FormatError(f"{record.location}: {describe(error)}") from None
+            self._refused(record.location, error)
+        else:
+            self.counts.written += 1
+
+    def _on_result(self, result: LineResult) -> None:
+        record, error = self._in_flight[result.number], result.error
+        if self._plan is not None and (error is None or isinstance(error, NotFound)):
+            self._plan.add(record, None if error else result.answer)
+        elif error is None:
+            self.counts.written += 1
+        elif isinstance(error, BadRequest | PreconditionFailed):
+            self._refused(record.location, error)
+        else:
+            raise _Stopped(f"{record.location}: {describe(error)}", exit_code_of(error))
+        del self._in_flight[result.number]
+        self._progress.show(result.number)
+
+    def warn(self, warning: str) -> None:
+        if self._strict and isinstance(warning, Doubt):
+            raise FormatError(warning)
+        self.counts.warnings += 1
+        if self.counts.warnings <= MESSAGES_MAX:
+            self._progress.report(escaped(f"raftkv: {warning}"))
+
+    def _refused(self, location: str, error: ClientError) -> None:
+        self.counts.refused += 1
+        if self.counts.refused <= MESSAGES_MAX:
+            self._progress.report(escaped(f"{location}: {describe(error)}"))
+
+    def report(self, *, as_json: bool, failed: bool) -> None:
+        written, refused = self.counts.written, self.counts.refused
+        seconds = time.monotonic() - self._started_at
+        if self._plan is not None:
+            if not failed:
+                self._plan.show(as_json=as_json)
+        elif as_json:
+            print_json({"written": written, "refused": refused, "seconds": round(seconds, 3)})
+        else:
+            suffix = f", {refused} refused" if refused else ""
+            click.echo(f"{written} written{suffix} in {seconds:.1f} s ({written / seconds:.0f}/s)")
+        if leased := self.counts.leased:
+            click.echo(f"{leased} keys had a lease where they were exported; they no longer expire", err=True)
+        if claims := self.counts.claims:
+            click.echo(f"skipped {claims} claims on locks and queue jobs, which are free again", err=True)
+
+
+async def _next_in_thread(batches: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
+    """Uses a daemon thread, because an executor's would keep a failed import waiting for a silent pipe."""
+    future: Future[Iterable[Record] | None] = Future()
+    future.set_running_or_notify_cancel()
+
+    def advance() -> None:
+        try:
+            future.set_result(next(batches, None))
+        except Exception as error:  # noqa: BLE001 (the awaiting task raises it)
+            future.set_exception(error)
+
+    threading.Thread(target=advance, name="raftkv-import", daemon=True).start()
+    return await asyncio.wrap_future(future)
