@@ -158,9 +158,10 @@ class EncryptedBucket(WrappedBucket):
         header = stored[: FILE_HEADER.size]
         if len(header) < FILE_HEADER.size or not header.startswith(MAGIC):
             raise SnapshotDamaged(f"{name} in {self.url} is not encrypted: it was replaced, or is damaged")
-        if header[7] > FORMAT:
+        file_format = header[len(MAGIC)]
+        if file_format > FORMAT:
             raise StoreUnavailable(
-                f"{name} in {self.url} is encrypted in format {header[7]}, this release reads format "
+                f"{name} in {self.url} is encrypted in format {file_format}, this release reads format "
                 f"{FORMAT}: start the release that wrote it, or a newer one",
                 reason="newer_format",
             )

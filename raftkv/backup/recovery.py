@@ -7,8 +7,7 @@ one takes longer and gives the same result. The normal state machine replays the
 so that a restore can stop at a revision inside an entry. If a part of the log is missing before the requested
 entry, the restore fails.
 
-Tokens always come from the latest state in the store. Otherwise, revoked tokens would become valid again,
-and a recently created administrator token would not work.
+Tokens always come from the latest state in the store (`stored_tokens.py`).
 """
 
 from __future__ import annotations
@@ -21,23 +20,19 @@ from itertools import pairwise
 from typing import Final, TypeVar
 
 from raftkv.backup import ranges
-from raftkv.backup.catalogue import Section as LogSection
-from raftkv.backup.catalogue import Stretch, Upload
+from raftkv.backup.catalogue import Section, Stretch, Upload
 from raftkv.backup.changes import Changes
-from raftkv.backup.download import load_download
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, index_at, spans, text_of
 from raftkv.backup.replay import FOUNDED_INDEX, Replay
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.stored_tokens import StoredTokens
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
-from raftkv.kv.command import decode_entry
-from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import TokenCommand
 from raftkv.kv.tokens import TokenTable
 from raftkv.snapshot.codec import Manifest, time_of
-from raftkv.snapshot.loader import load_machine, read_section
+from raftkv.snapshot.loader import load_machine
 
 LATEST: Final = "latest"
 READS_MAX: Final = 3  # attempts, in case retention removes data while it is being read
@@ -169,8 +164,6 @@ class History:
     ) -> None:
         self._report = report
         self._progress = progress
-        self._changes: Changes | None = None  # collects the replayed changes
-        self._earlier: Recovered | None = None  # a state to continue from
         self.cluster = cluster
         self._store = store = store.with_object_errors()
         self.snapshots = PublishedSnapshots(store, cluster)
@@ -201,7 +194,7 @@ class History:
                 f"WARNING: the cluster has moved to {successor}, and only that store has later changes"
             )
         recovered = self._with_newest_tokens(self.state(target), target.tokens_index)
-        return replace(recovered, source_level=self._last_level(), source_revision=self._last_revision)
+        return replace(recovered, source_level=self._last_level(), source_revision=self.last_revision)
 
     def state(self, target: Target, earlier: Recovered | None = None) -> Recovered:
         """Restores the target with the tokens of its own time, so use the result only for reading.
@@ -210,50 +203,44 @@ class History:
         so take a view of it first. Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged or
         StoreUnavailable.
         """
-        self._earlier = earlier
+        return self._state(target, _Replayer(self, self._report, self._progress, earlier=earlier))
+
+    def _state(self, target: Target, replayer: _Replayer) -> Recovered:
         try:
-            return self._recover(target)
+            return self._reach(target, replayer)
         except NotRestorable as error:
             self._report("this state can't be restored: looking for the nearest ones that can")
-            raise NotRestorable(error.reason, self._confirmed(error.nearest)) from error
+            raise NotRestorable(error.reason, self._confirmed(error.nearest, replayer)) from error
 
-    def _confirmed(self, nearest: Sequence[Moment]) -> list[Moment]:
+    def _confirmed(self, nearest: Sequence[Moment], replayer: _Replayer) -> list[Moment]:
         """Returns the moments that really can be restored. The log before a candidate may have a gap or be
         damaged, and the failed attempt then yields further candidates.
         """
         confirmed, indexes = [], [moment.index for moment in nearest] or [self._last_index]
         for index in indexes:  # the list grows during the loop
             try:
-                confirmed.append(_moment(self._at_index(index)))
+                confirmed.append(_moment(replayer.at_index(index)))
             except NotRestorable as error:
                 indexes += [moment.index for moment in error.nearest if moment.index not in indexes]
             except (SnapshotDamaged, SnapshotMissing):
                 continue
         return confirmed
 
-    def _recover(self, target: Target) -> Recovered:
+    def _reach(self, target: Target, replayer: _Replayer) -> Recovered:
         ends = [end for end in (target.to_revision, target.to_time_ms, target.to_index) if end is not None]
         if len(ends) + (target.snapshot != LATEST) > 1:
             raise BadRequest(
                 "specify the state in only one way: a snapshot, a revision, a time or a log entry"
             )
         if target.snapshot != LATEST:
-            return self._from_snapshot(target.snapshot)
+            return replayer.from_snapshot(target.snapshot)
         if target.to_revision is not None:
-            return self._at_revision(target.to_revision)
+            return replayer.at_revision(target.to_revision)
         if target.to_time_ms is not None:
-            return self._at_index(self.index_at(target.to_time_ms))
+            return replayer.at_index(self.index_at(target.to_time_ms))
         if target.to_index is not None:
-            return self._at_index(target.to_index)
-        return self._latest()
-
-    def _from_snapshot(self, name: str) -> Recovered:
-        upload = self.catalogue.snapshot(name)
-        machine, manifest = self._load(upload)
-        later = self._last_revision
-        if later > machine.revision:
-            self._report(f"the store has {later - machine.revision} revisions after this snapshot")
-        return self._recovered(Replay(machine, manifest.term), manifest)
+            return replayer.at_index(target.to_index)
+        return self._latest(replayer)
 
     @property
     def _last_index(self) -> int:
@@ -262,7 +249,7 @@ class History:
         return max(0 if newest is None else newest.last, snapshots[-1].index if snapshots else 0)
 
     @property
-    def _last_revision(self) -> int:
+    def last_revision(self) -> int:
         in_log = 0 if self.newest is None else self.newest.range.head.revision
         return max([in_log, *(snapshot.revision for snapshot in self.catalogue.snapshots)])
 
@@ -283,11 +270,11 @@ class History:
         log_expected = bool(self.catalogue.log) or self.catalogue.rebuilt
         return log_expected and (self.newest is None or not self.newest.stated)
 
-    def _latest(self) -> Recovered:
+    def _latest(self, replayer: _Replayer) -> Recovered:
         last = self._last_index
         if not last:
             raise SnapshotMissing("the store holds no snapshot and no log of this cluster")
-        recovered = self._at_index(last)
+        recovered = replayer.at_index(last)
         if self._end_is_unknown:
             if self.catalogue.written_by_format > 1:
                 raise NotRestorable(
@@ -300,7 +287,7 @@ class History:
 
     def index_at(self, time_ms: int) -> int:
         """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""
-        snapshot_times = {moment.index: moment.time_ms for moment in self._snapshot_moments()}
+        snapshot_times = {moment.index: moment.time_ms for moment in self.snapshot_moments()}
         blocks, newest = list(self.blocks()), self.newest
         for stretch in self.catalogue.log:  # A snapshot's state may be much older than the snapshot.
             if stretch.pruned_ms and stretch.first - 1 in snapshot_times:
@@ -334,12 +321,12 @@ class History:
                 )
 
     def _snapshots_around(self, time_ms: int) -> list[Moment]:
-        moments = self._snapshot_moments()
+        moments = self.snapshot_moments()
         before = [moment for moment in moments if moment.time_ms <= time_ms]
         after = [moment for moment in moments if moment.time_ms > time_ms]
         return before[-1:] + after[:1]
 
-    def _snapshot_moments(self) -> list[Moment]:
+    def snapshot_moments(self) -> list[Moment]:
         return [
             Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot))
             for snapshot in self.catalogue.intact
@@ -354,7 +341,7 @@ class History:
                     yield Block(part.first, part.last, *part.bounds_ms, part.revision, ended, part.raw_bytes)
                     ended = part.last
 
-    def _parts(self, stretch: Stretch) -> Iterator[LogSection | ranges.Head]:
+    def _parts(self, stretch: Stretch) -> Iterator[Section | ranges.Head]:
         """Yields the sections that are whole, and the ranges of everything else."""
         for section in stretch.sections:
             if self.catalogue.has_lost(section.first, section.last):
@@ -365,10 +352,10 @@ class History:
 
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
         """Returns the restorable spans, considering only damage that the catalogue has recorded."""
-        return spans(blocks, self._snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
+        return spans(blocks, self.snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
 
     def _times(self, block: Block) -> Iterator[tuple[int, tuple[int, int]]]:
-        stretch = self._stretch(block.first)
+        stretch = self.stretch_with(block.first)
         assert stretch is not None
         for log_range in self.log.walk(stretch, block.first - 1, self.newest):
             for index, times in enumerate(log_range.times(), log_range.head.first):
@@ -377,7 +364,7 @@ class History:
                 if index >= block.first:
                     yield index, times
 
-    def _stretch(self, index: int) -> Stretch | None:
+    def stretch_with(self, index: int) -> Stretch | None:
         """Returns the stretch that has this entry, or will have it next."""
         return next((stretch for stretch in reversed(self.catalogue.log) if stretch.covers(index)), None)
 
@@ -389,96 +376,78 @@ class History:
         After each interval, `changes` has its changes. Raises like `state`. After the first interval,
         NotRestorable says why older ones can't be searched.
         """
-        self._changes = changes
-        recovered = self.state(target)
+        replayer = _Replayer(self, self._report, self._progress, changes=changes)
+        recovered = self._state(target, replayer)
         yield recovered
         while recovered.snapshot is not None:
-            index = recovered.snapshot.index
-            bases = [snapshot for snapshot in self.catalogue.snapshots if snapshot.index < index]
-            recovered = self._replay_from(bases, Replay(to_index=index), f"log entry {index}")
+            recovered = replayer.up_to_snapshot(recovered.snapshot.index)
             yield recovered
 
     # --- tokens ------------------------------------------------------------------------------------
 
     def _with_newest_tokens(self, recovered: Recovered, index: int | None) -> Recovered:
         machine, last = recovered.machine, index or self._last_index
-        revoked = machine.tokens.replace(self._tokens_at(last, machine).tokens)
+        revoked = machine.tokens.replace(self._stored_tokens().at(last, machine))
         if revoked:
             self._report(f"tokens: {revoked} that were revoked since stay revoked")
         return replace(recovered, target=replace(recovered.target, tokens_index=last))
 
-    def _tokens_at(self, last: int, earlier: Machine) -> Machine:
-        """Returns a machine that has only the tokens and roles as of log index `last`."""
-        machine, index = Machine(), earlier.applied_index
-        machine.tokens.replace(earlier.tokens)
-        for upload in reversed(self.catalogue.snapshots):
-            if not index < upload.index <= last:
-                continue
-            try:
-                manifest = self.snapshots.manifest(upload.snapshot)
-                pages = read_section(self.snapshots, manifest, Section.TOKENS)
-            except (SnapshotDamaged, SnapshotMissing) as error:
-                self._report(f"DAMAGED: {error}")
-                continue
-            machine, index = Machine(), upload.index
-            for page in pages:
-                machine.tokens.table.extend(page.keys, page.records)
-            break
-        problem = self._replay_tokens(machine, index, last)
-        if not problem and self._end_is_unknown:
-            problem = f"{self.cluster}.log, the newest part of the log, is lost or damaged"
-        if not self.catalogue.log and not problem:
-            problem = self._tokens_without_log(machine, last)
-        if problem and list(machine.tokens):
-            self._report(
-                "WARNING: recently revoked tokens may be valid again, so check `raftkv token list`: "
-                f"{problem}"
-            )
-        return machine
-
     def newest_tokens(self) -> TokenTable:
         """Returns the tokens as of the end of the store. Raises like `state`."""
-        return self._tokens_at(self._last_index, Machine()).tokens
+        return self._stored_tokens().at(self._last_index, Machine())
 
-    def _tokens_without_log(self, machine: Machine, last: int) -> str:
-        """Applies what a download knew about the tokens. Returns why a revocation may be missing."""
-        known_ms = max((time_of(upload.snapshot) for upload in self.catalogue.snapshots), default=0)
-        if (download := load_download(self._store, self.cluster, last)) is not None:
-            download.update(machine.tokens)
-            known_ms = download.time_ms
-        return f"the store has no log, and knows of no revocation after {text_of(known_ms)}"
+    def _stored_tokens(self) -> StoredTokens:
+        return StoredTokens(
+            self._store,
+            self.snapshots,
+            self.log,
+            self.catalogue,
+            self.newest,
+            self._report,
+            end_is_unknown=self._end_is_unknown,
+        )
 
-    def _replay_tokens(self, machine: Machine, index: int, last: int) -> str:
-        """Applies every token command that the store has from entry `index` to entry `last`. Returns why
-        some entries could not be read, or "".
 
-        Entry `index` may have been applied in part, so it is applied again: token commands are idempotent.
-        """
-        problem, reached = "", index
-        for log_range in (
-            self.log.ranges_after(self.catalogue, index - 1, self.newest) if index < last else ()
-        ):
-            try:
-                for at, (_, payload) in enumerate(log_range.entries, log_range.head.first):
-                    if index <= at <= last:
-                        _apply_token_commands(machine, payload)
-                if log_range.head.first <= reached + 1:
-                    reached = max(reached, log_range.head.last)
-            except ValueError as error:
-                problem = str(error)
-        return "" if reached >= last else problem or f"log entry {reached + 1} is not in the store"
+class _Replayer:
+    """Reaches a state from the nearest snapshot before it. It serves one call of `state` or `search`."""
 
-    # --- replaying ---------------------------------------------------------------------------------
+    def __init__(
+        self,
+        history: History,
+        report: Reporter,
+        progress: Progress,
+        *,
+        earlier: Recovered | None = None,
+        changes: Changes | None = None,
+    ) -> None:
+        self._history = history
+        self._report = report
+        self._progress = progress
+        self._earlier = earlier  # Only the first replay may continue from it, because that changes it.
+        self._changes = changes  # It collects what each replay changes.
 
-    def _at_index(self, index: int) -> Recovered:
-        bases = [snapshot for snapshot in self.catalogue.snapshots if snapshot.index <= index]
+    def from_snapshot(self, name: str) -> Recovered:
+        upload = self._history.catalogue.snapshot(name)
+        machine, manifest = self._load(upload)
+        later = self._history.last_revision
+        if later > machine.revision:
+            self._report(f"the store has {later - machine.revision} revisions after this snapshot")
+        return self._recovered(Replay(machine, manifest.term), manifest)
+
+    def up_to_snapshot(self, index: int) -> Recovered:
+        """Reaches the state of the snapshot at `index` through the log before it."""
+        bases = [snapshot for snapshot in self._history.catalogue.snapshots if snapshot.index < index]
         return self._replay_from(bases, Replay(to_index=index), f"log entry {index}")
 
-    def _at_revision(self, revision: int) -> Recovered:
+    def at_index(self, index: int) -> Recovered:
+        bases = [snapshot for snapshot in self._history.catalogue.snapshots if snapshot.index <= index]
+        return self._replay_from(bases, Replay(to_index=index), f"log entry {index}")
+
+    def at_revision(self, revision: int) -> Recovered:
         """Returns the state right after the command that created the revision. It starts from an earlier
         snapshot, so that the result doesn't depend on which snapshots exist.
         """
-        snapshots = self.catalogue.snapshots
+        snapshots = self._history.catalogue.snapshots
         bases = [snapshot for snapshot in snapshots if snapshot.revision < revision]
         try:
             return self._replay_from(bases, Replay(to_revision=revision), f"revision {revision}")
@@ -505,7 +474,7 @@ class History:
                 continue
             replay.start(machine, manifest.term)
             return self._replay(replay, manifest, description + damage)
-        if self.catalogue.log and self.catalogue.log[0].first == FOUNDED_INDEX + 1:
+        if self._history.catalogue.log and self._history.catalogue.log[0].first == FOUNDED_INDEX + 1:
             self._report("replaying the log from its first entry")
             replay.start(Machine(), 0)
             replay.machine.advance(FOUNDED_INDEX)
@@ -519,12 +488,12 @@ class History:
         machine = replay.machine
         if self._changes is not None:
             self._changes.begin(machine)
-        stretch = self._stretch(machine.applied_index + 1)
+        stretch = self._history.stretch_with(machine.applied_index + 1)
         reason = "the store has no log after it"
         if not replay.reached_target() and stretch is not None:
             reason = "later entries never reached the store" if stretch.last else "the log ends there"
             try:
-                for log_range in self.log.walk(stretch, machine.applied_index, self.newest):
+                for log_range in self._history.log.walk(stretch, machine.applied_index, self._history.newest):
                     ended = replay.run(log_range, self._changes)
                     self._progress("reading the log", *replay.progress)
                     if ended:
@@ -542,40 +511,33 @@ class History:
 
     def _snapshot_after(self, replay: Replay) -> list[Moment]:
         """Returns the first snapshot after the requested state, if there is one."""
-        moments = self._snapshot_moments()
+        moments = self._history.snapshot_moments()
         if replay.to_revision:
             return [moment for moment in moments if moment.revision > replay.to_revision][:1]
         return [moment for moment in moments if moment.index > replay.to_index][:1]
 
     def _load(self, upload: Upload) -> tuple[Machine, Manifest]:
-        manifest = self.snapshots.manifest(upload.snapshot)
+        manifest = self._history.snapshots.manifest(upload.snapshot)
         self._report(f"snapshot {manifest.id}: {manifest.keys} keys, {manifest.bytes} bytes")
         progress = partial(self._progress, "reading the snapshot")
-        return load_machine(self.snapshots, manifest.id, progress), manifest
+        return load_machine(self._history.snapshots, manifest.id, progress), manifest
 
     def _recovered(self, replay: Replay, manifest: Manifest | None) -> Recovered:
         machine = replay.machine
         if replay.partly:
-            target = Target(cluster=self.cluster, to_revision=machine.revision)
+            target = Target(cluster=self._history.cluster, to_revision=machine.revision)
         else:
-            target = Target(cluster=self.cluster, to_index=machine.applied_index)
+            target = Target(cluster=self._history.cluster, to_index=machine.applied_index)
         return Recovered(
             machine,
             replay.term,
-            self.cluster,
+            self._history.cluster,
             manifest,
             replay.entries,
             replay.ranges,
             replay.time_ms,
             target,
         )
-
-
-def _apply_token_commands(machine: Machine, payload: bytes) -> None:
-    if payload[:1] == ranges.COMMANDS:
-        for command in decode_entry(payload[1:])[1]:
-            if isinstance(command, TokenCommand):
-                command.apply(machine, machine.revision + 1)
 
 
 def _moment(recovered: Recovered) -> Moment:
