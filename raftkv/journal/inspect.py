@@ -13,6 +13,7 @@ from typing import Literal
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalDamaged
 from raftkv.journal.record import (
+    INDEX,
     Carry,
     CommitHint,
     Compact,
@@ -149,7 +150,10 @@ def _summarize(inspection: Inspection, recovered: Recovered) -> None:
     inspection.term, inspection.voted_for = recovered.term, recovered.voted_for
     inspection.commit_index = recovered.commit_index
     if recovered.entries:
-        inspection.first_index, inspection.last_index = recovered.entries[0][1], recovered.entries[-1][1]
+        inspection.first_index, inspection.last_index = (
+            recovered.entries[0][INDEX],
+            recovered.entries[-1][INDEX],
+        )
         inspection.log_bytes = sum(len(payload) for payload, _, _ in recovered.entries)
     counted = {segment.name for segment in inspection.segments}
     inspection.to_be_removed = [name for name in recovered.ours if name not in counted]

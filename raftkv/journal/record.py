@@ -69,6 +69,7 @@ import struct
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from raftkv.encryption import Cipher, decrypted_bytes, pieces_in
 
@@ -105,7 +106,11 @@ FRAME_BODY_BYTES_MAX = (1 << 32) - 1  # the largest value of its length field
 
 KIND_ENTRY, KIND_HARD_STATE, KIND_TRUNCATE, KIND_COMMIT, KIND_COMPACT, KIND_RESET, KIND_CARRY = range(1, 8)
 
-LogEntry = tuple[bytes, int, int]  # (payload, index, term): the order in which PySyncObj keeps them
+# An entry is a plain tuple, because that is how PySyncObj keeps them. These are the positions of its fields.
+LogEntry = tuple[bytes, int, int]
+PAYLOAD: Final = 0
+INDEX: Final = 1
+TERM: Final = 2
 
 
 class Unreadable(ValueError):

@@ -29,7 +29,10 @@ from raftkv.journal.record import (
     FRAME_HEAD_BYTES,
     FRAME_MAGIC,
     HEADER_BYTES_MAX,
+    INDEX,
+    PAYLOAD,
     SECTOR_BYTES,
+    TERM,
     BodyCipher,
     Carry,
     CommitHint,
@@ -163,7 +166,7 @@ def recover(
     chain = _chain([number for number, finished, _ in ours if finished], read)
     result = Recovered(journal_id=chain[0].journal_id if chain else None)
     result.ours = tuple(name for _, _, name in ours)
-    result.next_number = ours[-1][0] + 1 if ours else 1
+    result.next_number = max((number for number, _, _ in ours), default=0) + 1
     if not chain:
         return result
     replay = Replay()
@@ -457,9 +460,9 @@ class Replay:
             count += 1
         if count:
             # A segment may carry entry 1 as its base alone. No snapshot need cover it, so it is applied too.
-            first = [self._base] if self._base and self._base[1] == 1 and self._held_from == 2 else []
+            first = [self._base] if self._base and self._base[INDEX] == 1 and self._held_from == 2 else []
             # Any other base may be a placeholder, so a snapshot must cover it.
-            start = 1 if self._base and 1 < self._base[1] == self._held_from else 0
+            start = 1 if self._base and 1 < self._base[INDEX] == self._held_from else 0
             overflow.apply([*first, *self.entries[start : count + 1]])
             del self.entries[:count]
             self._held_from += count
@@ -469,7 +472,7 @@ class Replay:
         first index, because compacted entries were committed."""
         if self._base is None:
             return 0
-        return max(self._base[1], min(self.commit_index, self._next_index - 1))
+        return max(self._base[INDEX], min(self.commit_index, self._next_index - 1))
 
     def _append(self, payload: bytes, index: int, term: int) -> None:
         if self._base is None:
@@ -477,7 +480,7 @@ class Replay:
             return
         if index != self._next_index:
             raise Unreadable(f"entry {index} where entry {self._next_index} must be")
-        last_term = self.entries[-1][2] if self.entries else self._base[2]
+        last_term = self.entries[-1][TERM] if self.entries else self._base[TERM]
         if term < last_term:
             raise Unreadable(f"entry {index} has term {term}, the one before it {last_term}")
         self.entries.append((payload, index, term))
@@ -489,7 +492,7 @@ class Replay:
             raise Unreadable(f"a truncation from {index} of a log that ends before it")
         if self._held_from > self._present_from and index <= self._held_from:
             raise Unreadable(f"a truncation from {index}, which is committed")
-        if index <= self._base[1]:
+        if index <= self._base[INDEX]:
             self._base = None
             self._drop(slice(None))
             return
@@ -499,12 +502,12 @@ class Replay:
         self._next_index = index
 
     def _compact(self, payload: bytes, index: int, term: int) -> None:
-        if self._base is None or not self._base[1] <= index < self._next_index:
+        if self._base is None or not self._base[INDEX] <= index < self._next_index:
             raise Unreadable(f"a compaction to {index}, which is not in the log")
         if index >= self._held_from:
             kept = self.entries[index - self._held_from]
-            if kept[2] != term:
-                raise Unreadable(f"a compaction to {index} of term {term}; the log has term {kept[2]}")
+            if kept[TERM] != term:
+                raise Unreadable(f"a compaction to {index} of term {term}; the log has term {kept[TERM]}")
             self._drop(slice(index - self._held_from + 1))
             self.entries.insert(0, (payload, index, term))  # perhaps a placeholder, as it was in memory
             self._held_bytes += _size(self.entries[0])
@@ -520,8 +523,8 @@ class Replay:
         self._base = entry
         self.entries = [entry]
         self._held_bytes = _size(entry)
-        self._present_from = self._held_from = entry[1]
-        self._next_index = entry[1] + 1
+        self._present_from = self._held_from = entry[INDEX]
+        self._next_index = entry[INDEX] + 1
 
     def _carry(self, carry: Carry) -> None:
         if not self._blank:  # there was a segment before: both must agree
@@ -542,4 +545,4 @@ class Replay:
 
 
 def _size(entry: LogEntry) -> int:
-    return len(entry[0]) + _ENTRY_OVERHEAD_BYTES
+    return len(entry[PAYLOAD]) + _ENTRY_OVERHEAD_BYTES

@@ -37,8 +37,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from operator import itemgetter
-from typing import overload
+from operator import attrgetter, itemgetter
+from typing import NamedTuple, overload
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import DiskFull, JournalFailed
@@ -46,9 +46,12 @@ from raftkv.journal.disk import Disk, Volume
 from raftkv.journal.in_place import Layout
 from raftkv.journal.reader import Cursor, EntriesRead, Reader
 from raftkv.journal.record import (
+    INDEX,
     KIND_COMPACT,
     KIND_ENTRY,
     KIND_RESET,
+    PAYLOAD,
+    TERM,
     Carry,
     LogEntry,
     encode_carry,
@@ -89,12 +92,19 @@ class Batch:
 
     position: int
     group: Group | None  # None: only segments to delete
-    before: Carry
+    before: Carry  # the state before these records, with which a new segment would begin
     cut_below: int | None  # the lowest index at which this batch truncates the log
     last_index: int  # of this batch's entries, or 0 if it has none
     first_index: int  # where the log starts once this is durable
     released: list[list[LogEntry]]  # dropped from memory; freed in the thread, a few at a time
     frees_space: bool = False  # made by `Wal.for_retry`; a new segment is then as small as possible
+
+
+class _TermStart(NamedTuple):
+    """Where a term begins among the evicted entries."""
+
+    first_index: int
+    term: int
 
 
 class Wal:
@@ -145,9 +155,11 @@ class Wal:
             try:
                 if overflow is not None:
                     overflow.commit()
-                writer.begin(list(_image(recovered)), recovered.entries[-1][1] if recovered.entries else 0)
+                writer.begin(
+                    list(_image(recovered)), recovered.entries[-1][INDEX] if recovered.entries else 0
+                )
                 writer.remove([name for name in recovered.ours if not name.endswith(".new")])
-            except DiskFull:
+            except DiskFull:  # There is no room for a copy of the log, so go on in its last segment.
                 if writer.has_failed:
                     raise
                 layout = Layout()
@@ -174,6 +186,8 @@ class Wal:
             torn=recovered.torn,
             removed=recovered.ours,
         )
+        # The last record that was staged, and the last that was synced. Neither ever decreases, and
+        # durable_position <= position. Everything that recovery found has position 0.
         self.position = 0
         self.durable_position = 0
         self.on_sync: Callable[[float, int], None] = lambda seconds, size: None  # for every group commit
@@ -183,6 +197,9 @@ class Wal:
         self._term = recovered.term
         self._voted_for = recovered.voted_for
         self._commit_index = self._commit_index_written = recovered.commit_index
+
+        # The log in memory. Its indexes are consecutive, and its terms never decrease. The two arrays have
+        # one element for each entry, and are sorted.
         self.entries = recovered.entries  # for reading only; a compaction replaces the list
         self._positions = array("Q", bytes(8 * len(self.entries)))  # where each entry was staged
         self._ends = array("Q")  # for each entry, the cumulative bytes up to its end
@@ -190,14 +207,19 @@ class Wal:
         for payload, _, _ in self.entries:
             self._ends.append(self._total_bytes + len(payload))
         self._evicted_base: LogEntry | None = None  # the first entry on disk, once it has been evicted
-        self._evicted_terms: list[tuple[int, int]] = []  # (first evicted index, term) for each term
-        self._parts: list[bytes] = []
+        self._evicted_terms: list[_TermStart] = []  # in ascending order
+
+        # The next batch. `cut` moves these into a `Batch`, which describes them, and starts afresh.
+        self._parts: list[bytes] = []  # the encoded records; a payload is a part of its own, to save a copy
         self._record_count = 0
         self._cut_below: int | None = None
-        self._staged_index = 0
+        self._staged_index = 0  # becomes `Batch.last_index`
         self._released: list[list[LogEntry]] = []
         self._before = self._carry()
-        self._in_flight: Batch | None = None
+
+        self._in_flight: Batch | None = None  # from `cut` until `synced`
+        # Where the log starts according to the disk. Segments are deleted by this, not by `base_index`,
+        # because a crash would undo a compaction that is only staged.
         self._durable_first_index = self.base_index
         self._copy_statistics()
 
@@ -206,8 +228,8 @@ class Wal:
     def add(self, command: bytes, idx: int, term: int) -> None:
         log = self.entries
         if log:
-            assert idx == log[-1][1] + 1, (idx, log[-1][1])
-            assert term >= log[-1][2], (term, log[-1][2])
+            assert idx == log[-1][INDEX] + 1, (idx, log[-1][INDEX])
+            assert term >= log[-1][TERM], (term, log[-1][TERM])
         self._stage(payload_head(KIND_ENTRY, idx, term, len(command)), command)
         self._keep((command, idx, term))
 
@@ -216,7 +238,7 @@ class Wal:
         assert entryFrom >= 0
         if entryFrom >= len(self.entries):
             return
-        index = self.entries[entryFrom][1]
+        index = self.entries[entryFrom][INDEX]
         self._stage(encode_truncate(index))
         self._forget_from(index)
         self._released.append(self.entries[entryFrom:])
@@ -264,12 +286,12 @@ class Wal:
     @property
     def base_index(self) -> int:
         """The index of the first entry that a restart would find, or 0 for an empty log."""
-        return 0 if (base := self._base) is None else base[1]
+        return 0 if (base := self._base) is None else base[INDEX]
 
     def evict(self, index: int) -> None:
         """Drops the entries before `index` from memory only. They must be committed and durable."""
-        at = index - self.entries[0][1]
-        assert 0 <= at < len(self.entries), (index, self.entries[0][1], len(self.entries))
+        at = index - self.entries[0][INDEX]
+        assert 0 <= at < len(self.entries), (index, self.entries[0][INDEX], len(self.entries))
         if at == 0:
             return
         self._evicted_base = self._evicted_base or self.entries[0]
@@ -289,7 +311,7 @@ class Wal:
         assert index >= self.base_index, (index, self.base_index)
         if index == self.base_index:
             return
-        if index < self.entries[0][1]:
+        if index < self.entries[0][INDEX]:
             base = self._evicted_base = (_PLACEHOLDER, index, term)
         else:
             self.evict(index)
@@ -298,8 +320,8 @@ class Wal:
                 self.entries[0] = (_PLACEHOLDER, index, found_term)
             base, self._evicted_base = self.entries[0], None
             self.forget_evicted()
-            assert base[2] == term, (index, base[2], term)
-        self._stage(payload_head(KIND_COMPACT, index, term, len(base[0])), base[0])
+            assert base[TERM] == term, (index, base[TERM], term)
+        self._stage(payload_head(KIND_COMPACT, index, term, len(base[PAYLOAD])), base[PAYLOAD])
 
     def reset(self, index: int, term: int, payload: bytes) -> None:
         """Replaces the whole log by the one entry at a snapshot's index."""
@@ -317,11 +339,13 @@ class Wal:
     @property
     def readable_index(self) -> int:
         """The index after which every entry is in memory or can be read from disk."""
-        return max(self.base_index, self._evicted_terms[0][0]) if self._evicted_terms else self.entries[0][1]
+        if not self._evicted_terms:
+            return self.entries[0][INDEX]
+        return max(self.base_index, self._evicted_terms[0].first_index)
 
     def evicted_term(self, index: int) -> int | None:
         """Returns the term of an entry that is readable but not in memory, or None for any other."""
-        if not self.readable_index <= index < self.entries[0][1]:
+        if not self.readable_index <= index < self.entries[0][INDEX]:
             return None
         return _term_at(self._evicted_terms, index)
 
@@ -336,7 +360,7 @@ class Wal:
         if cursor is None or (cursor.index, cursor.segment) != (index, segment):
             cursor = Cursor(index, segment)
         term_at = partial(_term_at, tuple(self._evicted_terms))
-        return partial(self._reader.read, cursor, self.entries[0][1], term_at, bytes_max)
+        return partial(self._reader.read, cursor, self.entries[0][INDEX], term_at, bytes_max)
 
     def forget_evicted(self) -> None:
         """Makes the entries that were evicted so far unreadable."""
@@ -347,9 +371,9 @@ class Wal:
         terms, at = self._evicted_terms, 0
         while at <= last:
             _, index, term = self.entries[at]
-            if not terms or terms[-1][1] != term:
-                terms.append((index, term))
-            at = bisect_right(self.entries, term, key=itemgetter(2))
+            if not terms or terms[-1].term != term:
+                terms.append(_TermStart(index, term))
+            at = bisect_right(self.entries, term, key=itemgetter(TERM))
 
     # --- group commit ------------------------------------------------------------------------------------
 
@@ -410,21 +434,27 @@ class Wal:
         if base is None or self.base_index <= self._durable_first_index:
             return failed
         payload, index, term = base
-        if index <= self.durable_index:
-            kind, position, next_index, cut_below = (
-                KIND_COMPACT,
-                self.durable_position,
-                on_disk.next_index,
-                None,
-            )
-        else:
-            kind, position, next_index, cut_below = KIND_RESET, self._positions[0], index + 1, 1
+        if index <= self.durable_index:  # The snapshot ends within the log on disk, whose rest stays.
+            kind, cut_below = KIND_COMPACT, None
+            position = self.durable_position
+            next_index = on_disk.next_index
+        else:  # It replaces all of that log.
+            kind, cut_below = KIND_RESET, 1
+            position = self._positions[0]
+            next_index = index + 1
         self._before = Carry(self._term, self._voted_for, on_disk.commit_index, next_index, base)
         self._restage_from(max(index, self.durable_index) + 1)
         hard_state = encode_hard_state(self._term, self._voted_for)
         group = Group([hard_state, payload_head(kind, index, term, len(payload)), payload], 2)
         self._in_flight = Batch(
-            position, group, on_disk, cut_below, 0, index, failed.released, frees_space=True
+            position,
+            group,
+            before=on_disk,
+            cut_below=cut_below,
+            last_index=0,
+            first_index=index,
+            released=failed.released,
+            frees_space=True,
         )
         return self._in_flight
 
@@ -437,7 +467,7 @@ class Wal:
         if first_index < self._before.next_index:
             self._stage(encode_truncate(first_index))
             self._forget_from(first_index)
-        for payload, index, term in self.entries[first_index - self.entries[0][1] :]:
+        for payload, index, term in self.entries[first_index - self.entries[0][INDEX] :]:
             self._stage(payload_head(KIND_ENTRY, index, term, len(payload)), payload)
             self._staged_index = index
 
@@ -482,7 +512,7 @@ class Wal:
         entry is, the index before it. 0 for an empty log. O(log n), and correct after truncations."""
         if not self.entries:
             return 0
-        return self.entries[0][1] - 1 + bisect_right(self._positions, self.durable_position)
+        return self.entries[0][INDEX] - 1 + bisect_right(self._positions, self.durable_position)
 
     def allow_spaced_frames(self, allowed: bool) -> None:
         """The first release cannot read spaced frames (`record.py`), so a node forbids them at level 1."""
@@ -504,11 +534,11 @@ class Wal:
 
     def offset_after(self, index: int) -> int:
         """The payload bytes that were appended up to and including an entry that is in memory."""
-        return self._ends[index - self.entries[0][1]]
+        return self._ends[index - self.entries[0][INDEX]]
 
     def index_with_behind(self, size: int) -> int:
         """The first entry that is followed by at most `size` bytes of payloads."""
-        return self.entries[0][1] + bisect_left(self._ends, self._total_bytes - size)
+        return self.entries[0][INDEX] + bisect_left(self._ends, self._total_bytes - size)
 
     def close(self) -> None:
         """Releases the directory. Don't call it while a batch is being written. Staged records are dropped,
@@ -532,10 +562,10 @@ class Wal:
         self.position += 1
 
     def _keep(self, entry: LogEntry) -> None:
-        self._ends.append(self._total_bytes + len(entry[0]))
+        self._ends.append(self._total_bytes + len(entry[PAYLOAD]))
         self.entries.append(entry)
         self._positions.append(self.position)
-        self._staged_index = max(self._staged_index, entry[1])
+        self._staged_index = max(self._staged_index, entry[INDEX])
 
     def _forget_from(self, index: int) -> None:
         """Marks the entries from `index` on, staged or on disk, as no longer needed."""
@@ -545,10 +575,10 @@ class Wal:
     def _commit_hint(self) -> int:
         if not self.entries:
             return 0
-        return max(self.entries[0][1], min(self._commit_index, self.entries[-1][1]))
+        return max(self.entries[0][INDEX], min(self._commit_index, self.entries[-1][INDEX]))
 
     def _carry(self) -> Carry:
-        next_index = self.entries[-1][1] + 1 if self.entries else 0
+        next_index = self.entries[-1][INDEX] + 1 if self.entries else 0
         return Carry(self._term, self._voted_for, self._commit_index_written, next_index, self._base)
 
     def _cut_group(self) -> Group:
@@ -580,8 +610,8 @@ def read_all(
         raise journal_failure(error, disk.directory, "reading the journal", 0) from error
 
 
-def _term_at(terms: Sequence[tuple[int, int]], index: int) -> int:
-    return terms[bisect_right(terms, index, key=itemgetter(0)) - 1][1]
+def _term_at(terms: Sequence[_TermStart], index: int) -> int:
+    return terms[bisect_right(terms, index, key=attrgetter("first_index")) - 1].term
 
 
 def _image(recovered: Recovered) -> Iterator[Group]:

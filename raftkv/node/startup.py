@@ -23,6 +23,7 @@ from typing import Literal
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import READMIT, JournalDamaged
 from raftkv.journal.disk import Volume
+from raftkv.journal.record import INDEX
 from raftkv.journal.recovery import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.kv.machine import Machine
@@ -106,7 +107,7 @@ def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
     verdict = reconcile_log([(index, term) for _, index, term in wal[:]], snapshot.index, snapshot.term)
     if verdict == "refuse":
         raise JournalDamaged(
-            f"the journal in {directory} starts at index {wal[0][1] if len(wal) else 'none'}, the newest "
+            f"the journal in {directory} starts at index {wal[0][INDEX] if len(wal) else 'none'}, the newest "
             f"snapshot ends at {snapshot.index}: entries between are missing. Put back the newer snapshot "
             f"that was there, or {READMIT}"
         )

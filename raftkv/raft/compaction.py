@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftkv.errors import Fatal
+from raftkv.journal.record import PAYLOAD
 from raftkv.journal.wal import Wal
 from raftkv.kv.image import Image, Layout
 from raftkv.kv.machine import Machine
@@ -432,7 +433,7 @@ class Compaction:
         first = self._core.first_index
         index, kept_bytes = snapshot_index, 0
         while index > first and snapshot_index - index < self._limits.log_entries_kept:
-            kept_bytes += len(wal[index - first][0])
+            kept_bytes += len(wal[index - first][PAYLOAD])
             if kept_bytes > self._limits.log_bytes_kept:
                 break
             index -= 1

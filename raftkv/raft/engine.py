@@ -17,6 +17,7 @@ import random
 from collections.abc import Callable, Sequence
 
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
+from raftkv.journal.record import INDEX
 from raftkv.journal.wal import Batch, Wal
 from raftkv.kv.command import decode_entry
 from raftkv.kv.discarded import DiscardedTable
@@ -147,7 +148,7 @@ class Engine:
         # The core reports these in the middle of its work, so they are handled by the `_advance` after it.
         self._role_changed = self._membership_changed = False
         self._applied_commands = self._applied_bytes = 0  # since applying last yielded
-        self._recovered_index = wal[-1][1] if len(wal) else 0  # earlier entries are replays
+        self._recovered_index = wal[-1][INDEX] if len(wal) else 0  # earlier entries are replays
         self._results: list[_AppliedEntry] = []  # applied, but not reported yet
         self._reported_term = 0  # The term when the core last reported its role.
         self.campaigns = 0  # elections that this node has started since startup
@@ -189,6 +190,7 @@ class Engine:
         self.changes = MembershipChanges(
             self.core, self.proposals, self._check_leads, clock, hooks.awaiting_move
         )
+        # The parts get the machine through a function, because `replace_state` swaps it for another.
         self.compaction = Compaction(
             self.core,
             wal,
@@ -322,6 +324,11 @@ class Engine:
         if self.transfer.to is None and self.changes.begin_due(change_due, level, store):
             self._advance_soon()
 
+    def wall_clock_stepped(self) -> None:
+        """Makes a leader record its wall clock in the log again, so that changes show the right time."""
+        self._first_commands.repeat()
+        self._advance_soon()
+
     def fail(self, error: BaseException) -> None:
         """Stops the engine for good. A node that cannot trust its own data must not continue."""
         if self.stopped:
@@ -380,6 +387,15 @@ class Engine:
 
     def _advance(self) -> None:
         """Does everything that has become possible, in a fixed order.
+
+        1. A new role comes first, so that a deposed leader rejects the writes that it has queued.
+        2. Committed entries are applied. That can complete a new leader's no-op, or a membership change.
+        3. A new leader appends its first commands, which must precede every write of its term.
+        4. Queued writes become an entry. While a sync runs they wait, and so share the next one.
+        5. Reads go on. They need the applied index of step 2, and their round trip can carry the new entries.
+        6. What is still unsent goes to the followers.
+        7. The sync starts last, so that it covers all new entries. The followers write theirs in
+           parallel (thesis §10.2.1).
 
         It needs no loop: a finished sync and a message are new inputs, and a paused apply schedules another
         round.
@@ -462,18 +478,17 @@ class Engine:
                 self.catch_up.installed_by(peer)
                 self.core.receive(peer, instance, message)
             case FitnessReport():
-                self.fitness.on_report(peer, message)
-                if (
-                    message.space_bytes is not None
-                    and self.core.is_leader
-                    and peer in self.core.members.peers
-                ):
-                    image_bytes = self.machine.image_bytes
-                    self.catch_up.rescue(peer, message.applied_index, message.space_bytes, image_bytes)
+                self._on_fitness_report(peer, message)
             case StateHash():
                 self.agreement.on_message(peer, message)
             case _:
                 self.core.receive(peer, instance, message)
+
+    def _on_fitness_report(self, peer: str, report: FitnessReport) -> None:
+        """A follower reports `space_bytes` when its journal has filled its disk. A snapshot may free it."""
+        self.fitness.on_report(peer, report)
+        if report.space_bytes is not None and self.core.is_leader and peer in self.core.members.peers:
+            self.catch_up.rescue(peer, report.applied_index, report.space_bytes, self.machine.image_bytes)
 
     def _send_or_deliver(self, peer: str, message: Message) -> None:
         if peer == self.name:
@@ -553,6 +568,7 @@ class Engine:
     # --- applying ---------------------------------------------------------------------------------------
 
     def _apply_batch(self) -> None:
+        """Applies committed entries until the budget is spent, and then reports their results."""
         core = self.core
         self._applied_commands = self._applied_bytes = 0
         started_at = self._clock()
@@ -583,6 +599,7 @@ class Engine:
         self.deadlines.restart(leads=True)
 
     def _apply_entry(self, index: int, term: int, payload: bytes) -> None:
+        """The core calls this for each committed entry. After _ApplyPaused, it offers the same one again."""
         budget_spent = self._applied_commands >= APPLY_COMMANDS_MAX or self._applied_bytes >= APPLY_BYTES_MAX
         if budget_spent or self._long_entries.running:
             raise _ApplyPaused
@@ -608,10 +625,7 @@ class Engine:
         """If the command fails, leadership was lost, and the next leader's timers take over."""
         self.propose((command,), lambda _: None)
 
-    def wall_clock_stepped(self) -> None:
-        """Makes a leader record its wall clock in the log again, so that changes show the right time."""
-        self._first_commands.term = 0
-        self._advance_soon()
+    # --- catching up ------------------------------------------------------------------------------------
 
     def _catch_up_peer(self, peer: str, sequence: int) -> None:
         if not self._log_catch_up.replicate(peer):
@@ -636,6 +650,7 @@ class Engine:
         """Replaces the state with a snapshot from the leader that is durable and newer than it."""
         core = self.core
         index, term = manifest.index, manifest.term
+        # If the log has the snapshot's last entry, the entries after it stay (Raft §7).
         if core.term_at(index) == term:
             self.wal.compact(index, term)
         else:

@@ -62,6 +62,10 @@ class FirstCommands:
             self._proposals.append_commands(list(map(encode, entry)))
         core.replication.broadcast_due = True
 
+    def repeat(self) -> None:
+        """Makes them due again in the current term."""
+        self.term = 0
+
     def membership_changed(self) -> None:
         """Appends them again if an upgrade has just made `BeginTerm` available."""
         if self._core.leading and self._level < WITH_LOGGED_LEASES <= self._core.committed_membership.level:

@@ -27,7 +27,7 @@ from pysyncobj.dns_resolver import globalDnsResolver
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from raftkv.journal.record import LogEntry
+from raftkv.journal.record import INDEX, PAYLOAD, TERM, LogEntry
 from raftkv.raft.messages import Entry
 
 Role = Literal["follower", "candidate", "leader"]
@@ -281,21 +281,21 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     @property
     def first_index(self) -> int:
         """The index of the oldest entry in the log. Only the entries after it can be sent."""
-        return self.log.entries[0][1]
+        return self.log.entries[0][INDEX]
 
     @property
     def last_index(self) -> int:
-        return self.log.entries[-1][1]
+        return self.log.entries[-1][INDEX]
 
     @property
     def last_term(self) -> int:
-        return self.log.entries[-1][2]
+        return self.log.entries[-1][TERM]
 
     def term_at(self, index: int) -> int | None:
         """Returns the term of the entry at `index`, or None if the log does not hold it."""
         entries = self.log.entries
-        offset = index - entries[0][1]
-        return entries[offset][2] if 0 <= offset < len(entries) else None
+        offset = index - entries[0][INDEX]
+        return entries[offset][TERM] if 0 <= offset < len(entries) else None
 
     # --- PySyncObj's surroundings, replaced ---------------------------------------------------------------
 
@@ -320,7 +320,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     ) -> list[LogEntry]:
         """Reads the log from `index` on. The original copies the whole rest of the log for each message."""
         entries = self.log.entries
-        first_index = entries[0][1]
+        first_index = entries[0][INDEX]
         start = index - first_index
         if start < 0:
             return []
@@ -348,9 +348,9 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
 
 
 def _end_of_batch(entries: list[LogEntry], start: int, bytes_max: int) -> int:
-    end, size = start + 1, len(entries[start][0])
+    end, size = start + 1, len(entries[start][PAYLOAD])
     while end < len(entries):
-        size += len(entries[end][0])
+        size += len(entries[end][PAYLOAD])
         if size > bytes_max or size > APPEND_BYTES_MAX:
             break
         end += 1
@@ -380,7 +380,7 @@ class _Journal:
         return self._log.entries[offset]
 
     def deleteEntriesFrom(self, offset: int) -> None:
-        self._truncate(self[offset][1])
+        self._truncate(self[offset][INDEX])
 
 
 class _Transport(Transport):  # type: ignore[misc]  # PySyncObj has no type annotations
