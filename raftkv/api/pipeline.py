@@ -86,8 +86,8 @@ Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 
 class Pipeline(RequestPipeline):
-    """`route` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends with
-    the server. `credentials` are used to relay requests to a leader of an older release."""
+    """`routing` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends
+    with the server. `credentials` are used to relay requests to a leader of an older release."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class Pipeline(RequestPipeline):
         router: Router,
         *,
         limits: Limits,
-        route: str,
+        routing: str,
         turns: Scheduler,
         requests: RequestLog,
         spawn: Spawn,
@@ -107,7 +107,7 @@ class Pipeline(RequestPipeline):
         self.admission = admission
         self.router = router
         self.limits = limits
-        self.route = route
+        self.routing = routing
         self.turns = turns
         self.requests = requests
         self.spawn = spawn
@@ -117,6 +117,10 @@ class Pipeline(RequestPipeline):
         service.consensus.on_forwarded(ForwardedIntake(service.consensus, service.writes, authorizer).accept)
 
     # The steps up to `serve` run as callbacks, so each must complete the request on an error.
+    #
+    #   Write      _write         ->  _written                                   ->  _finish
+    #   Renewal    _renew         ->  _renewed                                   ->  _finish
+    #   Lookup     _read_barrier  ->  _fresh  ->  _lookup (_resolve)  ->  _found ->  _finish
 
     def start(self, request: Request) -> bool:
         """Starts a request whose endpoint, query and whole body are known. The response goes to
@@ -152,23 +156,21 @@ class Pipeline(RequestPipeline):
         return True
 
     def _can_start(self, request: Request, plan: Plan) -> bool:
+        """Whether the plan has nothing to wait for but consensus."""
+        consensus = self._consensus
         if type(plan) is Write:
-            if self._consensus.leadership_moves and not (
-                request.may_forward and self._consensus.forwards_writes
-            ):
+            if consensus.leadership_moves and not (request.may_forward and consensus.forwards_writes):
                 return False  # It waits for the next leader in a task.
             command = writes.fenced(request, plan.command) if request.parsed.values else plan.command
             if type(command) is Put:
                 return True
-            # It must go into the log, and need no turn.
+            # A transaction that only reads bypasses the log, and one over many keys waits for its turn.
             is_short = plan.is_short or not (command.only_reads or request.many_range_keys(command))
             return is_short and not self._awaits_history()
         if type(plan) is Lookup:
-            revision = plan.freshness.min_revision
+            revision = plan.freshness.min_revision  # It may have to wait until this is applied here.
             return revision is None or revision <= self.service.machine.revision
-        return (
-            type(plan) is Renewal and self.service.leases.are_logged and not self._consensus.leadership_moves
-        )
+        return type(plan) is Renewal and self.service.leases.are_logged and not consensus.leadership_moves
 
     def _awaits_history(self) -> bool:
         """Whether the cluster has a history, but this node has yet to apply the entry that begins it. That is
@@ -198,6 +200,8 @@ class Pipeline(RequestPipeline):
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
             return
+        # A result may refer to a value that is only in the store. That is fetched, and this step runs again.
+        # Most clusters have no objects there, which is cheaper to check than the result.
         if self._consensus.machine.objects.count and has_cold_value(outcome[0].result):
             self.service.resolver.committed_soon(
                 outcome[0], partial(self._written, request, plan), request.deadline
@@ -329,7 +333,7 @@ class Pipeline(RequestPipeline):
     def _finish(self, request: Request, response: Response | Steps) -> None:
         """Never raises, since the engine may be the caller, and an exception there would stop the node."""
         try:
-            if not isinstance(response, Response):
+            if not isinstance(response, Response):  # The response takes more steps after all.
                 cast(Restarting, request.connection).restart_in_task(request)
                 return
             if request.touched is not None:
@@ -485,10 +489,10 @@ class Pipeline(RequestPipeline):
 
     def _instead_of_relay(self, request: Request, error: NotLeader) -> Response | None:
         """Returns the response if the client doesn't want its request relayed."""
-        route = request.routing
-        if route == "forward":
+        routing = request.routing
+        if routing == "forward":
             return None
-        return self.refusal(request, error) if route == "local" else _redirect(request.target, error)
+        return self.refusal(request, error) if routing == "local" else _redirect(request.target, error)
 
     def refusal(self, request: Request, error: Exception) -> Response:
         """Turns an error into a response. This is the only place that does."""

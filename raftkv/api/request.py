@@ -184,7 +184,7 @@ class RequestPipeline(Protocol):
     service: KVService
     admission: Admission
     limits: Limits
-    route: str
+    routing: str
     turns: Scheduler
 
     async def execute(self, request: Request, plan: Plan) -> Response | Streamed: ...
@@ -355,7 +355,7 @@ class Request:
     def routing(self) -> str:
         """How a follower handles the request if it needs the leader: forward, redirect or local. `--route`
         applies only to the native API, since the other API's clients can't follow a redirect."""
-        return self.head.routing or ("forward" if self.endpoint.render else self.pipeline.route)
+        return self.head.routing or ("forward" if self.endpoint.render else self.pipeline.routing)
 
     @property
     def may_forward(self) -> bool:

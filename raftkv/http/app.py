@@ -193,7 +193,7 @@ class ApiServer:
             self.admission,
             Router(handlers(node_handlers, self._operations, self), other, self.limits, self.metrics),
             limits=self.limits,
-            route=route,
+            routing=route,
             turns=turns,
             requests=self.requests,
             spawn=self.start,

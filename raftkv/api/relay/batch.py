@@ -6,9 +6,9 @@ that, and then it is certain that nothing was applied.
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import closing
+from enum import Enum, auto
 from time import monotonic
 from typing import Final, cast
 
@@ -32,14 +32,23 @@ async def relay_batch(request: Request, leader: Leader, slots: Budget) -> Respon
     return head
 
 
+class _Sent(Enum):
+    """How far the request has come, which decides what a failure means. It only moves forward."""
+
+    HEAD = auto()  # The leader has not asked for the body, so it has applied nothing.
+    NO_LINES = auto()  # It has asked, but the client has supplied nothing yet.
+    LINES = auto()  # Some lines may have been applied.
+
+
 class _Batch:
     def __init__(self, request: Request, leader: Leader) -> None:
         self._request = request
         self._leader = leader
-        self._leader_has_input_since = monotonic()  # infinite while the body is on its way
-        self._body_requested = False
-        self._lines_sent = False
-        self._client_error: Exception | None = None
+        self._sent = _Sent.HEAD
+        # Since when the leader owes a response. None while the body is on its way, because the leader's
+        # silence may then be the client's fault.
+        self._response_due_since: float | None = monotonic()
+        self._client_error: Exception | None = None  # Why the client's body could not be read.
 
     async def response(self, slots: Budget) -> AsyncGenerator[Response | bytes, None]:
         """Yields the head of the leader's response, and then its body."""
@@ -61,16 +70,17 @@ class _Batch:
             slot.release()
 
     async def _body(self) -> AsyncIterator[bytes]:
-        self._body_requested, self._leader_has_input_since = True, math.inf
+        self._sent = _Sent.NO_LINES
+        self._response_due_since = None
         try:
             async for piece in self._request.body.pieces():
                 if piece:
-                    self._lines_sent = True
+                    self._sent = _Sent.LINES
                     yield piece
         except (RaftkvError, ConnectionError) as error:
             self._client_error = error
             raise
-        self._leader_has_input_since = monotonic()
+        self._response_due_since = monotonic()
 
     def _give_up(self, exchange: Exchange) -> GiveUp:
         """A paused leader would hang the batch forever, and no other may be elected."""
@@ -79,9 +89,10 @@ class _Batch:
         def reason() -> str:
             if self._client_error is not None:
                 return str(self._client_error)
-            silent_s = monotonic() - max(waits_since, self._leader_has_input_since)
-            if silent_s > self._request.timeout_s + SILENCE_S:
-                return "the leader is not responding"
+            if self._response_due_since is not None:
+                silent_s = monotonic() - max(waits_since, self._response_due_since)
+                if silent_s > self._request.timeout_s + SILENCE_S:
+                    return "the leader is not responding"
             return self._leader.was_replaced(exchange)
 
         return reason
@@ -90,9 +101,9 @@ class _Batch:
         """If the client's side failed first, that is the error. But rejecting the body implies that nothing
         was applied, which is true only if none of it was relayed."""
         error = self._client_error
-        if not self._body_requested:
+        if self._sent is _Sent.HEAD:
             return unreachable(f"it received none of the batch: {lost}")
-        if isinstance(error, ConnectionError) or (error is not None and not self._lines_sent):
+        if isinstance(error, ConnectionError) or (error is not None and self._sent is _Sent.NO_LINES):
             return error
         return CommitTimeout(
             f"the stream to or from the leader was interrupted ({error or lost}); lines without a response "

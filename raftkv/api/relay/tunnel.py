@@ -13,6 +13,8 @@ from raftkv.api.relay.exchange import Exchange
 from raftkv.wire.chunked import Chunks
 from raftkv.wire.responses import Response
 
+READ_BYTES = 64 << 10
+
 OpenTunnel = Callable[[str, asyncio.Protocol], Awaitable[asyncio.Transport]]
 
 
@@ -23,13 +25,8 @@ async def send(exchange: Exchange, open_tunnel: OpenTunnel) -> Response:
     # This needs no timeout of its own, because the stream ends with the connection if the leader is silent.
     transport = await open_tunnel(exchange.leader, protocol)
     exchange.close = transport.abort
-    head = f"{exchange.method} {exchange.target} HTTP/1.1\r\nHost: localhost\r\n"
-    head += "".join(f"{name}: {value}\r\n" for name, value in exchange.headers.items())
     exchange.mark_sent()
-    if isinstance(body, bytes):
-        transport.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode("latin-1") + body)
-    else:
-        transport.write(f"{head}Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n".encode("latin-1"))
+    transport.write(_encode_request(exchange))
     try:
         status, headers = await _read_head(reader)
         if status == 100 and not isinstance(body, bytes):
@@ -47,7 +44,18 @@ async def send(exchange: Exchange, open_tunnel: OpenTunnel) -> Response:
     return exchange.response(status, headers, whole)
 
 
+def _encode_request(exchange: Exchange) -> bytes:
+    """Returns the whole request, or only its head if the body is a stream."""
+    head = f"{exchange.method} {exchange.target} HTTP/1.1\r\nHost: localhost\r\n"
+    head += "".join(f"{name}: {value}\r\n" for name, value in exchange.headers.items())
+    if isinstance(exchange.body, bytes):
+        return f"{head}Content-Length: {len(exchange.body)}\r\n\r\n".encode("latin-1") + exchange.body
+    return f"{head}Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n".encode("latin-1")
+
+
 async def _read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]:
+    """Returns the status, and the headers by lowercase name. It validates nothing, because only the server
+    of an authenticated member writes to a tunnel."""
     first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")[:-2]
     fields = (line.partition(":") for line in lines)
     return int(first.split()[1]), {name.lower(): value.strip() for name, _, value in fields}
@@ -60,7 +68,7 @@ async def _one(body: bytes) -> AsyncIterator[bytes]:
 async def _chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
     chunks = Chunks()
     while not chunks.ended:
-        if not (data := await reader.read(1 << 16)):
+        if not (data := await reader.read(READ_BYTES)):
             raise ConnectionResetError("the connection to the leader was closed")
         if piece := b"".join(chunks.take(data)[0]):
             yield piece
@@ -79,6 +87,11 @@ def _start_upload(body: AsyncIterator[bytes], writer: asyncio.StreamWriter) -> C
         task.cancel()
         writer.transport.abort()
 
+    def close_if_failed(ended: asyncio.Task[None]) -> None:
+        """Otherwise the leader would wait for the rest of the body, and this node for its response."""
+        if not ended.cancelled() and ended.exception() is not None:
+            close()
+
     task = asyncio.create_task(upload())
-    task.add_done_callback(lambda _: None if task.cancelled() or task.exception() is None else close())
+    task.add_done_callback(close_if_failed)
     return close
