@@ -44,10 +44,16 @@ class ValueReader:
         self._requests = requests
         self._request = request
         self._timeout_s = timeout_s
-        self._stream: aiohttp.ClientResponse | None = response.stream
+        # Where the next `read` begins. After a `seek` it may lie outside the block, or beyond the value.
         self._position = 0
-        self._block, self._block_at = response.body, 0  # The stream continues at the end of this block.
-        self._digest, self._hashed = hashlib.sha256(), 0
+        # The part of the value that is in memory, and its offset. A small value is one block.
+        self._block = response.body
+        self._block_at = 0
+        # Between reads, an open stream continues exactly at the end of the block.
+        self._stream: aiohttp.ClientResponse | None = response.stream
+        # The digest covers the first `_hashed` bytes. Only a block that begins there extends it.
+        self._digest = hashlib.sha256()
+        self._hashed = 0
         revision = revision_of(response.headers)
         digest = _DIGEST.search(response.headers.get("repr-digest", ""))
         size = len(response.body) if self._stream is None else self._stream.content_length
@@ -106,8 +112,10 @@ class ValueReader:
         self._block, self._block_at = block, at
 
     async def _receive(self, at: int) -> bytes:
+        """Returns the block at this offset. If a connection ends or stalls, another node sends the rest."""
         pieces: list[bytes] = []
-        end, failures = min(self.size, at + BLOCK_BYTES), 0
+        end = min(self.size, at + BLOCK_BYTES)
+        failures = 0
         while at < end:
             stream = self._stream = self._stream or await self._resume(at)
             try:
@@ -115,13 +123,16 @@ class ValueReader:
                     piece = await stream.content.read(end - at)
             except TRANSPORT_ERRORS:
                 piece = b""
-            pieces.append(piece)
-            at, failures = at + len(piece), 0 if piece else failures + 1
+            if piece:
+                pieces.append(piece)
+                at += len(piece)
+                failures = 0
+                continue
+            failures += 1
             if failures > RESUMES_MAX:
                 raise _cut("stream_cut", f"the download stopped after {at} of {self.size} bytes")
-            if not piece:
-                self.close()
-                self._requests.nodes.skip_node(str(stream.url.origin()))
+            self.close()
+            self._requests.nodes.skip_node(str(stream.url.origin()))
         return b"".join(pieces)
 
     async def _resume(self, at: int) -> aiohttp.ClientResponse:
@@ -145,7 +156,7 @@ class ValueReader:
 
     async def _verify(self, block: bytes) -> None:
         """Withholds the last block of a damaged value, so that it never looks complete."""
-        digest = self._digest.copy()
+        digest = self._digest.copy()  # The thread goes on even if this read is cancelled.
         await in_thread(lambda: digest.update(block))
         if self._hashed + len(block) == self.size and digest.hexdigest() != self.sha256:
             detail = (

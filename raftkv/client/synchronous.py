@@ -116,6 +116,8 @@ class _Block(Generic[T]):
 def _blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, writes: bool = True
 ) -> Callable[Concatenate[_Synchronous, P], T]:
+    """Wraps a coroutine that has a timeout. With `writes`, an overdue call has an unknown outcome."""
+
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._run_in_time(method(self._asynchronous, *args, **kwargs), _seconds(kwargs), writes=writes)
 
@@ -125,6 +127,7 @@ def _blocking(
 def _reading(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_Synchronous, P], T]:
+    """Wraps a coroutine that has a timeout and changes nothing."""
     return _blocking(method, writes=False)
 
 
@@ -140,14 +143,28 @@ def _calling_back(
     return _copy_metadata(method, call)
 
 
-def _iterating(
-    method: Callable[Concatenate[Any, P], AsyncIterator[T]], *, batch_window_s: float = 0.0
+def _listing(
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_Synchronous, P], Iterator[T]]:
+    """Wraps an iterator over items that exist already. They come in batches, each within the timeout."""
+
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        # Only listings have a window. A watch may wait for ever, unless it has a timeout of its own.
-        timeout_s = _seconds(kwargs) or (self._thread.timeout_s if batch_window_s else None)
-        limit = None if timeout_s is None else Limit(timeout_s, writes=False)
-        return self._iterate(method(self._asynchronous, *args, **kwargs), batch_window_s, limit)
+        limit = Limit(_seconds(kwargs) or self._thread.timeout_s, writes=False)
+        return self._iterate(method(self._asynchronous, *args, **kwargs), BATCH_WINDOW_S, limit)
+
+    return _copy_metadata(method, call)
+
+
+def _watching(
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
+) -> Callable[Concatenate[_Synchronous, P], Iterator[T]]:
+    """Wraps an iterator over future events. Each is delivered at once, and may take any time to come unless
+    the call has a timeout of its own."""
+
+    def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        timeout_s = _seconds(kwargs)
+        limit = Limit(timeout_s, writes=False) if timeout_s else None
+        return self._iterate(method(self._asynchronous, *args, **kwargs), batch_window_s=0.0, limit=limit)
 
     return _copy_metadata(method, call)
 
@@ -155,6 +172,8 @@ def _iterating(
 def _entering(
     method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]],
 ) -> Callable[Concatenate[_Synchronous, P], AbstractContextManager[T]]:
+    """Wraps a context manager, such as a lock, that may wait for ever unless the call sets a limit."""
+
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
         return self._enter(method(self._asynchronous, *args, **kwargs), _seconds(kwargs))
 
@@ -164,6 +183,8 @@ def _entering(
 def _opening(
     method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[ValueReader]],
 ) -> Callable[Concatenate[_Synchronous, P], AbstractContextManager[ValueFile]]:
+    """Wraps `Client.open`, so that its block gets an ordinary file."""
+
     @contextmanager
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[ValueFile]:
         block = method(self._asynchronous, *args, **kwargs)
@@ -177,6 +198,8 @@ def _opening(
 def _converting(
     method: Callable[Concatenate[Any, P], Any], kind: Callable[[Any, LoopThread], T]
 ) -> Callable[Concatenate[_Synchronous, P], T]:
+    """Wraps a method that does no I/O but returns an asynchronous object, which `kind` makes blocking."""
+
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return kind(method(self._asynchronous, *args, **kwargs), self._thread)
 
@@ -204,6 +227,7 @@ def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable
 def _with_signature_of(
     method: Callable[Concatenate[Any, P], None],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
+    """Like `wraps`, but type checkers also see the parameters of `method`."""
     return wraps(method)
 
 
@@ -221,6 +245,7 @@ class ValueFile(io.BufferedReader):
 class _RawValue(io.RawIOBase):
     def __init__(self, reader: ValueReader, thread: LoopThread) -> None:
         self._reader = reader
+        self._limit = Limit(reader._timeout_s or thread.timeout_s, writes=False)  # for each read
         self._thread = thread
 
     def readable(self) -> bool:
@@ -238,8 +263,7 @@ class _RawValue(io.RawIOBase):
         return self._read(-1)
 
     def _read(self, size: int) -> bytes:
-        limit = Limit(self._reader._timeout_s or self._thread.timeout_s, writes=False)
-        return self._thread.run_within(self._reader.read(size), limit)
+        return self._thread.run_within(self._reader.read(size), self._limit)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         reader = self._reader
@@ -252,7 +276,7 @@ class SyncQueue(_Synchronous):
 
     put = _blocking(Queue.put)
     take = _entering(Queue.take)
-    jobs = _iterating(Queue.jobs, batch_window_s=BATCH_WINDOW_S)
+    jobs = _listing(Queue.jobs)
     retry = _blocking(Queue.retry)
     delete = _blocking(Queue.delete)
 
@@ -286,7 +310,7 @@ class SyncMirror(_Synchronous):
         return self._asynchronous.error
 
     wait = _reading(Mirror.wait)
-    updates = _iterating(Mirror.updates)
+    updates = _watching(Mirror.updates)
 
 
 class SyncClient(_Synchronous):
@@ -344,14 +368,14 @@ class SyncClient(_Synchronous):
     touch = _blocking(Client.touch)
     incr = _blocking(Client.incr)
 
-    list = _iterating(Client.list, batch_window_s=BATCH_WINDOW_S)
+    list = _listing(Client.list)
     delete_prefix = _blocking(Client.delete_prefix)
     txn = _blocking(Client.txn)
     batch = _calling_back(Client.batch)  # `on_result` is called on the client's own thread
-    export = _iterating(Client.export, batch_window_s=BATCH_WINDOW_S)
-    export_lines = _iterating(Client.export_lines, batch_window_s=BATCH_WINDOW_S)
+    export = _listing(Client.export)
+    export_lines = _listing(Client.export_lines)
 
-    watch = _iterating(Client.watch)
+    watch = _watching(Client.watch)
     changed = _reading(Client.changed)
     revision = _reading(Client.revision)
     mirror = _converting(Client.mirror, SyncMirror)
