@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.failures import is_full
 from raftkv.backup.mirror import Point, has_expired, identify_mirror
 from raftkv.backup.retention import Retention
@@ -32,12 +33,16 @@ class _Known:
     replica: Replica
     backed_up: BackedUp
     index: int = 0  # The mirror's backups reach at least this far.
-    losses: tuple[str, ...] = ()
-    pruned_for: object = None  # the circumstances of the last pruning
-    pruned_at: float = 0.0
+    losses: tuple[str, ...] = ()  # What the last round could not repair.
+    # The store's catalogue and the forgotten objects after the last pruning. While both stay the same, only
+    # the passing of time can make more of the mirror obsolete.
+    pruned_for: tuple[Catalogue, list[int]] | None = None
+    pruned_at: float = 0.0  # monotonic
 
 
 class Mirroring:
+    """Every member with a mirror has one, but a round does nothing unless the member leads."""
+
     def __init__(
         self, mirror: BackupStore, scrub_interval_s: float, values: ValueStore, member: Member, job: Job
     ) -> None:
@@ -46,7 +51,7 @@ class Mirroring:
         self._values = values
         self._member = member
         self._job = job
-        self._known: _Known | None = None
+        self._known: _Known | None = None  # Only a round that has caught up sets it.
         self.has_other_history = False  # according to the last round
         self._mirrored_at: float | None = None  # when the last complete round began; monotonic
 
@@ -66,7 +71,8 @@ class Mirroring:
         """Returns True if the next round is due at once."""
         membership, values = self._member.committed_membership(), self._values
         if self._job.term is None or membership is None or membership.stores is None:
-            self._known, self._mirrored_at, values.unmirrored_bytes = None, None, 0
+            self._known = self._mirrored_at = None
+            values.unmirrored_bytes = 0
             values.mirror_is_failing = self.has_other_history = False
             return False
         if values.stores.mirror_of(membership.store) is None:
@@ -81,33 +87,45 @@ class Mirroring:
             raise
 
     async def _round(self, cluster: str, listed: StoreList) -> bool:
-        job, values, began = self._job, self._values, time.monotonic()
-        store, unmirrored_bytes = values.stores.of(listed.primary), values.unmirrored_bytes
+        """Checks both stores, brings the mirror up to date, and then looks for damage in it."""
+        job, values = self._job, self._values
+        store = values.stores.of(listed.primary)
+        # The round vouches only for what was written before it began.
+        began = time.monotonic()
+        unmirrored_bytes = values.unmirrored_bytes
+
         await job.call(partial(store.check, cluster, listed.primary))
-        if not values.may_delete():
+        if not values.may_delete():  # A round prunes, which is safe only if the store has this history.
             return False
-        found = await job.call(partial(identify_mirror, store, listed, self._mirror, cluster))
-        known, stores = self._known, StoreList(listed.primary, (found,))
-        if known is None or known.stores != stores or known.replica.is_stale:
-            replica = Replica(self._mirror, cluster, self._member, job, origin=store)
-            known = _Known(stores, replica, BackedUp(replica.backups.snapshots))
+        known = await self._identify(cluster, listed, store)
         point = await known.replica.point()
         if point.mirrored_index < known.index:  # It was replaced, or went back to an older copy.
             self._known = None
             return True
+
         await self._catch_up(known, point, [store, *await values.reach_all(listed.leaving)])
-        if known is not self._known:
+        if known is not self._known:  # The mirror may be a former store, which a move marked as superseded.
             await job.call(partial(self._mirror.set_successor, cluster, ""))
         known.index = max(point.mirrored_index, known.replica.backups.copied_index)
         values.unmirrored_bytes -= unmirrored_bytes
         values.mirror_is_failing = self.has_other_history = False
         self._known, self._mirrored_at = known, began
+
         healed = await job.call(partial(known.replica.heal, [store], self._scrub_interval_s, values.level))
         known.losses = healed.losses
         return healed.scrubbed.has_more
 
+    async def _identify(self, cluster: str, listed: StoreList, store: BackupStore) -> _Known:
+        """Returns what earlier rounds found out, unless that is stale or was about other stores."""
+        found = await self._job.call(partial(identify_mirror, store, listed, self._mirror, cluster))
+        known, stores = self._known, StoreList(listed.primary, (found,))
+        if known is not None and known.stores == stores and not known.replica.is_stale:
+            return known
+        replica = Replica(self._mirror, cluster, self._member, self._job, origin=store)
+        return _Known(stores, replica, BackedUp(replica.backups.snapshots))
+
     async def _catch_up(self, known: _Known, point: Point, sources: list[BackupStore]) -> None:
-        """Copies and prunes."""
+        """Copies what the mirror lacks at `point`, and prunes it. A full mirror is pruned all the same."""
         inventory = await take_inventory(self._member, point.catalogue)
         keep, now_log_ms = self._values.retention.agreed, self._member.log_time_ms()
         prune = partial(self._prune, known, point, inventory, keep, now_log_ms)
