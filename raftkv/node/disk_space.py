@@ -30,17 +30,22 @@ from raftkv.snapshot.codec import Manifest
 class _Mark(NamedTuple):
     """The node's sizes at one moment."""
 
-    appended_bytes: int
-    journal_bytes: int
+    appended_bytes: int  # `Wal.appended_bytes`, from which later writes are counted
+    journal_bytes: int  # what the next snapshot would free
     snapshot: Manifest | None
 
 
 class DiskSpace:
+    """The room on this node's disk, and what the other members have reported about theirs.
+
+    Only `measure` touches the disk. Between its calls, the readings are extrapolated from the writes.
+    """
+
     def __init__(self, directory: DataDirectory, engine: Engine) -> None:
         self._directory = directory
         self._engine = engine
         # These three are as of the latest `measure`.
-        self._measured = self._mark()
+        self._last_mark = self._mark()
         self._room_bytes_min = 0
         self._next_snapshot_bytes = engine.machine.image_bytes
 
@@ -50,8 +55,10 @@ class DiskSpace:
         engine, mark = self._engine, self._mark()
         replaceable = engine.compaction.replaceable_bytes
         snapshot_bytes = self._estimate_snapshot(mark, room_bytes_min)
-        room = await asyncio.to_thread(self._measure, snapshot_bytes - replaceable)
-        self._measured, self._room_bytes_min, self._next_snapshot_bytes = mark, room_bytes_min, snapshot_bytes
+        room = await asyncio.to_thread(self._reserve_and_read, snapshot_bytes - replaceable)
+        self._last_mark = mark
+        self._room_bytes_min = room_bytes_min
+        self._next_snapshot_bytes = snapshot_bytes
         engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
         return room
 
@@ -85,7 +92,7 @@ class DiskSpace:
 
     def usage(self) -> Usage:
         """Like the room, this counts the writes since `measure`, but not the files deleted since."""
-        return self._usage_since(self._measured)
+        return self._usage_since(self._last_mark)
 
     def _usage_since(self, mark: _Mark) -> Usage:
         machine, snapshot = self._engine.machine, mark.snapshot
@@ -102,8 +109,8 @@ class DiskSpace:
     def used_since_measured(self) -> int:
         """How much less room there is than `measure` found. One second of writes can take more than is
         left."""
-        snapshot_bytes = self._estimate_snapshot(self._measured, self._room_bytes_min)
-        return self._appended_since(self._measured) + snapshot_bytes - self._next_snapshot_bytes
+        snapshot_bytes = self._estimate_snapshot(self._last_mark, self._room_bytes_min)
+        return self._appended_since(self._last_mark) + snapshot_bytes - self._next_snapshot_bytes
 
     def _estimate_snapshot(self, mark: _Mark, room_bytes_min: int) -> int:
         if counts_on_compression(room_bytes_min):
@@ -119,7 +126,12 @@ class DiskSpace:
         journal_bytes = max(compaction.journal_bytes, wal.closed_bytes)
         return _Mark(wal.appended_bytes, journal_bytes, compaction.manifest)
 
-    def _measure(self, needed_bytes: int) -> Room:
+    def _reserve_and_read(self, needed_bytes: int) -> Room:
+        """Reserves what the next snapshot needs, and returns what would be left after it. Blocks.
+
+        The reserve counts as free, because it is given up for that snapshot. So the room is the same whether
+        or not the reserve could grow, and is negative if the snapshot would not fit.
+        """
         held, disk = self._directory.reserve, self._directory.journal
         held.resize(max(0, needed_bytes))
         inodes = disk.free_inodes()
@@ -129,6 +141,8 @@ class DiskSpace:
         )
 
     def _save(self, room: Room, room_bytes_min: int, replaceable_bytes: int) -> None:
+        """Gives up the older snapshots first, which costs no writing. The room already counts their space,
+        so an early snapshot follows only if that is not enough."""
         compaction = self._engine.compaction
         beside_older_snapshots = replace(room, bytes=room.bytes - replaceable_bytes)
         if stage_of(Disk(beside_older_snapshots, room_bytes_min)) >= Stage.SAVING:
