@@ -97,14 +97,14 @@ def backup_problem(nodes: Sequence[Node]) -> str:
 def access_problems(nodes: Sequence[Node]) -> Iterator[str]:
     """Reports members that admit clients by different rules: the most lenient one lets everybody in."""
     security = {node.name: node.status["security"] for node in nodes if "security" in node.status}
-    settings = {
+    enabled_by_flag = {
         "--auth": {name: settings["auth"] == "tokens" for name, settings in security.items()},
         "--tls-client-ca": {
             name: any(certificate["use"] == "client_ca" for certificate in settings["certificates"])
             for name, settings in security.items()
         },
     }
-    for flag, enabled in settings.items():
+    for flag, enabled in enabled_by_flag.items():
         lenient = [name for name, is_on in enabled.items() if not is_on]
         if 0 < len(lenient) < len(enabled):
             yield f"the members have different {flag}: it is off on {', '.join(lenient)}. Set it on all"

@@ -55,11 +55,13 @@ class Parser:
     def __init__(self, store: str | None, warn: Warn) -> None:
         self._store = store
         self._warn = warn
-        self._line = 0
+        self._line = 0  # The number of the last line that was read, counted from 1.
+        self._keys_with_consul_flags = 0
+        # These three describe the records since the last end line. Only those of an export call for an end
+        # line, since nobody computes a checksum for a file that was written by hand.
         self._count = 0
         self._checksum = hashlib.sha256()
-        self._unverified = False
-        self._flagged = 0
+        self._expects_end_line = False
 
     def parse_lines(self, chunk: bytes) -> Iterator[Record]:
         for raw in chunk.splitlines(keepends=True):
@@ -89,14 +91,15 @@ class Parser:
         if self._store == "etcd":
             return other_stores.etcd_record(document, location)
         if self._store == "consul":
-            self._flagged += bool(document.get("flags") or document.get("Flags"))
+            self._keys_with_consul_flags += bool(document.get("flags") or document.get("Flags"))
             return other_stores.consul_record(document, location)
         return self._own_record(document, location)
 
     def finish(self) -> None:
-        if self._flagged:
-            self._warn(f"Consul's flags are not imported; {self._flagged} keys have some")
-        if self._unverified:
+        """Call it at the end of the file, for the warnings that concern all of it."""
+        if self._keys_with_consul_flags:
+            self._warn(f"Consul's flags are not imported; {self._keys_with_consul_flags} keys have some")
+        if self._expects_end_line:
             self._warn(
                 "the export has no end line with a checksum: either it was made without --with-end, or it is "
                 "truncated"
@@ -113,9 +116,9 @@ class Parser:
             )
         if "key_base64" in document:
             decode_base64(document["key_base64"], f"the key in {location}")
-        if "mod_revision" not in document:
+        if "mod_revision" not in document:  # Only an export has this field.
             return Record(location, document)
-        self._unverified = True
+        self._expects_end_line = True
         return Record(location, document, document.get("lease"))
 
     def _verify(self, end: dict[str, Any], location: str) -> None:
@@ -129,7 +132,7 @@ class Parser:
             raise Damaged(
                 f"the checksum differs from the one in {location}, so the file is damaged; {advice}"
             )
-        self._count, self._checksum, self._unverified = 0, hashlib.sha256(), False
+        self._count, self._checksum, self._expects_end_line = 0, hashlib.sha256(), False
 
 
 def store_of(document: dict[str, Any]) -> str:

@@ -54,11 +54,14 @@ def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
 
 
 class _Builder:
+    """Builds a tree for each document. An alias shares its anchor's node, but counts with its full size,
+    because each use becomes keys of its own."""
+
     def __init__(self, text: str) -> None:
         self._events = yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))
-        self._anchors: dict[str, tuple[Tree, int]] = {}
-        self._size = 0
-        self._alias_size = 0
+        self._anchors: dict[str, tuple[Tree, int]] = {}  # The node and its size, within one document.
+        self._size = 0  # Of all nodes so far, with aliases expanded.
+        self._alias_size = 0  # The part of `_size` that aliases have added.
 
     def documents(self) -> Iterator[Tree]:
         for event in self._events:
@@ -163,7 +166,7 @@ def _to_node(tree: Tree) -> yaml.Node:
         # PyYAML omits the tag and the quotes only if the tag is the one that it would infer.
         text = "null" if tree is None else str(tree)
         return yaml.ScalarNode(_RESOLVER.resolve(yaml.ScalarNode, text, (True, False)), text)
-    return yaml.ScalarNode(_STANDARD + "str", tree, style="|" if "\n" in tree and _is_plain(tree) else '"')
+    return yaml.ScalarNode(_STANDARD + "str", tree, style="|" if "\n" in tree and _fits_block(tree) else '"')
 
 
 def _name_node(name: str) -> yaml.Node:
@@ -172,6 +175,6 @@ def _name_node(name: str) -> yaml.Node:
     return yaml.ScalarNode(_STANDARD + "str", name, style=None if name.isprintable() else '"')
 
 
-def _is_plain(text: str) -> bool:
+def _fits_block(text: str) -> bool:
     """Whether a block can hold the text. YAML has more line breaks than the newline, and normalizes them."""
     return text.replace("\n", "").isprintable() and not text.isspace()
