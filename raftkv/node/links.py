@@ -21,8 +21,9 @@ from raftkv.node.commit_delay import CommitDelay
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.threads import Executors
 from raftkv.node.witness import Witness
+from raftkv.peers.admission import DUPLICATE, AdmissionState, Hello, Refusal
 from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
-from raftkv.peers.handshake import DUPLICATE, AdmissionState, Hello, Refusal, Refused
+from raftkv.peers.handshake import Refused
 from raftkv.peers.identity import draw_id
 from raftkv.peers.known_members import IDENTITY_REFUSALS, KnownMembers
 from raftkv.peers.transport import Callbacks, Limits, Transport

@@ -11,7 +11,8 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
     outbound.py       dials each member, reconnects, and sends
     inbound.py        accepts connections, and receives
     context.py        the limits, callbacks and checks that both directions share
-    handshake.py      proves the secret, and decides whom to admit (`admit`)
+    handshake.py      proves the secret
+    admission.py      decides whom to admit
     frames.py         frames that nobody can alter, replay or drop unnoticed
     pings.py          checks each connection from end to end
     tunnel.py         byte streams over the same connections, for requests that need the leader

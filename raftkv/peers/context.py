@@ -10,8 +10,9 @@ from importlib import metadata
 
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.members import PEER_SUFFIX, alternative_names, names_host, names_member
+from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
 from raftkv.peers.forming import Control
-from raftkv.peers.handshake import AdmissionState, HandshakeFailed, Hello, Refusal, Refused, check_admission
+from raftkv.peers.handshake import HandshakeFailed, Refused
 from raftkv.peers.identity import draw_id
 from raftkv.peers.tunnel import Segment
 from raftkv.raft.messages import Message

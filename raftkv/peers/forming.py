@@ -42,7 +42,7 @@ import msgspec
 
 from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.handshake import Hello
+from raftkv.peers.admission import Hello
 from raftkv.raft import protocol
 
 # --- messages between members ---------------------------------------------------------------------------

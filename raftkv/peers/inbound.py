@@ -25,6 +25,7 @@ from raftkv.levels import WITH_PINGS
 from raftkv.net.addresses import both_families
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import SecurePort, listening_socket
+from raftkv.peers.admission import Hello, Refusal, check_duplicate
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
 from raftkv.peers.forming import decode_control
 from raftkv.peers.frames import (
@@ -37,17 +38,7 @@ from raftkv.peers.frames import (
     Sealer,
     reverse_key,
 )
-from raftkv.peers.handshake import (
-    NONCE_BYTES,
-    Acceptor,
-    Established,
-    HandshakeFailed,
-    Hello,
-    Refusal,
-    Refused,
-    Send,
-    check_duplicate,
-)
+from raftkv.peers.handshake import NONCE_BYTES, Acceptor, Established, HandshakeFailed, Refused, Send
 from raftkv.peers.pings import PONG, RECEIPT, RECEIPT_S, STALL_CHECK_S, STALL_TIMEOUTS_MAX
 from raftkv.peers.sockets import set_socket_options
 from raftkv.peers.tunnel import decode_segment

@@ -22,7 +22,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.handshake import AdmissionState, Hello, Refused
+from raftkv.peers.admission import AdmissionState, Hello
+from raftkv.peers.handshake import Refused
 from raftkv.raft import protocol
 from raftkv.raft.membership import Bind, Change, Introduce, Move
 from raftkv.raft.quorum import majority

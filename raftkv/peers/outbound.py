@@ -23,9 +23,10 @@ from raftkv.levels import WITH_PINGS
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.port import SHUTDOWN_S, reason_of
+from raftkv.peers.admission import Hello
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
 from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
-from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Hello, Refused, Send
+from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Refused, Send
 from raftkv.peers.pings import PING, PONG, STALL_TIMEOUTS_MAX, Pings
 from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
 

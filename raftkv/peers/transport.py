@@ -29,10 +29,11 @@ from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
+from raftkv.peers.admission import AdmissionState, Hello
 from raftkv.peers.context import RELEASE, Callbacks, Limits, PeerContext
 from raftkv.peers.forming import Control, encode_control
 from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, KIND_TUNNEL
-from raftkv.peers.handshake import SECRET_BYTES_MIN, AdmissionState, Hello
+from raftkv.peers.handshake import SECRET_BYTES_MIN
 from raftkv.peers.inbound import Listener
 from raftkv.peers.outbound import Connector
 from raftkv.peers.sockets import split_address

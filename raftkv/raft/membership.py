@@ -6,7 +6,7 @@ is promoted once it has caught up (thesis §4.2.1).
 
 A member is a name and a disk. `Add` leaves the disk open, and `Bind` records it once a node of that name has
 connected. The disk is either empty or the one that the member had before it was removed. A node with any
-other disk is rejected in the handshake (`handshake.admit`); to reuse the name, remove the member and add it
+other disk is rejected in the handshake (`admission.admit`); to reuse the name, remove the member and add it
 again.
 
 etcd's API adds a member by its address alone. `Reserve` adds a placeholder for it, and `Introduce` replaces

@@ -25,7 +25,8 @@ from cluster.certificate_authority import Authority
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client, SyncClient, Unavailable, tls_context
 from raftkv.model import Identity
-from raftkv.peers.handshake import AdmissionState, Dialer, Established, Refused, Send
+from raftkv.peers.admission import AdmissionState
+from raftkv.peers.handshake import Dialer, Established, Refused, Send
 from raftkv.peers.transport import RELEASE
 from tests.certificates import Certificates, old_tls
 from tests.cluster.commands import run_bytes

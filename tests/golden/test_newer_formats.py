@@ -25,8 +25,9 @@ from raftkv.journal.recovery import recover
 from raftkv.journal.wal import Wal
 from raftkv.kv.command import decode_entry
 from raftkv.node import startup
-from raftkv.peers import handshake, identity
-from raftkv.peers.handshake import HandshakeFailed, admit
+from raftkv.peers import admission, identity
+from raftkv.peers.admission import admit
+from raftkv.peers.handshake import HandshakeFailed
 from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
 from raftkv.snapshot.codec import decode_manifest
 from raftkv.snapshot.directory import DirectoryStore
@@ -43,7 +44,7 @@ def newer_greeting(_: Path) -> None:
     acceptor(admission_state("n2")).feed(b"RAFTKV\x02D" + b"d" * 32)
 
 
-def raise_if_refused(refused: handshake.Refusal | None) -> None:
+def raise_if_refused(refused: admission.Refusal | None) -> None:
     assert refused is not None
     raise ValueError(refused.reason)
 

@@ -1,6 +1,6 @@
 """Simulates membership changes: nodes join, are promoted, are removed and lose their disks.
 
-The logic under test is raftkv's own. `KnownMembers` and `handshake.check_admission` admit connections,
+The logic under test is raftkv's own. `KnownMembers` and `admission.check_admission` admit connections,
 `Forming` detects added members, and `Engine.maintain_members` binds and promotes them. `MemberProcess`
 replaces the threads and sockets of `node/raft_node.py` with virtual time.
 
@@ -21,6 +21,7 @@ import msgspec
 from raftkv.errors import Fatal, RaftkvError
 from raftkv.model import Identity, Member, Membership
 from raftkv.node.startup import found
+from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
 from raftkv.peers.forming import (
     Action,
     Control,
@@ -31,7 +32,6 @@ from raftkv.peers.forming import (
     decode_control,
     encode_control,
 )
-from raftkv.peers.handshake import AdmissionState, Hello, Refusal, check_admission
 from raftkv.peers.handshake import Refused as DoorShut
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership

@@ -26,7 +26,7 @@ from pysyncobj import SyncObj
 from raftkv.journal import recovery, wal, writer
 from raftkv.kv import machine
 from raftkv.node import startup
-from raftkv.peers import forming, handshake, known_members
+from raftkv.peers import admission, forming, known_members
 from raftkv.raft import (
     catch_up,
     compaction,
@@ -412,13 +412,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "amnesiac-votes",
         "a node with an empty disk rejoins under its old name",
         (
-            handshake,
+            admission,
             "_admit_formed",
             'if known in ("", hello.instance):',
             "if True:",
         ),
         (
-            handshake,
+            admission,
             "_admit_unformed",
             'in ("", own.instance)',
             "is not None",
@@ -443,7 +443,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "only-empty-disks",
         "a removed member can rejoin only with an empty disk, but may never learn that",
         (
-            handshake,
+            admission,
             "_admit_formed",
             'if known in ("", hello.instance):',
             'if known == hello.instance or (known == "" and not hello.cluster):',

@@ -16,7 +16,7 @@ from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.model import Applied, Identity, Member, Membership
 from raftkv.node.startup import found, open_state
-from raftkv.peers.handshake import AdmissionState, Hello, Refusal, check_admission
+from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
 from raftkv.raft import protocol
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.election_timer import Timing

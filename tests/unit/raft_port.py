@@ -16,9 +16,10 @@ import uvloop
 
 from raftkv.model import Identity, Member, Membership
 from raftkv.net.tls.credentials import Credentials
+from raftkv.peers.admission import AdmissionState, Hello, Refusal
 from raftkv.peers.forming import Action, Control, Formed, Forming, Persist, SendControl
 from raftkv.peers.frames import FORM, Sealer
-from raftkv.peers.handshake import AdmissionState, Dialer, Established, Hello, Refusal, Send
+from raftkv.peers.handshake import Dialer, Established, Send
 from raftkv.peers.transport import RELEASE, Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Segment
 from raftkv.raft.messages import Message

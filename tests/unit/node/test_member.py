@@ -28,7 +28,7 @@ from raftkv.model import Identity, Membership
 from raftkv.node import running_member
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.store_probe import StoreProbe
-from raftkv.peers.handshake import DUPLICATE, AdmissionState, Refusal
+from raftkv.peers.admission import DUPLICATE, AdmissionState, Refusal
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.transport import Limits
 from raftkv.raft.membership import Remove, changed

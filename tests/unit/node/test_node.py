@@ -20,7 +20,7 @@ from raftkv.node import startup
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
 from raftkv.peers import identity
-from raftkv.peers.handshake import AdmissionState
+from raftkv.peers.admission import AdmissionState
 from raftkv.raft.membership import Remove, changed
 from raftkv.server.replace_lost import REPLACING, replace_lost_member
 from raftkv.system.clock import now_s

@@ -16,6 +16,7 @@ import pytest
 
 from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
+from raftkv.peers.admission import AdmissionState, Hello, admit
 from raftkv.peers.forming import (
     Action,
     Confirmed,
@@ -30,7 +31,6 @@ from raftkv.peers.forming import (
     decode_control,
     encode_control,
 )
-from raftkv.peers.handshake import AdmissionState, Hello, admit
 
 
 def members(count: int) -> tuple[Member, ...]:

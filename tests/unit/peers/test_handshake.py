@@ -13,21 +13,18 @@ from hypothesis import strategies as st
 
 from raftkv.model import Identity, Member, Membership, StoreIdentity
 from raftkv.net.addresses import ADDRESS_BYTES_MAX
+from raftkv.peers.admission import AdmissionState, Hello, Refusal, admit
 from raftkv.peers.handshake import (
     STATEMENT_BYTES_MAX,
     VERSION,
     Acceptor,
-    AdmissionState,
     Dialer,
     Established,
     Event,
     HandshakeFailed,
-    Hello,
     HelloReply,
-    Refusal,
     Refused,
     Send,
-    admit,
 )
 from raftkv.raft.membership import MEMBERS_MAX
 from raftkv.raft.messages import NUMBER_MAX

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from raftkv.errors import ConfigError, Fatal
 from raftkv.model import Identity, Member
+from raftkv.peers.admission import check_admission
 from raftkv.peers.forming import Confirmed, Formed, Forming, Found, Persist, Probe, Ready, SendControl
-from raftkv.peers.handshake import check_admission
 from raftkv.peers.identity import Stored, begin_join, draw_id, load_or_create, reconcile
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, changed

@@ -7,7 +7,8 @@ import pytest
 
 from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.handshake import Hello, Refusal, Refused, check_admission
+from raftkv.peers.admission import Hello, Refusal, check_admission
+from raftkv.peers.handshake import Refused
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, Introduce, Move, Raise, Redirect, Remove, Reserve, changed
 

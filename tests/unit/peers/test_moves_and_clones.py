@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.levels import WITH_PINGS
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.handshake import DUPLICATE, AdmissionState
+from raftkv.peers.admission import DUPLICATE, AdmissionState
 from raftkv.peers.transport import Limits
 from raftkv.raft import protocol
 from raftkv.raft.messages import Echo

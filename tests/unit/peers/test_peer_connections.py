@@ -12,8 +12,8 @@ import pytest
 
 from raftkv.errors import ConfigError
 from raftkv.peers import inbound
+from raftkv.peers.admission import AdmissionState
 from raftkv.peers.frames import HEADER_BYTES, Sealer
-from raftkv.peers.handshake import AdmissionState
 from raftkv.peers.outbound import OutboundConnection
 from raftkv.peers.pings import PING, PONG, RECEIPT
 from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address

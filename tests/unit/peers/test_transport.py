@@ -15,8 +15,8 @@ from cluster.local import find_base_port
 from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers import outbound
+from raftkv.peers.admission import AdmissionState
 from raftkv.peers.frames import FORM
-from raftkv.peers.handshake import AdmissionState
 from raftkv.peers.pings import STALL_TIMEOUTS_MAX
 from raftkv.peers.transport import Limits, split_address
 from raftkv.raft import messages

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftkv import errors
 from raftkv.api.telemetry import alarms
-from raftkv.peers import context, handshake
+from raftkv.peers import admission, context, handshake
 
 TESTS = Path(__file__).parents[2]
 NOT_FOLLOWED = {
@@ -49,9 +49,9 @@ def fatal_codes() -> set[str]:
 
 
 def refusal_codes() -> set[str]:
-    sources = (Path(module.__file__).read_text() for module in (context, handshake))
+    sources = (Path(module.__file__).read_text() for module in (admission, context, handshake))
     return {code for source in sources for code in re.findall(r'\bRefusal\(\s*"(\w+)"', source)} | {
-        handshake.DUPLICATE
+        admission.DUPLICATE
     }
 
 

@@ -25,7 +25,8 @@ READING_A_NODE = (ROOT / "docs" / "reading-a-node.md").read_text()
 
 def handshake_refusals() -> set[str]:
     """Returns the codes with which a member may reject a handshake, read from the source."""
-    tree = ast.parse((ROOT / "raftkv" / "peers" / "handshake.py").read_text())
+    peers = ROOT / "raftkv" / "peers"
+    tree = ast.parse("".join((peers / name).read_text() for name in ("admission.py", "handshake.py")))
     return {
         node.args[0].value
         for node in ast.walk(tree)

@@ -20,7 +20,7 @@ from raftkv.errors import (
     QuorumAtRisk,
 )
 from raftkv.model import Applied, Identity, Member, Membership, Reconfigured
-from raftkv.peers.handshake import Hello, check_admission
+from raftkv.peers.admission import Hello, check_admission
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import (
     Add,

@@ -1,0 +1,279 @@
+"""The rules for admitting a peer that has proven the cluster secret (`handshake.py`). No I/O.
+
+The secret does not show that a peer is the member that it claims to be. A node with an empty or a copied disk
+knows it too, but not the votes and entries that were promised in its name. So each end introduces itself with
+a `Hello`, which the other compares with the membership. A `Refusal` tells the operator what to do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
+
+from raftkv.model import Identity, Member, Membership
+from raftkv.peers import frames
+from raftkv.raft import protocol
+
+REASON_CHARACTERS_MAX = 4096
+DUPLICATE = "duplicate"  # the code of a refusal; see `check_duplicate`
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+_Instance = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+_Cluster = Annotated[str, msgspec.Meta(pattern=r"\A(?:[0-9a-f]{32})?\Z")]
+
+
+class Hello(msgspec.Struct, frozen=True, array_like=True):
+    """How one end of a connection introduces itself.
+
+    `target` is the node that the sender means to reach, and `me` holds the addresses that the sender was
+    started with. It supports the protocols from `protocol_min` to `protocol`, and frame forms up to
+    `frame_form`. `process` is a random ID of this run of the node. Older releases neither send nor read it.
+
+    Before the cluster has formed, `cluster` is empty, `members` lists the configured members by name, and
+    `joining` says that the sender waits to be added to an existing cluster. Afterwards, `membership` is the
+    latest one that the sender's log has committed.
+    """
+
+    protocol: int
+    release: Annotated[str, msgspec.Meta(max_length=64)]
+    cluster: _Cluster
+    name: _Name
+    instance: _Instance
+    target: _Name
+    members: tuple[Member, ...] = ()
+    membership: Membership | None = None
+    me: Member | None = None
+    joining: bool = False
+    protocol_min: int = 1
+    frame_form: int = 1
+    process: Annotated[str, msgspec.Meta(max_length=64)] = ""
+
+
+class Refusal(msgspec.Struct, frozen=True, array_like=True):
+    """Why one node rejects another. `code` is stable, and `reason` tells an operator what to do.
+
+    `proven` marks a duplicate that is more than a suspicion. Older releases neither send nor read it.
+    """
+
+    code: Annotated[str, msgspec.Meta(max_length=64)]
+    reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS_MAX)]
+    proven: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionState:
+    """What a node knows when it decides whether to admit a peer.
+
+    `membership` is the latest committed one, and overrides the configured `initial_members`. `effective` is
+    the latest one in the log, committed or not. `reported` holds newer ones that peers have sent.
+    `departing` has the disks of removed members that are finishing their requests.
+    """
+
+    identity: Identity
+    membership: Membership | None
+    initial_members: tuple[Member, ...]
+    effective: Membership | None = None
+    joining: bool = False
+    reported: tuple[Membership, ...] = ()
+    departing: frozenset[str] = frozenset()
+
+    def hello(self, *, target: str, release: str, process: str = "") -> Hello:
+        identity = self.identity
+        formed = bool(identity.cluster)
+        members = () if formed else tuple(sorted(self.initial_members, key=lambda m: m.name))
+        own = next((member for member in self.initial_members if member.name == identity.name), None)
+        return Hello(
+            protocol=protocol.PROTOCOL,
+            release=release,
+            cluster=identity.cluster,
+            name=identity.name,
+            instance=identity.instance,
+            target=target,
+            members=members,
+            membership=self.membership if formed else None,
+            me=own,
+            joining=self.joining and not formed,
+            protocol_min=protocol.PROTOCOL_MIN,
+            frame_form=frames.FORM,
+            process=process,
+        )
+
+
+def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | None:
+    """Admits the peer if `admit` does so under any membership that may be current.
+
+    Those are this node's own and any newer ones that peers report, so a node that was away admits the members
+    that were added in the meantime. A reported membership can only admit a peer, never exclude one.
+    """
+    identity = admission_state.identity
+    committed, effective = admission_state.membership, admission_state.effective
+    if committed is None:
+        return admit(hello, identity, None, admission_state.initial_members, joining=admission_state.joining)
+    if hello.instance in admission_state.departing and hello.target == identity.name:
+        return None
+    own = (
+        [committed] if effective is None or effective.version <= committed.version else [effective, committed]
+    )
+    reported = [
+        membership
+        for membership in (hello.membership, *admission_state.reported)
+        if membership and membership.version > committed.version
+    ]
+    refusals = [admit(hello, identity, view, ()) for view in (*own, *reported)]
+    return None if None in refusals else refusals[0]
+
+
+def admit(
+    hello: Hello,
+    own: Identity,
+    membership: Membership | None,
+    initial: tuple[Member, ...],
+    *,
+    joining: bool = False,
+) -> Refusal | None:
+    """Returns None if the peer is the member that it claims to be, or else the first rule that it breaks.
+
+    A node that has not formed yet has no `membership`. It admits every initial member, and every member of a
+    cluster that includes it, which is how it learns of its cluster (`forming.py`).
+    """
+    own_name, peer = own.name, hello.name
+    if peer == own_name:
+        return Refusal(
+            "own_name",
+            f"a node called {peer} is dialing the node {own_name}: give each node a name of its own, and "
+            "check that no member's address leads back to the node itself",
+        )
+    if hello.target != own_name:
+        return Refusal(
+            "wrong_target",
+            f"{peer} dialed {hello.target} but reached {own_name}: correct the raft address of "
+            f"{hello.target} in the members that {peer} was given",
+        )
+    if own.cluster and hello.cluster and own.cluster != hello.cluster:
+        return Refusal(
+            "other_cluster",
+            f"{peer} belongs to cluster {hello.cluster}, {own_name} to cluster {own.cluster}: correct the "
+            "members or the data directory of the one that is misconfigured",
+        )
+    refusal = _admit_protocol(hello, own_name, membership)
+    if refusal is not None:
+        return refusal
+    if membership is None:
+        return _admit_unformed(hello, own, initial, joining)
+    return _admit_formed(hello, own_name, membership)
+
+
+def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) -> Refusal | None:
+    peer, oldest, newest = hello.name, hello.protocol_min, hello.protocol
+    if membership is not None and newest < membership.level:
+        return Refusal(
+            "old_release",
+            f"cluster {membership.cluster} has reached level {membership.level} of the protocol, and {peer} "
+            f"speaks {newest} at most (release {hello.release}): upgrade {peer}",
+        )
+    if newest >= protocol.PROTOCOL_MIN and oldest <= protocol.PROTOCOL:
+        return None
+    behind = peer if newest < protocol.PROTOCOL_MIN else own_name
+    return Refusal(
+        "other_protocol",
+        f"{peer} speaks the protocols {oldest} to {newest} (release {hello.release}), {own_name} "
+        f"{protocol.PROTOCOL_MIN} to {protocol.PROTOCOL}: upgrade {behind}, one release after the other",
+    )
+
+
+def _admit_unformed(
+    hello: Hello, own: Identity, initial: tuple[Member, ...], joining: bool
+) -> Refusal | None:
+    own_name = own.name
+    if hello.membership is not None and hello.membership.instance(own_name) in ("", own.instance):
+        return None
+    if not hello.cluster and (joining or hello.joining):
+        joiner = own_name if joining else hello.name
+        return Refusal(
+            "joining",
+            f"{joiner} was started with --join: it waits for an existing cluster, and founds none with "
+            f"{hello.name if joining else own_name}, which has not formed",
+        )
+    if joining:
+        return Refusal(
+            "not_added",
+            f"{own_name} waits to be added to the cluster of {hello.name}: raftkv member add {own_name} …, "
+            f"or raftkv member replace {own_name} if it is a member that has lost its disk",
+        )
+    if hello.name not in {member.name for member in initial}:
+        return Refusal(
+            "unknown_name",
+            f"{own_name} was started without a member {hello.name} (it knows {_listed(initial)}): "
+            "start every node with the same members",
+        )
+    if not hello.cluster and tuple(hello.members) != tuple(sorted(initial, key=lambda m: m.name)):
+        return Refusal(
+            "other_members",
+            f"{hello.name} was started with the members {_listed(hello.members)}, {own_name} with "
+            f"{_listed(initial)}: give every node the same names, raft addresses and client URLs",
+        )
+    return None
+
+
+def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusal | None:
+    peer = hello.name
+    if peer not in {member.name for member in membership.members}:
+        return Refusal(
+            "unknown_name",
+            f"cluster {membership.cluster} has no member {peer} (it has {_listed(membership.members)}): "
+            f"add {peer} to the cluster first (raftkv member add {peer} …), or correct its name",
+        )
+    known = membership.instance(peer)
+    if known in ("", hello.instance):
+        return None  # "": the leader will record this disk as the added member's
+    if not hello.cluster:
+        return Refusal(
+            "empty_disk",
+            f"the disk of {peer} is empty, but cluster {membership.cluster} knows {peer} with another disk "
+            f"(instance {known}): put back its data directory as it was last, or re-admit {peer} to the "
+            f"cluster (raftkv member replace {peer}, or raftkv init --replace {peer}) and then start it "
+            "again. It may not continue under its old name by itself, because it has lost its votes and "
+            "entries. If the others have no quorum without it, see raftkv cluster recover --help",
+        )
+    return Refusal(
+        "other_instance",
+        f"{peer} runs on the disk of instance {hello.instance}, but cluster {membership.cluster} knows it as "
+        f"instance {known}: start {peer} with its own data directory, not with a copy or an older one",
+    )
+
+
+def check_duplicate(
+    hello: Hello, connected: Hello | None, both_run: Callable[[Hello], bool]
+) -> Refusal | None:
+    """Refuses a second process with the disk of a member that is `connected`, such as a cloned machine.
+
+    Each would vote and acknowledge entries in the member's name, and know nothing of the other's promises.
+    A member that has merely restarted looks the same while its old connection lasts. So the refusal is
+    `proven` only if `both_run(hello)`.
+    """
+    if connected is None or connected.instance != hello.instance:
+        return None
+    if (connected.process, connected.me) == (hello.process, hello.me):
+        return None
+    where = "" if connected.me is None else f" at {connected.me.peer}"
+    if not both_run(hello):
+        return Refusal(
+            DUPLICATE,
+            f"an earlier process of {hello.name}{where} still has a connection, which is being checked. If "
+            f"{hello.name} has only restarted or moved, it is admitted in a few seconds",
+        )
+    return Refusal(
+        DUPLICATE,
+        f"two processes claim to be {hello.name} with the same data directory, and the one{where} still "
+        "responds. If this one runs on a copy, such as a cloned machine, stop it and delete the copy. If "
+        f"the other one is the copy, it has the newer data by now: keep it, or replace {hello.name}",
+        proven=True,
+    )
+
+
+def _listed(members: tuple[Member, ...]) -> str:
+    by_name = sorted(members, key=lambda member: member.name)
+    return ", ".join(f"{member.name}={member.peer},{member.client_url}" for member in by_name) or "none"
