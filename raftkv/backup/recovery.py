@@ -359,10 +359,10 @@ class History:
         assert stretch is not None
         for log_range in self.log.walk(stretch, block.first - 1, self.newest):
             for index, times in enumerate(log_range.times(), log_range.head.first):
-                if index > block.last:
-                    return
                 if index >= block.first:
                     yield index, times
+                if index == block.last:  # The next range may be lost.
+                    return
 
     def stretch_with(self, index: int) -> Stretch | None:
         """Returns the stretch that has this entry, or will have it next."""

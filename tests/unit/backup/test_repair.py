@@ -178,6 +178,21 @@ def test_a_lost_range_hinders_neither_later_restores_nor_pruning(
     assert (source.snapshots.catalogue().lost, offered(source.store)) == ((), set(range(25, 32)))
 
 
+@pytest.mark.parametrize("how", ["removed", "altered"])
+@pytest.mark.parametrize("lost", [10, 17, 24])
+def test_the_times_before_a_lost_range_can_be_restored(tmp_path: Path, lost: int, how: str) -> None:
+    source = Source(tmp_path)
+    source.archive(9, 16, 23, 30, 31)
+    source.archived.enter_sections()
+    spoil(source.memory.objects, object_name(CLUSTER, lost), how)
+    Repair(source.store, CLUSTER).verify_state(31)
+
+    for index in range(6, lost - 1):
+        assert source.recover(to_time_ms=TIME_MS + index * 1000).machine.applied_index == index
+    with pytest.raises(NotRestorable, match="falls into a gap"):
+        source.recover(to_time_ms=TIME_MS + lost * 1000)
+
+
 @pytest.mark.parametrize("last", [b"11", b"92"])
 def test_a_head_with_a_wrong_end_hides_no_later_range(tmp_path: Path, last: bytes) -> None:
     source, name = Source(tmp_path), object_name(CLUSTER, 10)
