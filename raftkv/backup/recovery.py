@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Final, TypeVar
 
 from raftkv.backup import ranges
@@ -307,13 +307,15 @@ class History:
 
     def _check_gaps(self, time_ms: int, blocks: Sequence[Block], last: int) -> None:
         """Raises NotRestorable if later entries that never reached the store may have been written by
-        `time_ms`. That can happen if a leader's clock was behind its predecessor's.
+        `time_ms`. That can happen if a leader's clock was behind its predecessor's. One that is ahead is
+        harmless, and every clock seems so after an outage, during which log time stands still.
         """
         for before, after in pairwise(blocks):
             if after.first == before.last + 1 or after.first <= last + 1:
                 continue
-            offsets = [ms for _, ms in self.log.leaders_at(after.first, self.newest)]
-            if offsets and before.latest_ms - (max(offsets) - min(offsets)) <= time_ms:
+            pairs = product(self.log.leaders_at(after.first, self.newest), repeat=2)
+            setbacks_ms = [ms - later_ms for (term, ms), (later, later_ms) in pairs if term <= later]
+            if setbacks_ms and before.latest_ms - max(setbacks_ms) <= time_ms:
                 raise NotRestorable(
                     f"entries {before.last + 1} to {after.first - 1} are not in the store, and may have been "
                     f"made before {text_of(time_ms)}: a leader's clock was behind another's",

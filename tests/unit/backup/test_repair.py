@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -191,6 +192,25 @@ def test_the_times_before_a_lost_range_can_be_restored(tmp_path: Path, lost: int
         assert source.recover(to_time_ms=TIME_MS + index * 1000).machine.applied_index == index
     with pytest.raises(NotRestorable, match="falls into a gap"):
         source.recover(to_time_ms=TIME_MS + lost * 1000)
+
+
+@pytest.mark.parametrize(
+    ("term", "offset_ms", "is_certain"),
+    [
+        (TERM - 1, -3_600_000, True),
+        (TERM + 1, 3_600_000, True),
+        (TERM + 1, -5000, False),
+        (TERM, 5000, False),
+    ],
+)
+def test_only_a_clock_that_may_have_gone_back_widens_a_gap(
+    tmp_path: Path, term, offset_ms, is_certain
+) -> None:
+    source, leaders = Source(tmp_path), sorted([(TERM, TIME_MS), (term, TIME_MS + offset_ms)])
+    source.add(source.begin(20, source.archive(16)), 31, leaders=tuple(leaders))
+
+    with nullcontext() if is_certain else pytest.raises(NotRestorable, match="clock was behind"):
+        assert source.recover(to_time_ms=TIME_MS + 14_000).machine.applied_index == 14
 
 
 @pytest.mark.parametrize("last", [b"11", b"92"])
