@@ -83,7 +83,8 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, fl
         if first.first == founded + 1 and floor <= founded:
             bases.insert(0, Moment(founded, 0, max(0, first.earliest_ms)))
         if bases:
-            result.append(Span(bases[0], Moment(last.last, last.revision, last.latest_ms)))
+            end_ms = max(last.latest_ms, bases[0].time_ms)  # A snapshot is younger than its last entry.
+            result.append(Span(bases[0], Moment(last.last, last.revision, end_ms)))
     return sorted(
         (*result, *(Span(moment, moment) for moment in uncovered)), key=lambda span: span.begin.index
     )

@@ -213,6 +213,17 @@ def test_only_a_clock_that_may_have_gone_back_widens_a_gap(
         assert source.recover(to_time_ms=TIME_MS + 14_000).machine.applied_index == 14
 
 
+def test_a_span_does_not_end_before_it_begins(tmp_path: Path) -> None:
+    source = Source(tmp_path)
+    source.archive(31, newest=source.begin(20))
+    source.publish(31, TIME_MS / 1000 + 40)
+    history = History(source.store, CLUSTER)
+
+    (span,) = history.spans(list(history.blocks()))
+
+    assert span.begin.time_ms == span.end.time_ms == TIME_MS + 40_000
+
+
 @pytest.mark.parametrize("last", [b"11", b"92"])
 def test_a_head_with_a_wrong_end_hides_no_later_range(tmp_path: Path, last: bytes) -> None:
     source, name = Source(tmp_path), object_name(CLUSTER, 10)
