@@ -24,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.backup.any_copy import AnyCopy
-from raftkv.backup.catalogue import Catalogue, Pin, Upload, names_of
+from raftkv.backup.catalogue import Catalogue, Extent, Pin, Upload, names_of
 from raftkv.backup.failures import unless_full
 from raftkv.backup.ranges import Range
 from raftkv.backup.restorable import raise_floor
@@ -32,6 +32,7 @@ from raftkv.backup.retention import Retention, horizon_ms
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, Newest, StoredLog, clocks_from, head_after
+from raftkv.backup.stretches import with_lost
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 
@@ -191,6 +192,8 @@ class BackupMirror:
         floor, mirror_floor = point.catalogue.values_floor, point.mirrored.values_floor
         for source in self._log.ranges_after(point.catalogue, 0 if end is None else end.last, point.newest):
             self._step()
+            if end is None:
+                self._note_unread_start(point.catalogue, source.head.first)
             if end is None or source.head.first > end.last + 1:
                 end = self._begin_stretch(end, source)
             if floor > max(end.last, mirror_floor):  # The store no longer has the values of these moments.
@@ -202,6 +205,13 @@ class BackupMirror:
             return
         if end.is_sealed_by(snapshot) or _is_worth_stating(point.newest, end):
             self._mirror_log.add(end, _addition(point.newest.range, end.last + 1, snapshot))
+
+    def _note_unread_start(self, listed: Catalogue, first: int) -> None:
+        """What the store lists before its first readable entry is a gap like any other: it is reported, and
+        repaired if possible. The store's floor then applies to it."""
+        if listed.log and listed.log[0].first < first:
+            gap, floor = Extent(listed.log[0].first, first - 1), listed.values_floor
+            self._mirror.change(self._cluster, lambda known: raise_floor(with_lost(known, gap, [gap]), floor))
 
     def _begin_stretch(self, end: Newest | None, source: Range) -> Newest:
         begun = self._mirror_log.begin(end, source.head.first - 1, source.head.base_term)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from raftkv.backup import stored_log
 from raftkv.backup.catalogue import Catalogue, Extent
+from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.moments import NotRestorable
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target
@@ -222,6 +223,30 @@ def test_a_span_does_not_end_before_it_begins(tmp_path: Path) -> None:
     (span,) = history.spans(list(history.blocks()))
 
     assert span.begin.time_ms == span.end.time_ms == TIME_MS + 40_000
+
+
+@pytest.mark.parametrize("comes_back", [False, True])
+@pytest.mark.parametrize("gap", [Extent(2, 9), Extent(10, 16)])
+def test_a_range_that_was_not_copied_is_named_until_it_is_repaired_or_expires(
+    tmp_path: Path, gap, comes_back
+) -> None:
+    bucket = BadSectors("refused")
+    source, target = Source(tmp_path / "old", bucket=bucket), Source(tmp_path / "new")
+    source.archive(9, 16, 23, 31)
+    source.publish(23)
+    bucket.unreadable.add(object_name(CLUSTER, gap.first))
+    mirror = BackupMirror(source.store, target.store, CLUSTER)
+
+    mirror.copy(mirror.read(lambda: 31))
+
+    assert mirror.left_out() == (f"log entries {gap.first} to {gap.last}",)
+    if comes_back:
+        bucket.unreadable.clear()
+        Repair(target.store, CLUSTER).restore_log([source.store])
+        assert same_state(target.recover(to_index=20).machine, source.machine(20))
+    else:
+        target.snapshots.prune(Newest(1))
+    assert target.snapshots.catalogue().lost == ()
 
 
 @pytest.mark.parametrize("last", [b"11", b"92"])
