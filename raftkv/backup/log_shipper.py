@@ -30,11 +30,12 @@ from typing import Any, Final, Literal, Protocol
 
 from raftkv.backup.catalogue import Upload
 from raftkv.backup.failures import CONFLICTS_MAX, Failures
-from raftkv.backup.ranges import Clock, Entry
+from raftkv.backup.ranges import COMMANDS, Clock, Entry
 from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
 from raftkv.backup.stored_log import Addition, Newest, StoredLog, clocks_from, other_history
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
+from raftkv.kv.command import log_time_of
 
 log = logging.getLogger("raftkv.backup")
 
@@ -301,7 +302,7 @@ class LogShipper:
             self.failures.clear()
             self._on_fetched(term, (first_range, index + 1))
 
-        self._start(lambda: self._log.begin(newest, index, index_term), on_started)
+        self._start(partial(self._log.begin, newest, index, index_term, _log_time_at_start(now)), on_started)
 
     def _send(self, newest: Newest, now: Position, snapshot: Upload | None) -> None:
         journal = now.journal
@@ -438,6 +439,15 @@ class LogShipper:
             failures_in_row=self.failures.in_row,
             error=self.failures.describe(stalled_s if is_stalled else 0),
         )
+
+
+def _log_time_at_start(now: Position) -> int:
+    """Returns a log time by which the journal's first entry was written. It dates the entries before the
+    first command. If it were too early, a restore to a time before the journal would end with one of them."""
+    if now.journal[0][1] <= FOUNDED_INDEX:
+        return 0
+    payloads = (now.journal[at][0] for at in range(1, len(now.journal)))
+    return next((log_time_of(each[1:]) for each in payloads if each[:1] == COMMANDS), now.log_time_ms)
 
 
 def _bounds(leaders: Sequence[tuple[int, int]]) -> dict[int, tuple[int, int]]:

@@ -21,7 +21,6 @@ from functools import partial
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.catalogue import Catalogue, Extent, Pin, Upload, names_of
@@ -195,7 +194,8 @@ class BackupMirror:
             if end is None:
                 self._note_unread_start(point.catalogue, source.head.first)
             if end is None or source.head.first > end.last + 1:
-                end = self._begin_stretch(end, source)
+                head = source.head
+                end = self._mirror_log.begin(end, head.first - 1, head.base_term, head.log_time_ms)
             if floor > max(end.last, mirror_floor):  # The store no longer has the values of these moments.
                 self._mirror.change(self._cluster, partial(raise_floor, index=floor))
                 mirror_floor = floor
@@ -212,11 +212,6 @@ class BackupMirror:
         if listed.log and listed.log[0].first < first:
             gap, floor = Extent(listed.log[0].first, first - 1), listed.values_floor
             self._mirror.change(self._cluster, lambda known: raise_floor(with_lost(known, gap, [gap]), floor))
-
-    def _begin_stretch(self, end: Newest | None, source: Range) -> Newest:
-        begun = self._mirror_log.begin(end, source.head.first - 1, source.head.base_term)
-        head = replace(begun.range.head, log_time_ms=source.head.log_time_ms)
-        return Newest(Range(head, (), begun.range.sha256, begun.range.bytes), begun.version)
 
     def prune(self, point: Point, keep: Retention, now_log_ms: int, *, has_values: bool) -> Catalogue:
         """Returns what is left. Snapshots that the store still has stay, or they would be copied again."""

@@ -57,7 +57,8 @@ class Clock(msgspec.Struct, frozen=True, array_like=True):
 class Head(msgspec.Struct, frozen=True, kw_only=True):
     """The header of a range. Only the newest range may be empty; its `last` is then `first - 1`.
 
-    - `base_term` and `log_time_ms` are the term and the log time as of the entry before `first`.
+    - `base_term` and `log_time_ms` are the term and the log time as of the entry before `first`. After a gap,
+      the time is an upper bound.
     - `previous` is the hex SHA-256 of the previous range, or "" at the start of a stretch.
       It is `PATCH` in a range that replaces lost ones with the entries from another store. That store cuts
       its log differently, so only the terms link a patch to its neighbours.

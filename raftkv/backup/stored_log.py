@@ -102,7 +102,7 @@ class StoredLog:
 
     # --- writing -----------------------------------------------------------------------------------
 
-    def begin(self, newest: Newest | None, index: int, term: int) -> Newest:
+    def begin(self, newest: Newest | None, index: int, term: int, log_time_ms: int = 0) -> Newest:
         """Starts the log after (index, term), for the first time or after a gap. Seals the newest range
         first."""
         if newest is not None:
@@ -119,6 +119,7 @@ class StoredLog:
             first=index + 1,
             last=index,
             base_term=term,
+            log_time_ms=log_time_ms,
             previous="",
             raw_bytes=0,
             leaders=() if newest is None else newest.range.head.leaders,

@@ -32,9 +32,9 @@ class CompatibleLog(StoredLog):
         super().__init__(store, cluster)
         self._unmarked = 0  # the number of ranges since the last mark
 
-    def begin(self, newest: Newest | None, index: int, term: int) -> Newest:
+    def begin(self, newest: Newest | None, index: int, term: int, log_time_ms: int = 0) -> Newest:
         if not self._store.has_format_1():
-            return super().begin(newest, index, term)
+            return super().begin(newest, index, term, log_time_ms)
 
         def add_chain(entries: Index) -> Index:
             known = any(chain.first == index + 1 for chain in format_1.chains(entries, self.cluster))

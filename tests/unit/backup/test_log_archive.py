@@ -404,6 +404,22 @@ def test_timestamps_come_from_the_leaders_clock(node: Node) -> None:
         assert abs(earliest_ms - written_ms[index]) <= 2
 
 
+@pytest.mark.parametrize("later_writes", [0, 1])
+def test_an_election_right_after_a_gap_is_not_dated_before_the_gap(node: Node, later_writes: int) -> None:
+    node.write(5)
+    node.pass_time(2)
+    node.write(5)
+    node.compact(node.applied)
+    election, written_ms = node.applied + 1, node.wall_ms
+    node.journal.append((b"\1", election, 1))
+    node.write(later_writes)
+    node.pass_time(3)
+
+    earliest_ms, latest_ms = node.times_ms()[election]
+
+    assert written_ms - 2 <= earliest_ms <= latest_ms <= node.wall_ms
+
+
 def test_a_clock_jump_is_recorded_where_it_happened(node: Node) -> None:
     written_ms = {}
     for iteration in range(30):
