@@ -43,7 +43,13 @@ class CompatibleLog(StoredLog):
 
         self._change_index(add_chain)
         head = Head(
-            cluster=self.cluster, first=index + 1, last=index, base_term=term, previous="", raw_bytes=0
+            cluster=self.cluster,
+            first=index + 1,
+            last=index,
+            base_term=term,
+            previous="",
+            raw_bytes=0,
+            log_time_ms=log_time_ms,
         )
         return Newest(Range(head, (), "", 0), None, stated=False)
 
