@@ -20,6 +20,7 @@ import msgspec
 
 from raftkv.kv import format_5, history_pages, record
 from raftkv.kv.changes import DELETED, Changed, Changes, DeletedRun, lease_of
+from raftkv.kv.collector import untracked
 from raftkv.kv.history import SEGMENT_CHANGES, History, Window
 from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
 from raftkv.kv.idempotency import IdempotencyTable, Known
@@ -395,7 +396,7 @@ class Machine:
                 continue
             if self._changes is not None:
                 self.open_history.new.add_run(run)
-            if self.leases.count:
+            if self.leases.keys.count:
                 for key, lease in run.leased():
                     self.leases.detach(lease, key)
         return runs
@@ -407,7 +408,8 @@ class Machine:
             bound, bytes_before = items.end_of(start, end, SEGMENT_CHANGES // 2), items.bytes
             keys, olds = items.delete_first(start, bound, limit)
             if keys:
-                runs.append(DeletedRun(revision, tuple(keys), tuple(olds), bytes_before - items.bytes))
+                size = bytes_before - items.bytes
+                runs.append(DeletedRun(revision, untracked(tuple(keys)), untracked(tuple(olds)), size))
             if bound is None or bound == end:
                 break
             start, limit = bound, limit - len(keys)

@@ -246,9 +246,13 @@ class Table:
             upper = _lower(
                 upper, overlay._lows[overlay_at + 1] if overlay_at + 1 < len(overlay._lows) else None
             )
-            if kept:
-                merged = {**block, **kept}
-                return {key: value for key, value in merged.items() if value}, False, upper
+            if changed := _within(kept, start, upper):
+                block = block.copy()
+                for key in changed:
+                    if kept[key]:
+                        block[key] = kept[key]
+                    else:
+                        block.pop(key, None)
             entire = entire and upper == high
         return block, entire, upper
 
@@ -298,22 +302,19 @@ class Table:
         at = bisect_right(self._lows, start) - 1
         while len(keys) < count and at < len(self._blocks) and (end is None or self._lows[at] < end):
             block, entire, upper = self._segment(at, start, end, None)
-            removed = block
-            if not entire or len(block) > count - len(keys):
-                first = sorted(_within(block, start, upper))[: count - len(keys)]
-                removed = {key: block[key] for key in first}
-            ordered = sorted(removed)
-            keys += ordered
-            values += map(removed.__getitem__, ordered)
+            removed = sorted(block if entire else _within(block, start, upper))[: count - len(keys)]
+            olds = list(map(block.__getitem__, removed))
+            keys += removed
+            values += olds
             for view in self._views:
-                for key, old in removed.items():
+                for key, old in zip(removed, olds, strict=True):
                     view._before(key, old)
             if self._changes is not None:
-                deletions = [b""] * (2 * len(ordered))
-                deletions[::2] = ordered
+                deletions = [b""] * (2 * len(removed))
+                deletions[::2] = removed
                 self._changes += deletions
             self.count -= len(removed)
-            self.bytes -= sum(map(len, removed)) + sum(map(len, removed.values()))
+            self.bytes -= sum(map(len, removed)) + sum(map(len, olds))
             if len(removed) == len(block):
                 self._shared.discard(id(block))
                 del self._blocks[at], self._lows[at]
@@ -330,6 +331,14 @@ class Table:
     def first(self) -> tuple[bytes, bytes] | None:
         """Returns the smallest key and its value. Valid only if keys were always added in ascending order."""
         return next(iter(self._blocks[0].items()), None)
+
+    def key_at(self, position: int) -> bytes:
+        """Returns the key that has `position` keys below it. Raises IndexError."""
+        for block in self._blocks:
+            if position < len(block):
+                return sorted(block)[position]
+            position -= len(block)
+        raise IndexError("the table has too few keys")
 
     def last_below(self, end: bytes | None) -> bytes:
         """Returns the highest key below `end` (None: no end). There must be one."""
