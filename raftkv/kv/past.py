@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import compress
 
 from raftkv.errors import Compacted
 from raftkv.kv import record
+from raftkv.kv.columns import Heads
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.kv.segment import Segment
@@ -23,17 +25,17 @@ SCANNED_AT_ONCE = 1_000
 class Past:
     """The state at a `revision` in the history. It is in `items` once `steps` is exhausted.
 
-    `rows` is the number of rows wanted, and `row_of` maps a key to its row. If several keys share a row, only
+    `rows` is the number of items wanted, at least one. Of the keys that `fold` maps to the same prefix, only
     the first is kept.
     """
 
     __slots__ = (
         "_changes",
         "_end",
+        "_first_keys",
+        "_fold",
         "_machine",
         "_noted",
-        "_results",
-        "_row_of",
         "_rows",
         "_start",
         "items",
@@ -47,7 +49,7 @@ class Past:
         start: Key,
         end: Key | None,
         rows: int,
-        row_of: Callable[[Key], Key] = lambda key: key,
+        fold: Callable[[Key], Key | None] | None = None,
     ) -> None:
         self.revision = revision
         self.items = Table()
@@ -56,8 +58,8 @@ class Past:
         self._start = start
         self._end = end  # lowered once enough rows have been found
         self._rows = rows
-        self._row_of = row_of
-        self._results: dict[Key, tuple[Key, Record]] = {}  # by row
+        self._fold = fold
+        self._first_keys: dict[Key, Key] = {}  # the lowest that was found so far, by folded prefix
         self._changes: deque[Segment] = deque()  # after `revision`; the history may drop them meanwhile
         self._noted = revision
 
@@ -65,21 +67,20 @@ class Past:
         """Each step takes less than a millisecond, unless one revision takes longer. Raises Compacted."""
         yield from self._scan_current()
         yield from self._scan_history()
-        self._cut()
-        pairs = sorted(self._results.values())
-        for at in range(0, len(pairs), SCANNED_AT_ONCE):
-            keys, records = zip(*pairs[at : at + SCANNED_AT_ONCE], strict=True)
-            self.items.extend(keys, records)
-            yield
 
     def _scan_current(self) -> Iterator[None]:
         following: Key | None = self._start
-        while following is not None and len(self._results) < self._rows:
+        while following is not None and self.items.count < self._rows:
             self._note_changes()
             keys, records, following = self._machine.items.read(following, self._end, SCANNED_AT_ONCE)
-            for key, stored in zip(keys, records, strict=True):
-                if record.mod_revision(stored) <= self.revision:
-                    self._results.setdefault(self._row_of(key), (key, stored))
+            unchanged = [revision <= self.revision for revision in Heads(records).column("mod_revision")]
+            keys, records = list(compress(keys, unchanged)), list(compress(records, unchanged))
+            if self._fold is None:
+                missing = self._rows - self.items.count
+                self.items.extend(keys[:missing], records[:missing])
+            else:
+                for key, stored in zip(keys, records, strict=True):
+                    self._add(key, stored)
             yield
         self._cut()
 
@@ -88,13 +89,22 @@ class Past:
         while self._changes:
             segment = self._changes.popleft()
             for at in segment.within(self._start, self._end):
-                key, old = segment.keys[at], segment.olds[at]
+                old = segment.olds[at]
                 if old is not None and record.mod_revision(old) <= self.revision:
-                    row = self._row_of(key)
-                    self._results[row] = min((key, old), self._results.get(row, (key, old)))
-            if len(self._results) > 2 * self._rows:
+                    self._add(segment.keys[at], old)
+            if self.items.count > self._rows + SCANNED_AT_ONCE:
                 self._cut()
             yield
+        self._cut()
+
+    def _add(self, key: Key, stored: Record) -> None:
+        if self._fold is not None and (prefix := self._fold(key)) is not None:
+            first = self._first_keys.get(prefix, key)
+            if first < key:
+                return
+            self.items.delete(first)
+            self._first_keys[prefix] = key
+        self.items.set(key, stored)
 
     def _note_changes(self) -> None:
         history = self._machine.history
@@ -106,8 +116,6 @@ class Past:
 
     def _cut(self) -> None:
         """Drops the rows beyond the requested number."""
-        if len(self._results) > self._rows:
-            rows = sorted(self._results)
-            for row in rows[self._rows :]:
-                del self._results[row]
-            self._end = max(key for key, _ in self._results.values()) + b"\0"
+        if self.items.count >= self._rows:
+            self._end = self.items.key_at(self._rows - 1) + b"\0"
+            self.items.delete_first(self._end, None, self.items.count - self._rows)

@@ -82,8 +82,7 @@ async def table_at(
     prefix, it has only the first. Raises like `record_at`."""
     original = machine()
     check_revision(original, revision)
-    row_of = (lambda key: key) if fold is None else (lambda key: fold(key) or key)
-    past = Past(original, revision, start, end, rows, row_of)
+    past = Past(original, revision, start, end, rows, fold)
     for _ in past.steps():
         await asyncio.sleep(0)
     _check_not_replaced(machine, original)
