@@ -23,6 +23,8 @@ const (
 	dataPrefix     = "/data/"
 	quarterPrefix  = dataPrefix + "0/"
 	putsPerTxn     = 100
+	txnReadBytes   = 63 << 20 // just below the 64 MiB that raftkv lets a transaction read by default
+	keyOverhead    = 49       // the bytes of a key and its revisions, which count towards that limit
 	leaseCount     = 10_000
 	pageKeys       = 500
 	rewrittenKeys  = 20_000 // between a past revision and the job that reads it
@@ -171,9 +173,11 @@ func (j jobs) prepare() func() {
 		exist := clientv3.Compare(clientv3.Version(dataPrefix), ">", 0).WithPrefix()
 		return func() { expect(must(j.Txn(j.ctx).If(exist).Then(write).Commit()).Succeeded, true) }
 	case "write-and-read":
+		keys := min(*jobKeys/4, txnReadBytes/(*size+keyOverhead))
+		read := clientv3.OpGet(quarterPrefix, whole, clientv3.WithLimit(int64(keys)))
 		return func() {
-			response := must(j.Txn(j.ctx).Then(write, clientv3.OpGet(quarterPrefix, whole)).Commit())
-			expect(len(response.Responses[1].GetResponseRange().Kvs), *jobKeys/4)
+			response := must(j.Txn(j.ctx).Then(write, read).Commit())
+			expect(len(response.Responses[1].GetResponseRange().Kvs), keys)
 		}
 	case "pages":
 		revision := j.pastRevision()
