@@ -34,7 +34,7 @@ from raftkv.etcd.conversions import signed, unsigned
 from raftkv.etcd.encoding import message_sizes, messages
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
-from raftkv.kv.collector import untracked
+from raftkv.kv.collector import release, untracked
 from raftkv.kv.columns import Heads
 from raftkv.kv.history import Window, is_gone
 from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
@@ -135,6 +135,9 @@ class SnapshotFile:
     def close(self) -> None:
         self._items.close()
         self._lease_view.close()
+        unsent = list(self._batches)
+        self._batches.clear()
+        release(unsent, sum(len(batch.keys) for batch in unsent))
 
     async def _pages(self, resolver: Resolver) -> AsyncIterator[bytes]:
         yield self._dry_run.head()

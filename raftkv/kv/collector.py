@@ -12,14 +12,18 @@ for months. Why not freeze repeatedly? Frozen objects that later die in a cycle 
 
 from __future__ import annotations
 
+import _thread
 import ctypes
 import gc
-from typing import TypeVar
+from contextlib import suppress
+from typing import Any, TypeVar
 
 # A young collection costs about 20 ns per object, so 0.2 ms for this many. By then most requests have
 # finished, so the total cost is lower than with CPython's 700 (2,000 from 3.12 on).
 YOUNG_OBJECTS = 10_000
 _MIDDLE_PER_FULL = 10
+KEYS_FREED_AT_ONCE = 200_000  # That takes up to 20 ms.
+_KEYS_FREED_PER_STEP = 2_000
 
 _Flat = TypeVar("_Flat", bound=dict[bytes, bytes] | list[bytes] | tuple[bytes | None, ...])
 # This is part of CPython's stable ABI, but the `gc` module does not offer it.
@@ -36,6 +40,22 @@ def untracked(container: _Flat) -> _Flat:
     if gc.is_tracked(container):
         _untrack(container)
     return container
+
+
+def release(parts: list[Any], keys: int) -> None:
+    """Takes over a list that nobody will use again. Its parts hold about `keys` keys in all.
+
+    Dropping the last reference to millions of keys holds the GIL until all are freed, whichever thread does
+    it. So a thread empties a long list in steps. A finalizer may call this: unlike `threading`, `_thread`
+    takes no lock that the interrupted code could hold."""
+    if keys > KEYS_FREED_AT_ONCE:
+        with suppress(RuntimeError):  # Without a thread, as at exit, the list is freed at once.
+            _thread.start_new_thread(_empty, (parts, max(1, len(parts) * _KEYS_FREED_PER_STEP // keys)))
+
+
+def _empty(parts: list[Any], step: int) -> None:
+    while parts:
+        del parts[-step:]
 
 
 def freeze_startup_objects() -> None:

@@ -293,8 +293,8 @@ class Machine:
             setattr(other, name, own)
 
     def discard(self) -> None:
-        """Frees a replaced machine. Call this on an executor thread: otherwise the thread that drops the last
-        reference blocks for 0.1 s per million keys. Tables with an open image are left to that image.
+        """Frees a replaced machine. Call this on an executor thread, since it takes 0.1 s per million keys.
+        Tables with an open image are left to that image.
         """
         for _, table in self._sections():
             if not table.viewed:

@@ -30,7 +30,7 @@ from itertools import accumulate
 from operator import add, lt
 from weakref import WeakSet
 
-from raftkv.kv.collector import untracked
+from raftkv.kv.collector import release, untracked
 
 BLOCK_KEYS_MAX = 340
 _BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2
@@ -71,6 +71,11 @@ class Table:
         self.bytes = 0  # lengths of all keys and values
         # What a value counts towards the byte limit of a read, in addition to its length.
         self.extra_bytes: Callable[[bytes], int] | None = None
+
+    def __del__(self) -> None:
+        """The last owner of a large table is often a reader on the event loop: of a past revision, or of a
+        state that was replaced meanwhile."""
+        release(self._blocks, self.count)
 
     # --- one key -----------------------------------------------------------------------------------
 

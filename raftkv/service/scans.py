@@ -208,5 +208,4 @@ async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[l
     # Only the store can order cold values, so all matches are ranked before the limit is applied.
     by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)
     keys, records = await run(partial(by_key.first, matching))
-    positions = await run(partial(query.positions, await rank(records)))
-    return await run(lambda: ([keys[at] for at in positions], [records[at] for at in positions]))
+    return await run(partial(query.ranked, keys, records, await rank(records)))

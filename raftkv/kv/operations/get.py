@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import heapq
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from itertools import accumulate, compress
+from itertools import accumulate, compress, islice
 from operator import add
-from typing import Any, ClassVar, Literal, Self, get_args
+from typing import Any, ClassVar, Final, Literal, Self, get_args
 
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.collector import release, untracked
 from raftkv.kv.columns import Field, Heads, Items
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
@@ -31,6 +34,8 @@ from raftkv.levels import WITH_RANGES
 from raftkv.model import Item, Reference, Result
 
 Order = Literal["key", "value", "version", "create_revision", "mod_revision"]
+
+SORTED_AT_ONCE: Final = 50_000  # One call of `sorted` holds the GIL, for about 15 ms with this many.
 
 
 class Got(Result, frozen=True, gc=False, tag="g"):
@@ -152,6 +157,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         keys: list[Key] = []
         records: list[Record] = []
         ranks: list[Any] = []
+        if len(blocks) > 1:  # A collection must not walk through a long range.
+            keys, records, ranks = untracked(keys), untracked(records), untracked(ranks)
         if self.order == "key":
             for block in reversed(blocks) if self.descending else blocks:
                 if len(keys) == limit:
@@ -162,19 +169,40 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
             return keys, records
         if limit < len(blocks):  # The best n keys are in the n blocks whose best keys are best.
             best = max if self.descending else min
-            chosen = self.positions([best(self._ranks(block.values())) for block in blocks])
+            chosen = self._positions([best(self._ranks(block.values())) for block in blocks])
             blocks = [blocks[at] for at in sorted(chosen)]
         for block in blocks:
             ordered = sorted(block)
             keys += ordered
             records += map(block.__getitem__, ordered)
             ranks += self._ranks(records[-len(block) :])
-        positions = self.positions(ranks)
-        return [keys[at] for at in positions], [records[at] for at in positions]
+        return self.ranked(keys, records, ranks)
 
-    def positions(self, ranks: Sequence[Any]) -> list[int]:
-        """Returns where the first `limit` ranks are, in this query's direction."""
-        return sorted(range(len(ranks)), key=ranks.__getitem__, reverse=self.descending)[: max(self.limit, 0)]
+    def ranked(
+        self, keys: list[Key], records: list[Record], ranks: list[Any]
+    ) -> tuple[list[Key], list[Record]]:
+        """Returns the first `limit` rows by rank. The caller must not use its three lists again."""
+        first_keys: list[Key] = []
+        first_records: list[Record] = []
+        if len(ranks) > SORTED_AT_ONCE:
+            first_keys, first_records = untracked(first_keys), untracked(first_records)
+        for at in self._positions(ranks):
+            first_keys.append(keys[at])
+            first_records.append(records[at])
+        for column in keys, records, ranks:
+            release(column, len(column))
+        return first_keys, first_records
+
+    def _positions(self, ranks: Sequence[Any]) -> Iterable[int]:
+        """Returns where the first `limit` ranks are, in this query's direction. Ties keep their order."""
+        limit, rank, positions = max(self.limit, 0), ranks.__getitem__, range(len(ranks))
+        if len(ranks) <= SORTED_AT_ONCE:
+            return sorted(positions, key=rank, reverse=self.descending)[:limit]
+        runs = [
+            array("I", sorted(positions[at : at + SORTED_AT_ONCE], key=rank, reverse=self.descending))
+            for at in positions[::SORTED_AT_ONCE]
+        ]
+        return islice(heapq.merge(*runs, key=rank, reverse=self.descending), min(limit, len(ranks)))
 
     def _ranks(self, records: Iterable[Record]) -> Iterable[Any]:
         assert self.order != "key"

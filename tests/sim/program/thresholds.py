@@ -27,6 +27,7 @@ SMALL: dict[str, tuple[float, ...]] = {
     "BLOCK_KEYS_MAX": (4,),  # Keys in one block of a table.
     "STEPS_AT_ONCE": (1,),  # Segments that a read of the past takes in one step.
     "SCANNED_AT_ONCE": (3,),
+    "SORTED_AT_ONCE": (2,),
     "PIECE_BYTES": (50, 300),  # What a watch gets at once.
     "STEP_WORK": (1, 3),
     "LOOKUPS_MAX": (2,),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import dataclass, field
 from random import Random
 
@@ -212,6 +213,32 @@ def test_every_revision_in_the_window_can_be_read(
         keys, records, _ = historical.items.read(b"", None, 1_000)
         expected = sorted((key, item) for key, item in state.items() if b"k1" <= key < b"k7")
         assert list(zip(keys, map(value, records), strict=True)) == expected[:rows]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_past_revision_has_the_first_key_of_each_folded_prefix(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.kv.past.SCANNED_AT_ONCE", 2)
+    monkeypatch.setattr("raftkv.kv.history.SEGMENT_CHANGES", 3)
+    machine, rng = Machine(), random.Random(seed)
+
+    def write(count: int) -> None:
+        for _ in range(count):
+            key = b"%d%b" % (rng.randrange(8), rng.choice([b"", b"/", b"/a", b"/b"]))
+            run(machine, rng.choice([Put(key, b"v"), Delete(key)]))
+
+    run(machine, KeepHistory(1_000, MIB, 1 << 30, 0))
+    write(50)
+    rows: dict[bytes, tuple[bytes, bytes]] = {}
+    for key, stored in zip(*machine.items.read(b"", None, 99)[:2], strict=True):
+        rows.setdefault(key[:2], (key, stored))
+    wanted = rng.randint(1, 12)
+    past = Past(machine, machine.revision, b"", None, wanted, lambda key: key[:2] if b"/" in key else None)
+    write(rng.randrange(60))
+    for _ in past.steps():
+        write(1)
+    assert list(zip(*past.items.read(b"", None, 99)[:2], strict=True)) == list(rows.values())[:wanted]
 
 
 def test_replaced_and_deleted_values_count_toward_the_window_size() -> None:

@@ -8,7 +8,9 @@ from __future__ import annotations
 import contextlib
 import gc
 import random
+import threading
 import tracemalloc
+from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import cast
 
@@ -18,7 +20,7 @@ from raftkv.api.request import Request
 from raftkv.kv import collector
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import BeginTerm, Put
+from raftkv.kv.operations import BeginTerm, GetRange, Put, get
 from raftkv.kv.table import BLOCK_KEYS_MAX, Block, Table
 from raftkv.rest.ranges import export_lines
 from tests.unit.snapshot_samples import reloaded
@@ -98,6 +100,50 @@ def test_a_collection_has_no_keys_to_walk_through_even_if_they_are_new() -> None
         segment = next(each.history.after(1))
         assert len(blocks) > 5
         assert not any(map(gc.is_tracked, [*blocks, segment.keys, segment.olds, segment.news]))
+
+
+def test_the_keys_of_a_deleted_range_are_hidden_from_the_collector_at_once() -> None:
+    runs = filled(2_000).remove_range(b"", None, 2_000, 2_001)
+    assert {gc.is_tracked(column) for run in runs for column in (run.keys, run.olds)} == {False}
+
+
+def test_a_view_copies_no_block_for_a_change_in_another() -> None:
+    items, overlay = filled(1_000).items, Table()
+    overlay.set(items.last_below(None), b"old")
+    block, entire, _ = items._segment(0, b"", None, overlay)
+    assert block is items.locate(b"")
+    assert entire
+
+
+@pytest.mark.parametrize("keys", [10, 11])
+def test_only_a_large_table_is_freed_by_another_thread(keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collector, "KEYS_FREED_AT_ONCE", 10)
+    freed_by: SimpleQueue[int] = SimpleQueue()
+
+    class Value(bytes):
+        def __del__(self) -> None:
+            freed_by.put(threading.get_ident())
+
+    table = Table()
+    for number in range(keys):
+        table.set(b"%d" % number, Value(b"v"))
+    del table
+    assert {freed_by.get(timeout=60) != threading.get_ident() for _ in range(keys)} == {keys > 10}
+
+
+@pytest.mark.parametrize("limit", [0, 30, 1 << 63])
+@pytest.mark.parametrize("descending", [False, True])
+@pytest.mark.parametrize("order", ["value", "version", "mod_revision"])
+def test_sorting_in_runs_equals_one_stable_sort(
+    order: get.Order, descending: bool, limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(get, "SORTED_AT_ONCE", 7)
+    machine, rng = Machine(), random.Random(3)
+    for index in range(1, 900):
+        machine.apply(index, 0, Put(b"%d" % rng.randrange(600), b"%d" % rng.randrange(5)))
+    expected = sorted(machine.scan(b"", None, 600), key=lambda item: getattr(item, order), reverse=descending)
+    result = GetRange(b"", None, limit, 1 << 30, order, descending).apply(machine, 0)
+    assert list(result.items) == expected[:limit]
 
 
 def test_keys_use_little_memory_and_add_no_gc_work() -> None:
