@@ -33,7 +33,7 @@ from raftkv.kv import record
 from raftkv.kv.operations import Command, Fenced, Get
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
-from raftkv.rest.bodies import Line, parse_lines
+from raftkv.rest.batch_lines import Line, parse_lines
 from raftkv.service.cold_writes import may_be_overtaken
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import Outcome

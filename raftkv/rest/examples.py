@@ -13,12 +13,13 @@ from raftkv.api.routes import POSTED
 from raftkv.raft.quorum import Quorum
 from raftkv.raft.status import NodeStatus, PeerStatus
 from raftkv.rest import schemas
-from raftkv.rest.bodies import LINE_BODIES, TransactionBody
+from raftkv.rest.batch_lines import LINE_BODIES
 from raftkv.rest.leases import LeaseBody
 from raftkv.rest.locks import LockBody
 from raftkv.rest.members import MemberBody, TransferBody
 from raftkv.rest.roles import RoleBody
 from raftkv.rest.tokens import CreateBody
+from raftkv.rest.transaction_body import TransactionBody
 from raftkv.rest.values import ValuesBody
 
 

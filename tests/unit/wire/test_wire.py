@@ -18,7 +18,8 @@ from raftkv.config.limits import LIMITS, Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Condition, Put
 from raftkv.rest.batch import TooLongLine, cut, lines_of
-from raftkv.rest.bodies import Line, parse_line, parse_lines, parse_transaction
+from raftkv.rest.batch_lines import Line, parse_line, parse_lines
+from raftkv.rest.transaction_body import parse_transaction
 from raftkv.wire.conditions import entity_tags, read_conditions, write_conditions
 from raftkv.wire.parsing import (
     Parameter,
@@ -241,7 +242,7 @@ def test_parsing_lines_in_bulk_equals_parsing_them_individually(lines: list[byte
 
 
 def test_plain_puts_are_decoded_in_one_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.rest.bodies.parse_line", None)
+    monkeypatch.setattr("raftkv.rest.batch_lines.parse_line", None)
     assert parse_lines([_PUT] * 3, DEFAULT_LIMITS) == [Line(Put(b"a", b"1"))] * 3
 
 

@@ -1,0 +1,169 @@
+"""Decodes the lines of a batch, from the parts in `bodies.py`. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Literal
+
+import msgspec
+from msgspec import UNSET, defstruct
+
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, RaftkvError
+from raftkv.kv.operations import Fenced, Get, KeyWrites, LeasedPut, Put
+from raftkv.kv.operations.operation import Condition, KeyWrite
+from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.rest.bodies import (
+    ON_KEY,
+    KeyBody,
+    Number,
+    StrictBody,
+    Text,
+    check_utf8,
+    decode_json,
+    key_operation,
+    members_of,
+    parse_value,
+)
+from raftkv.service.coordination import lock_prefix
+from raftkv.wire.parsing import (
+    check_idempotency_key,
+    check_key,
+    lease_of,
+    quoted,
+)
+
+
+class Line(msgspec.Struct, frozen=True, gc=False):
+    """`operation` is None for the trailer of an export, which is a no-op."""
+
+    operation: KeyWrites | Fenced | Get | None
+    idempotency_key: bytes | None = None
+    prev: bool = False
+
+
+class PlainPut(StrictBody, gc=False):
+    """The most common line: a put without special cases. Many of these are decoded in one call."""
+
+    key: str
+    value: Text = UNSET
+    base64: Text = UNSET
+    op: Literal["put"] = "put"
+    content_type: str | None = None
+    if_revision: Number = UNSET
+    idempotency_key: Text = UNSET
+    prev: bool = False
+    create_revision: Number = UNSET
+    mod_revision: Number = UNSET
+    version: Number = UNSET
+    lease: Text = UNSET
+
+
+class _Head(msgspec.Struct):
+    """Reads only which kind of line it is, and ignores the rest."""
+
+    op: str = "put"
+    end: bool = msgspec.field(name="_end", default=False)
+
+
+def _line_body(name: str) -> type[msgspec.Struct]:
+    """Returns a line's type: the operation's members, plus what a request has in its headers and query."""
+    kind = ON_KEY[name]
+    members = list(members_of(kind.takes).values())
+    if issubclass(kind, KeyWrite):
+        members += [("if_revision", Number, UNSET), ("idempotency_key", Text, UNSET)]
+        members += [("lock", Text, UNSET), ("token", Number, UNSET)]
+    if kind is Put:  # lines of an export are puts as well, with more members
+        members += [(field, Number, UNSET) for field in ("create_revision", "mod_revision", "version")]
+        return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(KeyBody,))
+    op = ("op", Literal[name])
+    return defstruct(f"{kind.__name__}Line", [op, *members], bases=(KeyBody,), kw_only=True)
+
+
+LINE_BODIES = {name: _line_body(name) for name in ON_KEY}
+_head_decoder = msgspec.json.Decoder(_Head)
+_line_decoders = {name: msgspec.json.Decoder(body) for name, body in LINE_BODIES.items()}
+_plain_decoder = msgspec.json.Decoder(PlainPut)
+
+
+def parse_lines(lines: Sequence[bytes], limits: Limits) -> list[Line | RaftkvError]:
+    """Returns the result or the error of `parse_line` for each line. This is much faster if all are plain
+    puts. No line may exceed the size limit or contain a newline."""
+    plain = _plain_puts(lines)
+    parsed: list[Line | RaftkvError] = []
+    for line in lines if plain is None else plain:
+        try:
+            parsed.append(parse_line(line, limits) if isinstance(line, bytes) else _plain_line(line, limits))
+        except RaftkvError as error:
+            parsed.append(error.bare())
+    return parsed
+
+
+def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
+    """Decodes all lines in one call. Returns None unless each is one JSON object that is a plain put.
+
+    The decoder reads one value after another and ignores newlines. But each line begins with { and ends with
+    }, and no value can continue with a { after that }. So each line holds only whole values. If there are as
+    many values as lines, each line holds exactly one."""
+    joined = b"\n".join(lines)
+    if joined[:1] != b"{" or joined[-1:] != b"}" or joined.count(b"}\n{") != len(lines) - 1:
+        return None
+    try:
+        check_utf8(joined, "lines")
+        puts = _plain_decoder.decode_lines(joined)
+    except (BadRequest, msgspec.MsgspecError, RecursionError):
+        return None
+    return puts if len(puts) == len(lines) else None
+
+
+def _plain_line(body: PlainPut, limits: Limits) -> Line:
+    """The second half of `parse_line`, for a line that is already decoded."""
+    key = check_key(body.key.encode(), "line.key", limits)
+    condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
+    value, kind = parse_value(body.value, body.base64, UNSET, body.content_type, "line", limits)
+    operation = Put(key, value, kind, condition, body.prev)
+    if body.lease is not UNSET and body.mod_revision is UNSET:
+        lease = lease_of(body.lease, "line.lease")
+        operation = LeasedPut(key, value, kind, condition, body.prev, lease=lease)
+    return Line(operation, _idempotency_key(body.idempotency_key), body.prev)
+
+
+def parse_line(line: bytes, limits: Limits) -> Line:
+    """Raises BadRequest, KeyTooLarge, ValueTooLarge."""
+    check_utf8(line, "line")
+    head = decode_json(_head_decoder, line, "line", {"": "op and key"})
+    if head.end:
+        return Line(None)
+    if head.op not in LINE_BODIES:
+        raise BadRequest(f"line.op: must be one of {', '.join(LINE_BODIES)}, not {quoted(head.op)}")
+    allowed = ", ".join(LINE_BODIES[head.op].__struct_fields__)
+    body: Any = decode_json(_line_decoders[head.op], line, "line", {"": allowed})
+    if not issubclass(ON_KEY[head.op], KeyWrite):
+        return Line(key_operation(head.op, body, None, "line", limits))
+    if getattr(body, "mod_revision", UNSET) is not UNSET:
+        body.lease = UNSET  # an export names a lease of the cluster that it came from
+    condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
+    operation = _fenced(key_operation(head.op, body, condition, "line", limits), body, limits)
+    return Line(operation, _idempotency_key(body.idempotency_key), getattr(body, "prev", False))
+
+
+def _fenced(operation: KeyWrites, body: Any, limits: Limits) -> KeyWrites | Fenced:
+    """Limits the write to the holder of a lock, if the line names one."""
+    if body.lock is UNSET and body.token is UNSET:
+        return operation
+    if body.lock is UNSET or body.token is UNSET:
+        raise BadRequest("line: lock and token must both be given, or neither")
+    if not 0 <= body.token <= INTEGER_MAX:
+        raise BadRequest(f"line.token: must be a non-negative integer, not {body.token}")
+    lock = check_key(body.lock.encode(), "line.lock", limits)
+    return Fenced(lock_prefix(lock), body.token, operation)
+
+
+def _revision_condition(revision: int) -> Condition:
+    if not 0 <= revision <= INTEGER_MAX:
+        raise BadRequest(f"line.if_revision: must be a non-negative integer, not {revision}")
+    return Condition(revision)
+
+
+def _idempotency_key(key: Text) -> bytes | None:
+    return None if key is UNSET else check_idempotency_key(key, "line.idempotency_key")

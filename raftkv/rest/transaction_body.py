@@ -1,0 +1,236 @@
+"""Decodes the JSON of a transaction, from the parts in `bodies.py`. PURE."""
+
+from __future__ import annotations
+
+from itertools import compress, repeat
+from operator import is_not
+from typing import TYPE_CHECKING, Any, Final, get_args
+
+import msgspec
+from msgspec import UNSET, UnsetType, defstruct
+from msgspec.structs import astuple
+
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, BodyTooLarge
+from raftkv.kv.machine import prefix_end
+from raftkv.kv.operations import RangeTransaction, Step, Transaction
+from raftkv.kv.operations.operation import RangeOperation
+from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.kv.operations.transaction import Compare, CompareOperator, RangeCompare, RangeTarget
+from raftkv.rest.bodies import (
+    ON_KEY,
+    KeyBody,
+    StrictBody,
+    Text,
+    check_utf8,
+    decode_json,
+    key_operation,
+    members_of,
+    optional_bytes,
+    parse_arguments,
+    parse_key,
+)
+from raftkv.wire.parsing import (
+    decode_base64,
+    lease_of,
+    over_limit,
+    quoted,
+)
+
+TRANSACTION_DEPTH_MAX = 8  # of nested transactions
+
+# The range forms of the operations in `ON_KEY`.
+ON_RANGE: Final[dict[str, Any]] = {
+    kind.name: kind for kind in get_args(Step) if kind.name and issubclass(kind, RangeOperation)
+}
+
+
+class _RangeBody(KeyBody):
+    """One key, all keys with a prefix, or those from `start` on and below `end`."""
+
+    prefix: Text = UNSET
+    prefix_base64: Text = UNSET
+    start: Text = UNSET
+    start_base64: Text = UNSET
+    end: Text = UNSET
+    end_base64: Text = UNSET
+
+
+class CompareBody(_RangeBody, kw_only=True):
+    target: RangeTarget
+    op: CompareOperator = "=="
+    value: str | int | bool | UnsetType = UNSET
+    base64: Text = UNSET
+
+
+def _operation_body(name: str) -> type[msgspec.Struct]:
+    """Returns the type of the operation's member in the body."""
+    key = ON_KEY[name]
+    if name not in ON_RANGE:
+        return defstruct(f"{key.__name__}Body", members_of(key.takes).values(), bases=(KeyBody,))
+    members = members_of(ON_RANGE[name].takes) | members_of(key.takes)
+    return defstruct(f"{key.__name__}Body", members.values(), bases=(_RangeBody,))
+
+
+_OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY}
+
+if TYPE_CHECKING:
+    OperationBody = Any
+else:
+    OperationBody = defstruct(
+        "OperationBody",
+        [
+            *((name, body | UnsetType, UNSET) for name, body in _OPERATION_BODIES.items()),
+            ("txn", "TransactionBody | UnsetType", UNSET),
+        ],
+        bases=(StrictBody,),
+        module=__name__,
+    )
+
+
+class TransactionBody(StrictBody):
+    compare: list[CompareBody] = msgspec.field(default_factory=list)
+    success: list[OperationBody] = msgspec.field(default_factory=list)
+    failure: list[OperationBody] = msgspec.field(default_factory=list)
+
+
+_transaction_decoder = msgspec.json.Decoder(TransactionBody)
+
+_RANGE = "key, prefix, or start and end, each as text or as NAME_base64"
+_OPERATIONS = f"one of {', '.join(OperationBody.__struct_fields__)}"
+# What a schema error lists as valid, by the last name in its path.
+_ALLOWED = {
+    "": "compare, success, failure",
+    "compare": f"{_RANGE}; target, op, value, base64",
+    "success": _OPERATIONS,
+    "failure": _OPERATIONS,
+    "target": ", ".join(get_args(RangeTarget)),
+    "op": "==, !=, < or >",
+    **{name: ", ".join(body.__struct_fields__) for name, body in _OPERATION_BODIES.items()},
+}
+
+
+def parse_transaction(body: bytes, limits: Limits) -> Transaction:
+    """Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
+    check_utf8(body, "body")
+    parsed = decode_json(_transaction_decoder, body, "body", _ALLOWED)
+    count = _count(parsed, 1)
+    if count > limits.transaction_operations_max:
+        what, name = "body: the transaction has", "transaction_operations_max"
+        raise over_limit(BodyTooLarge, what, count, limits, name, "compares and operations")
+    if not count:
+        raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
+    return _transaction(parsed, "", limits)
+
+
+def _count(body: TransactionBody, depth: int) -> int:
+    """Counts compares and operations, including those of nested transactions."""
+    if depth > TRANSACTION_DEPTH_MAX:
+        raise BadRequest(f"body: transactions are nested more than {TRANSACTION_DEPTH_MAX} deep")
+    count = len(body.compare)
+    for operation in body.success + body.failure:
+        count += 1 if operation.txn is UNSET else 1 + _count(operation.txn, depth + 1)
+    return count
+
+
+def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool = False) -> Transaction:
+    """A `nested` transaction must have a type that is valid as an operation."""
+    success = _branch(body.success, at + "success", limits)
+    failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
+    plain: list[Compare] = []
+    ranges: list[RangeCompare] = []
+    for number, operation in enumerate(body.compare):
+        compare = _compare(operation, f"{at}compare[{number}]", limits)
+        if isinstance(compare, Compare):
+            plain.append(compare)
+        else:
+            ranges.append(compare)
+    if ranges or nested:
+        return RangeTransaction(tuple(plain), success, failure, ranges=tuple(ranges))
+    return Transaction(tuple(plain), success, failure)
+
+
+def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[Step, ...]:
+    steps: list[Step] = []
+    for operation in operations:
+        steps.append(_operation(operation, f"{at}[{len(steps)}]", limits))
+    return tuple(steps)
+
+
+def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
+    payloads = astuple(body)
+    if body.put is not UNSET and payloads.count(UNSET) == len(payloads) - 1:  # the most common operation
+        return key_operation("put", body.put, None, at + ".put", limits)
+    present = list(compress(OperationBody.__struct_fields__, map(is_not, payloads, repeat(UNSET))))
+    if len(present) != 1:
+        raise BadRequest(f"{at}: it has {len(present)} operations; expected {_OPERATIONS}")
+    (name,) = present
+    payload, at = getattr(body, name), f"{at}.{name}"
+    if name == "txn":
+        return _transaction(payload, f"{at}.", limits, nested=True)
+    if name not in ON_RANGE:
+        return key_operation(name, payload, None, at, limits)
+    if optional_bytes(payload, "key", at) is None:
+        start, end = _range(payload, at, limits)
+        ranged = ON_RANGE[name]
+        return ranged.of(start, end, parse_arguments(payload, ranged.takes, at, limits), limits)
+    for parameter in ON_RANGE[name].takes:
+        is_given = getattr(payload, parameter.name) not in (UNSET, False, parameter.default)
+        if is_given and parameter not in ON_KEY[name].takes:
+            raise BadRequest(
+                f"{at}.{parameter.name}: applies only to ranges; use it with prefix, or start and end"
+            )
+    return key_operation(name, payload, None, at, limits)
+
+
+def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
+    """Returns the bounds of `start <= key < end`. An `end` of None is unbounded."""
+    if optional_bytes(body, "key", at) is not None:
+        key = parse_key(body, at, limits)
+        return key, key + b"\0"
+    prefix, start = optional_bytes(body, "prefix", at), optional_bytes(body, "start", at)
+    if prefix is not None:
+        return prefix, prefix_end(prefix)
+    if start is None:
+        raise BadRequest(f"{at}: names no key; expected one of {_RANGE}")
+    return start, optional_bytes(body, "end", at) or None
+
+
+def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
+    target, value = _compared(body, at)
+    if target != "lease" and (body.key is not UNSET or body.key_base64 is not UNSET):
+        return Compare(parse_key(body, at, limits), target, body.op, value)
+    start, end = _range(body, at, limits)
+    return RangeCompare(start, end, target, body.op, value)
+
+
+def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | int]:
+    expected: object = body.value
+    if not isinstance(body.base64, UnsetType):
+        if body.target != "value" or not isinstance(body.value, UnsetType):
+            raise BadRequest(f"{at}.base64: replaces value, and is valid only for target value")
+        return "value", decode_base64(body.base64, at + ".base64")
+    if body.target in ("value", "lease"):
+        if not isinstance(expected, str):
+            raise BadRequest(f"{at}.value: must be a string (or use base64), not {_describe(expected)}")
+        if body.target == "lease":
+            return "lease", lease_of(expected, at + ".value") if expected.strip("0") else 0
+        return "value", expected.encode()
+    if body.target == "exists":
+        if not isinstance(expected, bool):
+            raise BadRequest(f"{at}.value: must be true or false, not {_describe(expected)}")
+        if body.op not in ("==", "!="):
+            raise BadRequest(f"{at}.op: must be == or != for target exists, not {body.op}")
+        return "exists", expected
+    if isinstance(expected, bool) or not isinstance(expected, int) or not 0 <= expected <= INTEGER_MAX:
+        raise BadRequest(
+            f"{at}.value: must be an integer from 0 to {INTEGER_MAX} for target {body.target}, not "
+            f"{_describe(expected)}"
+        )
+    return body.target, expected
+
+
+def _describe(value: object) -> str:
+    if isinstance(value, UnsetType):
+        return "nothing"
+    return str(value).lower() if isinstance(value, bool) else quoted(str(value))
