@@ -6,7 +6,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from types import ModuleType
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftkv.api.relay import tunnel
 from raftkv.api.relay.exchange import Body, Exchange, Way
@@ -18,6 +19,9 @@ from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import KVService
 from raftkv.wire.parsing import split_target
 from raftkv.wire.responses import Response
+
+if TYPE_CHECKING:
+    from raftkv.api.relay.session import Session
 
 T = TypeVar("T")
 
@@ -45,8 +49,9 @@ class Leader:
         self.sent: Counter[str] = Counter()  # requests since the start, by method
         self._service = service
         self._credentials = credentials
-        self._loading: asyncio.Future[Any] | None = None
-        self._session: Any = None
+        # Both stay None unless a request goes to a leader that is too old for tunnels.
+        self._loading: asyncio.Future[ModuleType] | None = None
+        self._session: Session | None = None
 
     def exchange(
         self, method: str, target: str, headers: Mapping[str, str], body: Body, *, repeatable: bool = False
@@ -96,11 +101,10 @@ class Leader:
         if self._loading is None:  # in a thread, since aiohttp takes a quarter of a second to load
             loop = asyncio.get_running_loop()
             self._loading = loop.run_in_executor(None, import_module, "raftkv.api.relay.session")
-        module = await asyncio.shield(self._loading)
+        module = await asyncio.shield(self._loading)  # Other requests may wait for it too.
         if self._session is None:
             self._session = module.Session(self._credentials)
-        response: Response = await self._session.send(exchange)
-        return response
+        return await self._session.send(exchange)
 
 
 async def unless(give_up: GiveUp, work: Awaitable[T]) -> T:

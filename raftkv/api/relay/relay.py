@@ -104,6 +104,11 @@ class Relay:
         return limits.body_bytes_max, partial(body_too_large, limits)
 
     async def _retry_until_settled(self, request: Request, body: bytes) -> Response | Streamed:
+        """Tries again after a lost response or a change of leader. Other refusals go to the client.
+
+        The exception is a write that is in doubt, because an earlier attempt may have been applied. A refusal
+        of a later attempt does not rule that out, so only a response that settles the write ends the retries.
+        """
         write = request.route.effect != "read"
         attempts = Attempts(write=write, keyed=_takes_key(request), random=self._random)
         cause = ""
@@ -128,11 +133,9 @@ class Relay:
                 await self._end_lease(request)
                 raise ConnectionResetError("the client is gone")
             if not isinstance(step, Again) or step.delay_s >= seconds_until(request.deadline):
-                raise (
-                    _unknown(attempts.out_of_time().problem.detail)
-                    if attempts.in_doubt
-                    else unreachable(cause)
-                )
+                if attempts.in_doubt:
+                    raise _unknown(attempts.out_of_time().problem.detail)
+                raise unreachable(cause)
             await asyncio.sleep(step.delay_s)
 
     async def _send(self, attempt: _Attempt, body: bytes) -> Response:

@@ -68,12 +68,13 @@ class RequestLog:
     ) -> None:
         self.spans = spans
         self.observe_s = slow_s if spans is None else 0.0  # slower requests are passed to `ended`
-        self.slow = 0
+        self.slow = 0  # slow requests since startup, logged or not
         self._slow_s = slow_s
         self._clock = clock
-        self._second = -math.inf
+        # The rate limit counts the lines that were due in a window of one second.
+        self._window_began = -math.inf
         self._lines = 0
-        self._suppressed = 0
+        self._suppressed = 0  # since the last line that was written
 
     def ended(self, request: Ended, span: AnySpan = None) -> None:
         if span is not None and self.spans is not None:
@@ -87,8 +88,8 @@ class RequestLog:
 
     def _may_write(self) -> bool:
         now = self._clock()
-        if now - self._second >= 1.0:
-            self._second, self._lines = now, 0
+        if now - self._window_began >= 1.0:
+            self._window_began, self._lines = now, 0
         self._lines += 1
         if self._lines > LINES_PER_SECOND:
             self._suppressed += 1

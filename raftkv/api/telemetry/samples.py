@@ -54,6 +54,49 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     """Yields the node's Prometheus metrics."""
     status: NodeStatus = service.consensus.status()
     machine = service.machine
+    yield from _state_samples(service, status)
+    problem = _readiness_problem(status, lacks_token=service.lacks_token)
+    for reason in NOT_READY_REASONS:
+        help = (
+            "1 for the reason why this node is not ready: stopping, other_members (the cluster has not "
+            "formed), leader (none is known), catching_up, disk (it hangs), certificate (it has expired), "
+            "first_token, or leader_url (requests can't be forwarded)."
+        )
+        yield Sample("not_ready", help, float(reason == problem), {"reason": reason})
+    if status.log_archive is not None:
+        yield from _log_archive_samples(status.log_archive)
+    if status.archive is not None:
+        yield from _archive_samples(status.archive)
+    if status.drill is not None:
+        yield from _drill_samples(status.drill)
+    if status.scrub is not None:
+        yield from _scrub_samples(status.scrub)
+    if status.mirror is not None and status.mirror.lag_s is not None:
+        yield Sample("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s, {})
+    labels = {
+        "node": status.name,
+        "cluster_id": status.cluster_id,
+        "version": version,
+        "python": platform.python_version(),
+    }
+    yield Sample("info", "Always 1. The labels identify the node and its release.", 1.0, labels)
+    for kind in ("tls", "peer_tls", "auth"):
+        help = "1 if tls, peer_tls or auth is on."
+        yield Sample("security_on", help, float(kind not in security.off), {"what": kind})
+    yield from _capacity_samples(service.capacity, service.capacity.refusing(machine.bytes))
+    raised = {alarm.name for alarm in alarms(service, status, security, audit)}
+    for name in ALARMS:
+        help = "1 while this alarm is raised."
+        yield Sample("alarm", help, float(name in raised), {"alarm": name})
+    help = "Comparisons of this node's state hash with the leader's."
+    yield Sample("state_hash_checks", help, status.agreement.checks, {}, counter=True)
+    help = "Comparisons in which the state hashes differed. This must be 0."
+    yield Sample("state_hash_mismatches", help, status.agreement.mismatches, {}, counter=True)
+
+
+def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
+    """Yields the gauges without labels that every node has."""
+    machine = service.machine
     numbers: list[tuple[str, str, float]] = [
         ("term", "The current Raft term.", status.term),
         ("is_leader", "1 if this node is the leader.", status.role == "leader"),
@@ -104,43 +147,6 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     ]
     for name, help, value in numbers:
         yield Sample(name, help, float(value), {})
-    problem = _readiness_problem(status, lacks_token=service.lacks_token)
-    for reason in NOT_READY_REASONS:
-        help = (
-            "1 for the reason why this node is not ready: stopping, other_members (the cluster has not "
-            "formed), leader (none is known), catching_up, disk (it hangs), certificate (it has expired), "
-            "first_token, or leader_url (requests can't be forwarded)."
-        )
-        yield Sample("not_ready", help, float(reason == problem), {"reason": reason})
-    if status.log_archive is not None:
-        yield from _log_archive_samples(status.log_archive)
-    if status.archive is not None:
-        yield from _archive_samples(status.archive)
-    if status.drill is not None:
-        yield from _drill_samples(status.drill)
-    if status.scrub is not None:
-        yield from _scrub_samples(status.scrub)
-    if status.mirror is not None and status.mirror.lag_s is not None:
-        yield Sample("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s, {})
-    labels = {
-        "node": status.name,
-        "cluster_id": status.cluster_id,
-        "version": version,
-        "python": platform.python_version(),
-    }
-    yield Sample("info", "Always 1. The labels identify the node and its release.", 1.0, labels)
-    for kind in ("tls", "peer_tls", "auth"):
-        help = "1 if tls, peer_tls or auth is on."
-        yield Sample("security_on", help, float(kind not in security.off), {"what": kind})
-    yield from _capacity_samples(service.capacity, service.capacity.refusing(machine.bytes))
-    raised = {alarm.name for alarm in alarms(service, status, security, audit)}
-    for name in ALARMS:
-        help = "1 while this alarm is raised."
-        yield Sample("alarm", help, float(name in raised), {"alarm": name})
-    help = "Comparisons of this node's state hash with the leader's."
-    yield Sample("state_hash_checks", help, status.agreement.checks, {}, counter=True)
-    help = "Comparisons in which the state hashes differed. This must be 0."
-    yield Sample("state_hash_mismatches", help, status.agreement.mismatches, {}, counter=True)
 
 
 def _readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
