@@ -149,6 +149,7 @@ async def _read_json(request: Request, kind: type[Message], count_max: int = 1) 
     """Returns the first requests in the body. Its Content-Type is ignored, since clients send all kinds."""
     body = await request_body(request)
     decode = partial(json_requests.decode, body, kind, count_max)
+    # Parsing costs by the part, not by the byte. This is an upper bound that needs no parsing.
     parts = sum(map(body.count, (b"{", b"[", b",")))
     if parts <= INLINE_PARTS_MAX:
         return decode()

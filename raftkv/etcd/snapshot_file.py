@@ -21,7 +21,7 @@ import mmap
 import struct
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Container, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, compress
 from typing import Final, NamedTuple
@@ -94,6 +94,8 @@ class SnapshotFile:
             **access,
             b"meta": sorted(meta.items()),
         }
+        # The file begins with its size and the place of its root, which are known only at its end. So
+        # `prepare` lays it out once without the values, and `chunks` then streams the same layout.
         self._dry_run = bbolt.Writer()
 
     @property
@@ -102,6 +104,7 @@ class SnapshotFile:
         return self._dry_run.size_bytes
 
     def prepare(self) -> Iterator[None]:
+        """Sorts the keys by revision, as etcd stores them, and computes the layout. Yields between steps."""
         piles = yield from _piles(self._items)
         while (page := self._lease_view.read(PAGE_RECORDS))[0]:
             self._leases.leases.extend(*page)
@@ -272,6 +275,7 @@ def load(data: bytes | mmap.mmap) -> Loaded:
     database = bbolt.Reader(data)
     if b"key" not in database or b"meta" not in database:
         raise ValueError("it is a bbolt database, but not one of etcd 3")
+    # The database consists of whole pages, so a remainder can only be the hash.
     trailer_bytes = len(data) % _SECTOR_BYTES
     with memoryview(data) as view:
         digest = hashlib.sha256(view[: len(data) - trailer_bytes]).digest()
@@ -303,21 +307,7 @@ def _access_pages(database: bbolt.Reader) -> list[Page]:
 def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     leases = (StoredLease.FromString(value) for _, value in database.items(b"lease"))
     ttls_s = {unsigned(lease.ID): lease.TTL for lease in leases if lease.ID}
-    records: dict[record.Key, record.Record] = {}
-    revision = 1
-    for name, value in database.items(b"meta"):
-        if name in _COMPACTION_KEYS:
-            revision = max(revision, _REVISION.unpack_from(value)[0])
-    for position, value in database.items(b"key"):
-        revision = max(revision, _REVISION.unpack_from(position)[0])
-        item = KeyValue.FromString(value)
-        if position[_REVISION.size :] == _TOMBSTONE:
-            records.pop(item.key, None)
-        elif item.key:  # `etcdutl snapshot restore --bump-revision` leaves an empty record
-            lease = unsigned(item.lease) if unsigned(item.lease) in ttls_s else 0
-            revision = max(revision, item.mod_revision)  # No item may be newer than the history's floor.
-            revisions = item.create_revision, item.mod_revision, item.version
-            records[item.key] = record.pack(*revisions, DEFAULT_CONTENT_TYPE, item.value, lease)
+    records, revision = _newest_records(database, ttls_s)
     keys = sorted(records)
     state = MachineState(_RESTORED_INDEX, revision, 0, 0, state_hash)
     items = Page(Section.ITEMS, keys, [records[key] for key in keys])
@@ -330,3 +320,25 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     machine.open_history.adopt(SOURCE, revision, 0)  # and sees that the state was restored
     machine.open_history.set_level(WITH_LOGGED_LEASES, 0)  # a lease may have any number of keys
     return machine
+
+
+def _newest_records(
+    database: bbolt.Reader, leases: Container[int]
+) -> tuple[dict[record.Key, record.Record], int]:
+    """Replays etcd's history. Returns the keys that exist at its end, and the revision there."""
+    records: dict[record.Key, record.Record] = {}
+    revision = 1
+    for name, value in database.items(b"meta"):
+        if name in _COMPACTION_KEYS:
+            revision = max(revision, _REVISION.unpack_from(value)[0])
+    for position, value in database.items(b"key"):
+        revision = max(revision, _REVISION.unpack_from(position)[0])
+        item = KeyValue.FromString(value)
+        if position[_REVISION.size :] == _TOMBSTONE:
+            records.pop(item.key, None)
+        elif item.key:  # `etcdutl snapshot restore --bump-revision` leaves an empty record
+            lease = unsigned(item.lease) if unsigned(item.lease) in leases else 0
+            revision = max(revision, item.mod_revision)  # No item may be newer than the history's floor.
+            revisions = item.create_revision, item.mod_revision, item.version
+            records[item.key] = record.pack(*revisions, DEFAULT_CONTENT_TYPE, item.value, lease)
+    return records, revision
