@@ -27,6 +27,8 @@ _EXPORT_HEADER = ["key", "value", "content_type", "encoding"]
 _KEY_COLUMNS = ("key", "name", "path", "variable", "setting", "parameter")
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 _MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+# What a spreadsheet would not keep as text: the start of a formula, a boolean, or anything with a digit that
+# could be a number, an amount, a date or a time.
 _REFORMATTED = re.compile(
     rf"[-+=@'#\s＝＋－＠]|(true|false)\s*\Z|(?=\D*\d)([-+.,:/%$€£()\s\deTZ]|[ap]m|{_MONTH})*+\Z",
     re.IGNORECASE,
@@ -75,6 +77,7 @@ def read(text: str, warn: Warn) -> Iterator[Record]:
 
 
 def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
+    """Yields each row's location and cells. Skips empty rows, comments and repetitions of the header."""
     csv.field_size_limit(DOCUMENT_BYTES_MAX)
     lines = islice(io.StringIO(text, newline=""), header.line, None)
     reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded, strict=True)

@@ -54,14 +54,16 @@ def read(text: str, warn: Warn, dialect: str | None) -> Iterator[Record]:
 
 
 def _read_dotenv(text: str, warn: Warn, *, checked: bool) -> Iterator[Record]:
-    key = None
-    commented = []
+    """`checked` warns of values that another dialect would read differently."""
+    key = None  # The original key, if the line before was an export's comment.
+    commented = []  # The lines whose unquoted value ends at a comment.
     for binding in parse_stream(io.StringIO(text, newline="")):
+        # A binding begins with the blank lines before it, and so does its line number.
         source = binding.original.string.lstrip()
         line = binding.original.line + binding.original.string.removesuffix(source).count("\n")
         if binding.error or (binding.key is not None and binding.value is None):
             raise _not_an_assignment(line)
-        if binding.key is None or binding.value is None:
+        if binding.key is None or binding.value is None:  # a comment
             key = _original_key(source, line)
             continue
         written = source.partition("=")[2].lstrip()

@@ -34,6 +34,7 @@ from cluster.formats.records import Doubt, FormatError, Record, Warn, unique
 from cluster.formats.streams import check_size, complete_lines, utf8_chunks
 from raftkv.system.text_files import NotText, normalize_newlines
 
+# What a first line suggests. The first pattern that matches decides.
 _FIRST_LINES = (
     (r"\[\[?\s*[A-Za-z_][^\]]*\]\]?\s*(#.*)?\Z", ["toml"]),
     (r"[{\[]|/\*", ["json"]),
@@ -95,7 +96,7 @@ def read(
         opened = _read_file(source, name, choices, warn)
         if opened.repeatable or start is None:
             return opened
-        for _ in chain.from_iterable(opened):
+        for _ in chain.from_iterable(opened):  # NDJSON may exceed the memory, so it is read twice instead.
             pass
 
         def read_again() -> Source:
@@ -119,6 +120,7 @@ def _read_directory(root: Path, warn: Warn) -> Source:
 
 
 def _read_file(file: BinaryIO, name: str, choices: _Choices, warn: Warn) -> Source:
+    """Streams the file if it has a record on each line, and otherwise reads it as one document."""
     first_line, chunks = _first_line(complete_lines(utf8_chunks(file)))
     if not first_line:
         warn("the file is empty")
@@ -132,9 +134,18 @@ def _read_file(file: BinaryIO, name: str, choices: _Choices, warn: Warn) -> Sour
         return _stream(chunks, requested or ndjson.store_of(msgspec.json.decode(first_line)), warn)
     if requested is None and named == "ndjson":
         return _stream(chunks, None, warn)
-    format = requested or (None if named == "ini" else named)
+    return _read_document(chunks, first_line, named, choices, warn)
+
+
+def _read_document(
+    chunks: Iterator[bytes], first_line: bytes, named: str | None, choices: _Choices, warn: Warn
+) -> Source:
+    """Parses a whole file in memory. `named` is the format that its name suggests."""
+    format = choices.format or (None if named == "ini" else named)
     text, encoding = _text(chunks, allow_latin_1=format == "properties")
-    if format := format or ("env" if text.startswith(env_file.HEADER) else None):
+    if not format and text.startswith(env_file.HEADER):
+        format = "env"
+    if format:
         records = unique(_parse(text, format, choices, warn))
     else:
         format, records = _parse_unnamed(text, first_line.decode(), choices, warn)
