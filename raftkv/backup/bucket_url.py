@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
-from raftkv.backup.rados import Location, RadosBucket
+from raftkv.backup.rados import RadosBucket
+from raftkv.backup.rados_location import Location
 from raftkv.errors import ConfigError
 
 

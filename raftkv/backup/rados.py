@@ -23,21 +23,18 @@ The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Its pitfalls
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import errno
 import os
-import re
 import secrets
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any, Final, NamedTuple, NoReturn
-from urllib.parse import parse_qs, unquote, urlsplit
+from typing import Any, Final, NoReturn
 
 from raftkv.backup.bucket import Register, version_of
+from raftkv.backup.rados_errors import explain
+from raftkv.backup.rados_location import DEFAULT_CONF, Location, is_bare_key
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 PACKAGE: Final = "python3-rados"
@@ -68,112 +65,7 @@ OPTIONS: Final = {
 CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margin
 
 
-class Handling(NamedTuple):
-    """After most errors, including a timeout, the handle is replaced. An old one keeps its blocklisted
-    address and its former capabilities. If all daemons have new addresses, it never finds them."""
-
-    reason: str  # of the StoreUnavailable
-    advice: str
-    reconnects: bool = True
-
-
-_FULL: Final = Handling(
-    "full",
-    "pool {pool} is full: free some space, raise its quota, or shorten the retention (--backup-window)",
-    reconnects=False,
-)
-_SILENT: Final = Handling(
-    "timed_out", "Ceph did not respond in time: are its monitors and OSDs up? (`ceph -s`)"
-)
-_TOO_LARGE: Final = Handling(
-    "too_large", "osd_max_write_size and osd_max_object_size must allow objects of 9 MiB", reconnects=False
-)
-_WRONG_KEY: Final = Handling(
-    "wrong_key",
-    "Ceph doesn't know client.{user} by this key: `ceph auth get client.{user}` says which one is right; "
-    "keyring: {keyring}",
-)
-_ERRORS: Final = {
-    **dict.fromkeys((errno.ETIMEDOUT, errno.EINTR, errno.EAGAIN, errno.ENOTCONN, errno.ENXIO), _SILENT),
-    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), _FULL),
-    **dict.fromkeys((errno.EFBIG, errno.EMSGSIZE), _TOO_LARGE),
-    errno.ESHUTDOWN: Handling(
-        "blocklisted", "Ceph has blocklisted this client: if that lasts, see `ceph osd blocklist ls`"
-    ),
-    errno.EIO: Handling(
-        "io", "an OSD can't read or write the object: `ceph health detail` says more", reconnects=False
-    ),
-    errno.ENOENT: Handling("no_pool", "there is no pool {pool}: `ceph osd pool create {pool}`"),
-    errno.EOPNOTSUPP: Handling(
-        "erasure_coded",
-        "pool {pool} is erasure-coded, so it has no omap, which a store needs. Use a replicated pool, or "
-        "reach this one through Ceph's S3 gateway (s3://)",
-    ),
-    # Only an administrator can see the user's other capabilities, so a complete command would remove them.
-    errno.EPERM: Handling(
-        "no_caps",
-        "client.{user} may not use {place}: it needs mon 'allow r' and osd 'allow rwx {scope}', or 'allow r "
-        "{scope}' for a restore. `ceph auth caps` replaces all capabilities, so repeat those that `ceph auth "
-        "get client.{user}` shows",
-    ),
-    errno.EACCES: _WRONG_KEY,
-}
-# These mean something else before there is a connection.
-_CONNECT_ERRORS: Final = {
-    errno.ENOENT: Handling(
-        "no_conf", "{conf} or its keyring can't be found: give ?conf= and ?keyring= in the URL"
-    ),
-    errno.EINVAL: Handling("no_conf", "{conf} is malformed, or names no monitor that can be resolved"),
-    errno.EIO: Handling("bad_keyring", "the keyring can't be read: {keyring}"),
-    errno.EOPNOTSUPP: _WRONG_KEY,
-}
-_NEW_KEY_TYPE: Final = Handling(
-    "bad_keyring",
-    "the key in {keyring} has the key type aes256k, which this librados is too old to read. Install "
-    "python3-rados 19.2.6, 20.2.4 or later. Or give raftkv a key of the older type aes: docs/ceph.md "
-    "shows how",
-)
-
-_KEY: Final = re.compile(rb"^\s*key\s*=\s*(\S+)", re.MULTILINE)
-_BARE_KEY: Final = re.compile(rb"([A-Za-z0-9+/]{20,}=*)\s*")
-_AES256K: Final = b"\x02\x00"
-
 Job = tuple[str, int, Callable[..., Any], tuple[Any, ...]]  # object, bytes, method, arguments
-
-
-@dataclass(frozen=True, slots=True)
-class Location:
-    """A pool and a Ceph user. `conf` defaults to /etc/ceph/ceph.conf, and `keyring` to the one it names."""
-
-    pool: str
-    namespace: str = ""
-    conf: str | None = None
-    keyring: str | None = None
-    user: str = "raftkv"
-
-    @classmethod
-    def parse(cls, url: str, environment: Mapping[str, str]) -> Location:
-        """Parses `rados://POOL[/NAMESPACE][?conf=…&keyring=…&user=…]`. Missing options come from
-        RAFTKV_CEPH_CONF, RAFTKV_CEPH_KEYRING and RAFTKV_CEPH_USER. Raises ConfigError.
-        """
-        parts = urlsplit(url)
-        query = parse_qs(parts.query)
-        namespace = unquote(parts.path.strip("/"))
-        if parts.scheme != "rados" or not parts.netloc or "/" in namespace:
-            raise ConfigError(f"{url}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
-        if unknown := query.keys() - {"conf", "keyring", "user"}:
-            raise ConfigError(f"{url}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
-        options = {name: values[0] for name, values in query.items()}
-        for name in ("conf", "keyring", "user"):
-            value = options.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")
-            if value:
-                options[name] = value
-        options["user"] = options.get("user", "raftkv").removeprefix("client.")
-        return cls(unquote(parts.netloc), namespace, **options)
-
-    @property
-    def url(self) -> str:
-        return f"rados://{self.pool}/{self.namespace}".rstrip("/")
 
 
 def load_binding() -> Any:
@@ -195,10 +87,10 @@ class RadosBucket:
     def __init__(self, location: Location) -> None:
         self._rados = load_binding()
         self._location = location
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # guards `_handle`, `_connecting`, and each handle's `users`
         self._pid = os.getpid()
         self._handle: _Handle | None = None
-        self._connecting: threading.Thread | None = None
+        self._connecting: threading.Thread | None = None  # the last attempt, so that hung ones don't pile up
 
     @property
     def url(self) -> str:
@@ -382,7 +274,7 @@ class RadosBucket:
         except (self._rados.Error, _Failed) as error:
             if explain(error, self._location, connecting=False).reconnects:
                 self._drop(handle)
-            self._raise_unavailable(error, "")
+            self._raise_unavailable(error, connecting=False)
         finally:
             self._release(handle)
 
@@ -443,7 +335,7 @@ class RadosBucket:
                 reason="timed_out",
             )
         if isinstance(result[0], self._rados.Error):
-            self._raise_unavailable(result[0], "connecting: ")
+            self._raise_unavailable(result[0], connecting=True)
         if isinstance(result[0], BaseException):
             raise result[0]
         return result[0]
@@ -453,8 +345,9 @@ class RadosBucket:
             if self._handle is handle:
                 self._handle = None
 
-    def _raise_unavailable(self, error: Exception, action: str) -> NoReturn:
-        reason, advice, _ = explain(error, self._location, connecting=bool(action))
+    def _raise_unavailable(self, error: Exception, *, connecting: bool) -> NoReturn:
+        action = "connecting: " if connecting else ""
+        reason, advice, _ = explain(error, self._location, connecting=connecting)
         raise StoreUnavailable(f"{self.url}: {action}{advice} [{error}]", reason=reason) from error
 
 
@@ -480,9 +373,9 @@ class _Handle:
             # real cause.
             _check_readable("keyring", location.keyring)
             # Rook hands out a key without the keyring around it.
-            options["keyfile" if _is_bare_key(location.keyring) else "keyring"] = location.keyring
+            options["keyfile" if is_bare_key(location.keyring) else "keyring"] = location.keyring
         self._cluster = rados.Rados(
-            conffile=location.conf or "/etc/ceph/ceph.conf", rados_id=location.user, conf=options
+            conffile=location.conf or DEFAULT_CONF, rados_id=location.user, conf=options
         )
         try:
             self._cluster.connect()
@@ -510,36 +403,3 @@ def _check_readable(name: str, path: str | None) -> None:
             f"RAFTKV_CEPH_{name.upper()}, readable for this user",
             reason=f"no_{name}",
         ) from error
-
-
-def _is_bare_key(keyring: str) -> bool:
-    return _BARE_KEY.fullmatch(Path(keyring).read_bytes()) is not None
-
-
-def _has_new_key_type(keyring: str | None) -> bool:
-    """Whether a key has the type aes256k. A key is in base64, and begins with its type as a u16."""
-    try:
-        text = Path(keyring).read_bytes() if keyring else b""
-        keys = _KEY.findall(text) or _BARE_KEY.findall(text)
-        return any(base64.b64decode(key)[:2] == _AES256K for key in keys)
-    except (OSError, ValueError):
-        return False
-
-
-def explain(error: Exception, location: Location, *, connecting: bool = True) -> Handling:
-    """Looks the error up, and fills in the advice."""
-    code, pool, namespace = getattr(error, "errno", 0), location.pool, location.namespace
-    table = _ERRORS | _CONNECT_ERRORS if connecting and "opening pool" not in str(error) else _ERRORS
-    handling = table.get(code, Handling("error", f"Ceph refused with error {code}"))
-    if handling.reason == "bad_keyring" and _has_new_key_type(location.keyring):
-        handling = _NEW_KEY_TYPE
-    conf = location.conf or "/etc/ceph/ceph.conf"
-    advice = handling.advice.format(
-        pool=pool,
-        user=location.user,
-        conf=conf,
-        keyring=location.keyring or f"as {conf} says",
-        place=f"pool {pool}, namespace {namespace}" if namespace else f"pool {pool}",
-        scope=f"pool={pool} namespace={namespace}" if namespace else f"pool={pool}",
-    )
-    return handling._replace(advice=advice)

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.backup.rados import Location, RadosBucket
+from raftkv.backup.rados import RadosBucket
+from raftkv.backup.rados_location import Location
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.client import ClientError, SyncClient

@@ -10,7 +10,8 @@ import pytest
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket
-from raftkv.backup.rados import Location, RadosBucket
+from raftkv.backup.rados import RadosBucket
+from raftkv.backup.rados_location import Location
 from raftkv.backup.s3 import S3Bucket
 from tests.ceph import Ceph
 

@@ -24,7 +24,8 @@ from click.testing import CliRunner
 from cluster.cli import cli
 from raftkv.backup import rados as rados_module
 from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.rados import Location, RadosBucket
+from raftkv.backup.rados import RadosBucket
+from raftkv.backup.rados_location import Location
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore

@@ -13,12 +13,12 @@ from types import SimpleNamespace
 import pytest
 from botocore import exceptions
 
-from raftkv.backup import directory, rados, s3
+from raftkv.backup import directory, rados_errors, s3
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.failures import Failures
-from raftkv.backup.rados import Location
+from raftkv.backup.rados_location import Location
 from raftkv.encryption import PIECE_BYTES
 from raftkv.errors import ConfigError, SnapshotDamaged, StoreUnavailable
 from tests.sim.bucket import MemoryBucket
@@ -132,7 +132,7 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
     ],
 )
 def test_a_ceph_error_is_explained(code: int, text: str, reason: str, advice: str) -> None:
-    found, message, reconnects = rados.explain(
+    found, message, reconnects = rados_errors.explain(
         OSError(code, text), Location("backups"), connecting=text != "writing"
     )
 
@@ -148,7 +148,7 @@ def test_advice_about_ceph_names_the_configured_namespace_and_files() -> None:
         (errno.ENOENT, "/my.conf"),
         (errno.EIO, "/my.keyring"),
     ):
-        assert name in rados.explain(OSError(code, ""), location)[1]
+        assert name in rados_errors.explain(OSError(code, ""), location)[1]
 
 
 @pytest.mark.parametrize(
@@ -267,8 +267,8 @@ def test_a_key_type_that_librados_does_not_know_is_named(tmp_path, template, key
     keyring.write_text(template.format(base64.b64encode(bytes([key_type]) + bytes(43)).decode()))
     error, location = OSError(errno.EIO, "error"), Location("raftkv", keyring=str(keyring))
 
-    assert ("aes256k" in rados.explain(error, location)[1]) == is_named
-    assert rados.explain(error, location, connecting=False)[0] == "io"
+    assert ("aes256k" in rados_errors.explain(error, location)[1]) == is_named
+    assert rados_errors.explain(error, location, connecting=False)[0] == "io"
 
 
 def test_a_directory_store_empties_the_drives_cache_where_fsync_does_not(tmp_path, monkeypatch) -> None:
