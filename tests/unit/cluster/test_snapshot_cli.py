@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.commands import backup, long_work
+from cluster.commands import backup_store, long_work
 from raftkv.backup import snapshots as snapshots_module
 from raftkv.backup import stored_log
 from raftkv.backup.bucket_url import open_bucket
@@ -481,7 +481,7 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
     names_before = bucket.names("")
     assert remove("")[0] == 2
     with monkeypatch.context() as patch:
-        patch.setattr(backup, "ENDED_MS", 10**15)
+        patch.setattr(backup_store, "ENDED_MS", 10**15)
         assert remove()[0] == 2
     source.snapshots.pin(snapshot, "before the move")
     code, output = remove()
@@ -504,7 +504,7 @@ def test_removing_a_cluster_without_an_archived_log_requires_confirmation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The cluster may still be running even if its last snapshot is days old."""
-    monkeypatch.setattr(backup, "ENDED_MS", 0)
+    monkeypatch.setattr(backup_store, "ENDED_MS", 0)
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
     source.publish(8)
     command = ("backup", "remove-cluster", CLUSTER, "--from", source.bucket.url)

@@ -1,0 +1,245 @@
+"""The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import sys
+
+import click
+from msgspec.structs import replace
+
+from cluster.commands.connection import (
+    EXIT_OTHER,
+    confirm,
+    yes_option,
+)
+from cluster.commands.output import escaped
+from cluster.commands.store import cluster_option, opened, published, store_option
+from raftkv.backup.bucket import RECORD
+from raftkv.backup.encrypted import EncryptedBucket
+from raftkv.backup.moments import NotRestorable, text_of
+from raftkv.backup.move_record import load_move, save_move
+from raftkv.backup.ranges import object_name
+from raftkv.backup.recovery import History, Target, choose_cluster, clusters_in
+from raftkv.backup.store import BackupStore
+from raftkv.client.responses import key_text
+from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.values.objects import Objects
+
+ENDED_MS = 3_600_000  # a cluster idle this long has stopped, or doesn't archive its log every second
+ID_DIGITS_MIN = 8
+
+_STORE_ID = re.compile(r"[0-9a-f]{32}")
+
+
+@click.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
+@click.argument("name", metavar="ID")
+@click.option("--reason", default="by hand", show_default=True, help="Shown by `raftkv backup status`.")
+@store_option
+@cluster_option
+def pin(name: str, reason: str, url: str, cluster: str) -> None:
+    """Keep a snapshot regardless of its age."""
+    if not reason:
+        raise click.UsageError("--reason is empty; `raftkv backup unpin` stops keeping a snapshot")
+    with published(url, cluster) as snapshots:
+        snapshots.pin(name, reason)
+
+
+@click.command(epilog="Example: raftkv backup unpin ID --from rados://raftkv/prod")
+@click.argument("name", metavar="ID")
+@store_option
+@cluster_option
+def unpin(name: str, url: str, cluster: str) -> None:
+    """Unpin a snapshot, so that it expires like any other."""
+    with published(url, cluster) as snapshots:
+        snapshots.pin(name, "")
+
+
+@click.command(
+    name="create-store", epilog="Example: raftkv backup create-store --from file:///mnt/backup --store-id ID"
+)
+@store_option
+@click.option(
+    "--store-id",
+    required=True,
+    metavar="HEX",
+    help="The old store's identity, as the cluster's alarm shows it.",
+)
+def create_store(url: str, store_id: str) -> None:
+    """Create an empty store to replace one that is permanently lost. The cluster then uploads its state.
+
+    A new cluster doesn't need this: its leader creates the store.
+    """
+    if not _STORE_ID.fullmatch(store_id):
+        raise click.UsageError("--store-id must be 32 hex digits")
+    with opened(url) as store:
+        identity = store.create(store_id, awaits_leader=True)
+    if identity.id != store_id:
+        raise click.UsageError(f"{url} is already a store with another identity: {identity.id}")
+
+
+@click.command(name="accept-loss", epilog="Example: raftkv backup accept-loss --from s3://raftkv-mirror/prod")
+@store_option
+@cluster_option
+@yes_option
+def accept_loss(url: str, cluster: str, yes: bool) -> None:
+    """Let a cluster move to a store that lacks some of its values. Lists their keys, and asks first.
+
+    Run this only if the old store is lost for good. --from is the new store. The keys then fail with
+    `value_lost` until they are written again or deleted.
+    """
+    with opened(url) as store:
+        # A store that has just been created has no catalogue yet, so it does not list the cluster.
+        cluster = cluster if _STORE_ID.fullmatch(cluster) else choose_cluster(store, cluster)
+        move, version = load_move(store, cluster)
+        loss = move.loss
+        if not loss.objects:
+            raise SnapshotMissing(f"no move of cluster {cluster} to {store.url} is waiting for lost values")
+        for key in loss.keys:
+            click.echo(f"lost: {escaped(key_text(key))}")
+        if loss.key_count > len(loss.keys):
+            click.echo(f"and {loss.key_count - len(loss.keys)} more")
+        if not yes and not sys.stdin.isatty():  # There is no other way to see the list.
+            raise click.UsageError("nothing was given up, since there is no terminal to ask on: add --yes")
+        confirm(f"Give up the values of these {loss.key_count} keys?", yes=yes)
+        accepted = tuple(sorted({*move.accepted, *loss.objects}))
+        save_move(store, cluster, replace(move, accepted=accepted), version)
+
+
+@click.command(
+    name="new-key",
+    epilog="""\b
+Example: raftkv backup new-key > backup-keys
+
+Run `umask 077` first, so that others can't read the file.""",
+)
+def new_key() -> None:
+    """Print a new key for --backup-key-file. It contacts no node."""
+    if sys.stdout.isatty():
+        click.echo("raftkv: without this key, the backups are lost: keep it in two safe places", err=True)
+    click.echo(secrets.token_hex(32))
+
+
+@click.command(epilog="Example: raftkv backup rekey --from rados://raftkv/prod --backup-key-file backup-keys")
+@store_option
+def rekey(url: str) -> None:
+    """Encrypt everything in the store with the first backup key, so that older keys can be retired.
+
+    Restart all nodes with the new first key before that. A mirror is a store of its own, so run this for it
+    too.
+    """
+    changed, damaged = 0, False
+    with opened(url) as store:
+        if not isinstance(store.bucket, EncryptedBucket):
+            raise click.UsageError("give the new and the old keys with --backup-key-file")
+        clusters, names = clusters_in(store), _names(store)
+        for cluster in clusters:
+            try:
+                names |= _value_object_names(store, cluster, names)
+            except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
+                damaged = True
+                click.echo(
+                    f"DAMAGED only the listed values of cluster {cluster} are rekeyed: {error}", err=True
+                )
+        for name in sorted(names):
+            try:
+                changed += store.bucket.rekey(name)
+            except SnapshotDamaged as error:
+                damaged = True
+                click.echo(f"DAMAGED {error}", err=True)
+            except StoreUnavailable as error:
+                if error.reason != "io" or store.id() is None:
+                    raise
+                damaged = True
+                click.echo(f"DAMAGED {name} may still have an old key: {error}", err=True)
+    click.echo(f"{changed} objects had another key, and now have the first one")
+    sys.exit(EXIT_OTHER if damaged else 0)
+
+
+@click.command(
+    name="remove-cluster",
+    epilog="Example: raftkv backup remove-cluster 7c0ffee1 --from rados://raftkv/prod",
+)
+@click.argument("name", metavar="ID")
+@click.option(
+    "--delete-values",
+    is_flag=True,
+    help="Also delete the values that the cluster keeps in the store. Its nodes' disks have no copy of them.",
+)
+@store_option
+@yes_option
+def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
+    """Delete all backups of a cluster that no longer exists.
+
+    ID is the cluster's id, or a prefix of it, as `raftkv backup status` shows it.
+    """
+    if len(name) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
+        raise click.UsageError(f"ID {name!r} is too short; give at least {ID_DIGITS_MIN} digits")
+    with opened(url) as store:
+        # A restored cluster that never ran has only values, and is not listed.
+        unlisted = _STORE_ID.fullmatch(name) and store.bucket.names(Objects(store.bucket, name).prefix)
+        history = History(store, name if unlisted else choose_cluster(store, name))
+        cluster, snapshots = history.cluster, history.catalogue.snapshots
+        newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
+        _refuse_if_in_use(history, newest_ms, store.now_ms(), yes=yes)
+        names = store.bucket.names("")
+        values = [name for name in names if name.startswith(Objects(store.bucket, cluster).prefix)]
+        if values and not delete_values:
+            raise BadRequest(
+                f"cluster {cluster} keeps values in this store, and a stopped cluster still needs them. If "
+                "it will never start again, add --delete-values"
+            )
+        newest = text_of(newest_ms) if newest_ms else "an unknown time"
+        contents = "values and backups" if values else "backups"
+        confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
+        listed = {name for name in names if name.startswith(f"{cluster}.")}
+        store.forget(cluster, [*values, *(listed | _backup_object_names(history))])
+
+
+def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: bool) -> None:
+    """Raises BadRequest if a backup is pinned, or if the cluster may still be running."""
+    cluster, snapshots = history.cluster, history.catalogue.snapshots
+    pinned = [snapshot.snapshot for snapshot in snapshots if snapshot.pinned]
+    if pinned:
+        raise BadRequest(f"{pinned[0]} is pinned: run `raftkv backup unpin {pinned[0]}` first")
+    if newest_ms > now_ms - ENDED_MS:
+        raise BadRequest(
+            f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it is shut down for good, try "
+            "again an hour after that time; a running cluster deletes old backups itself "
+            "(--backup-window)"
+        )
+    if snapshots and history.newest is None and not yes:
+        raise BadRequest(
+            f"the store has no log of cluster {cluster}, so it is unknown whether it still runs: if it "
+            "is shut down for good, add --yes"
+        )
+
+
+def _names(store: BackupStore) -> set[str]:
+    """Returns all object names. A degraded Ceph silently omits some, so the catalogues are read too."""
+    known = (_backup_object_names(History(store, cluster)) for cluster in store.clusters())
+    return {RECORD}.union(store.bucket.names(""), *known)
+
+
+def _value_object_names(store: BackupStore, cluster: str, listed: set[str]) -> set[str]:
+    """Returns the names of the values' parts according to the newest state, if the cluster has any."""
+    objects = Objects(store.bucket, cluster)
+    scrubbed = store.bucket.load(f"{cluster}.scrub") is not None
+    if not scrubbed and not any(name.startswith(objects.prefix) for name in listed):
+        return set()
+    table = History(store, cluster).state(Target()).machine.objects
+    return {name for stored in table.scan() for name in objects.part_names(stored.number, stored.size)}
+
+
+def _backup_object_names(history: History) -> set[str]:
+    """Returns the names of the objects in the cluster's catalogue."""
+    cluster = history.cluster
+    registers = ("catalogue", "log", "copied", "mirror", "scrub", "move", "superseded", "download")
+    names = {f"{cluster}.{register}" for register in registers}
+    for upload in history.catalogue.snapshots:
+        names.update(upload.objects())
+    for stretch in history.catalogue.log:
+        heads = history.log.heads(replace(stretch, sections=()), history.newest)
+        names.update(object_name(cluster, head.first) for head in heads)
+    return names
