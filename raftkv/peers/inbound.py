@@ -51,7 +51,7 @@ class Listener:
     """The raft port and its connections. `on_admitted` is called for each peer that passes the handshake.
     `dialed` returns who is at the other end of the outbound connection to a member, if there is one.
     `both_run` returns whether that process is known to run at the same time as the given one.
-    `responds` returns whether a member responds promptly on the outbound connection."""
+    `probe` calls `OutboundConnection.probe` for a member, or returns False if it is not connected."""
 
     def __init__(
         self,
@@ -59,9 +59,9 @@ class Listener:
         on_admitted: Callable[[Hello], None],
         dialed: Callable[[str], Hello | None],
         both_run: Callable[[Hello], bool],
-        responds: Callable[[str], bool],
+        probe: Callable[[str], bool],
     ) -> None:
-        self.responds = responds
+        self.probe = probe
         self.context = context
         self._dialed = dialed
         self._both_run = both_run
@@ -324,7 +324,7 @@ class InboundConnection(asyncio.Protocol):
             self._stall_check = None
             return
         self._check_stall_later(opener, peer)
-        if self._listener.responds(peer.name):
+        if self._listener.probe(peer.name):
             self._context.callbacks.on_part(peer)
             if now >= self._receipt_at:
                 self._respond(RECEIPT)

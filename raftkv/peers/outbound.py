@@ -150,6 +150,7 @@ class Connector:
         loop = asyncio.get_running_loop()
         connected_at = loop.time()
         try:
+            link.ping()  # Without it, a large first message would get no receipts.
             self._connected(link, link.ready.result().peer)
             reason = await link.watch(self._is_sending)
         finally:
@@ -419,14 +420,28 @@ class OutboundConnection(asyncio.Protocol):
                     self.ready.set_result(event)
 
     async def watch(self, is_sending: Callable[[], bool]) -> str:
-        """Pings the peer until the connection ends, and returns why it did."""
+        """Keeps pinging the peer until the connection ends, and returns why it did."""
         while self._pongs is not None and not self.lost.done():
+            await asyncio.wait((self.lost,), timeout=self._context.limits.ping_seconds)
             if self.pings.is_silent and not (self.pings.may_be_crowded_out and is_sending()):
                 self.end("the connection is open, but the peer does not respond")
             else:
-                self._ping()
-                await asyncio.wait((self.lost,), timeout=self._context.limits.ping_seconds)
+                self.ping()
         return await self.lost
+
+    def ping(self) -> None:
+        if self._pongs is not None:
+            self.pings.sent(monotonic())
+            self._write_ping()
+
+    def probe(self) -> bool:
+        """Sends an extra ping, and returns whether the peer has responded to the latest ones."""
+        if self._pongs is None:
+            return False
+        now = monotonic()
+        self.pings.probed(now)
+        self._write_ping()
+        return self.pings.is_prompt(now)
 
     def challenge(self) -> None:
         """Makes the peer show that it is alive. Without pings, only a new handshake can do that."""
@@ -440,10 +455,9 @@ class OutboundConnection(asyncio.Protocol):
             return round_trip_seconds(self.transport.get_extra_info("socket"))
         return seconds
 
-    def _ping(self) -> None:
+    def _write_ping(self) -> None:
         assert self.transport is not None
         assert self.sealer is not None
-        self.pings.sent(monotonic())
         if not self.transport.is_closing():
             self.transport.write(self.sealer.seal(PING) + PING)
 

@@ -12,19 +12,25 @@ unused. A ping may wait behind megabytes, so the acceptor also confirms that byt
 
 After heavy packet loss, TCP can take seconds to fill the gap in a large message, and delivers nothing behind
 it meanwhile. The acceptor knows better than the dialer that this is no outage: it has a part of a message,
-and the peer responds on the other connection between the two. For a limited time, it then acts as if bytes
-kept arriving. Likewise, a dialer waits longer while a large message of its peer is arriving, because that may
-crowd out the pongs.
+and the peer responds on the other connection between the two. So it sends extra pings there, called probes,
+and for a limited time takes each response for another part. A response counts only briefly, or else a leader
+that dies in the middle of a message would be replaced late.
 
-An acceptor sends nothing before the first ping, because an older dialer would take that for an error.
+Likewise, a dialer waits longer while a large message of its peer is arriving, because that may crowd out the
+pongs.
+
+An acceptor sends nothing before the first ping, because an older dialer would take that for an error. So a
+ping must precede every message.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.peers.frames import KIND_PING, FrameError
+from raftkv.raft.link_window import ROUND_TRIP_S_MAX
 
 PING: Final = bytes([KIND_PING])
 PONG: Final = b"\x00"
@@ -35,7 +41,13 @@ RECEIPT_S: Final = 0.5
 SILENT_PINGS_MAX: Final = 4
 STALL_CHECK_S: Final = 0.1  # A check stands in for a heartbeat.
 STALL_TIMEOUTS_MAX: Final = 4  # A message that makes no progress for this many peer timeouts is lost.
+REPAIR_ROUND_TRIPS: Final = 4  # The responses may be lost too, and TCP needs a few to send them again.
 ROUND_TRIPS_KEPT: Final = 8
+
+
+class _Ping(NamedTuple):
+    sent_at: float
+    is_probe: bool
 
 
 class Pings:
@@ -45,9 +57,10 @@ class Pings:
         # The peer has responded to something that was sent at this time, so it was alive afterwards. The time
         # of arrival would not prove that, because a proxy can deliver the last bytes of a dead process late.
         self.alive_after = dialed_at
-        self._sent_at: deque[float] = deque()  # of the pings that await their pong
+        self._unanswered: deque[_Ping] = deque()
         self._round_trips_s: deque[float] = deque(maxlen=ROUND_TRIPS_KEPT)
         self._silent_pings = 0
+        self._heard_at = -math.inf
 
     @property
     def is_silent(self) -> bool:
@@ -59,24 +72,31 @@ class Pings:
         return self._silent_pings < STALL_TIMEOUTS_MAX * SILENT_PINGS_MAX
 
     @property
-    def is_prompt(self) -> bool:
-        """Whether the peer has been silent for at most half of the time that ends the connection."""
-        return bool(self._round_trips_s) and 2 * self._silent_pings <= SILENT_PINGS_MAX
-
-    @property
     def round_trip_s(self) -> float | None:
         """The shortest of the latest round trips, which is the one that has spent least time in queues."""
         return min(self._round_trips_s, default=None)
 
     def sent(self, now: float) -> None:
-        self._sent_at.append(now)
+        self._unanswered.append(_Ping(now, is_probe=False))
         self._silent_pings += 1
+
+    def probed(self, now: float) -> None:
+        """Probes are frequent and meet a full link, so they measure neither silence nor the round trip."""
+        self._unanswered.append(_Ping(now, is_probe=True))
+
+    def is_prompt(self, now: float) -> bool:
+        """Returns whether the latest response is as recent as that of a living peer that is being probed."""
+        interval_s = 1.5 * STALL_CHECK_S  # A check may run late.
+        repair_s = REPAIR_ROUND_TRIPS * min(self.round_trip_s or 0.0, ROUND_TRIP_S_MAX)
+        return now - self._heard_at <= interval_s + repair_s
 
     def received(self, payload: bytes, now: float) -> None:
         """Raises FrameError unless the payload is a receipt, or a pong that was due."""
-        if payload == PONG and self._sent_at:
-            self.alive_after = self._sent_at.popleft()
-            self._round_trips_s.append(now - self.alive_after)
+        if payload == PONG and self._unanswered:
+            self.alive_after, is_probe = self._unanswered.popleft()
+            if not is_probe:
+                self._round_trips_s.append(now - self.alive_after)
         elif payload != RECEIPT:
             raise FrameError("a response that nothing has asked for")
         self._silent_pings = 0
+        self._heard_at = now

@@ -79,9 +79,7 @@ class Transport:
         self._context = PeerContext(
             accepted_secrets, admission_state, callbacks, limits or Limits(), credentials
         )
-        self._listener = Listener(
-            self._context, self._on_admitted, self._dialed, self._both_run, self._responds
-        )
+        self._listener = Listener(self._context, self._on_admitted, self._dialed, self._both_run, self._probe)
         self._connectors: dict[str, Connector] = {}
         self._rng = random.Random()
         self._resolver = Resolver()
@@ -151,9 +149,9 @@ class Transport:
         connector = self._connectors.get(name)
         return None if connector is None else connector.peer
 
-    def _responds(self, name: str) -> bool:
+    def _probe(self, name: str) -> bool:
         connector = self._connectors.get(name)
-        return connector is not None and connector.link is not None and connector.link.pings.is_prompt
+        return connector is not None and connector.link is not None and connector.link.probe()
 
     def _both_run(self, rival: Hello) -> bool:
         connector = self._connectors.get(rival.name)

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import struct
 from contextlib import closing
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -133,7 +134,7 @@ async def test_a_stalled_message_counts_as_arriving_while_its_sender_responds(
     async with Node("n1") as n1, Node("n2") as n2:
         introduce(n1, n2, dial=False)
         listener = n1.transport._listener
-        listener.responds = lambda name: responds
+        listener.probe = lambda name: responds
         with closing(await BarePeer.call(n1)) as peer:
             await peer.shake_hands("n2", n1)
             peer.writer.write(peer.frame(PING)[:5])
@@ -160,3 +161,34 @@ async def test_pongs_may_be_later_while_the_peer_fills_the_link(is_sending: bool
     link.sealer, link._pongs = Sealer(bytes(32)), object()
     assert "does not respond" in await link.watch(lambda: is_sending)
     assert len(sent) == pings
+
+
+def begin_a_large_message(sender: Node, to: str) -> OutboundConnection:
+    """Nothing that is sent afterwards is delivered, as if it waited behind the rest on a thin link."""
+    link = sender.transport._connectors[to].link
+    link.transport.write(link.sealer.seal(bytes(100_000)))
+    return link
+
+
+async def test_a_connection_that_begins_with_a_large_message_gets_responses() -> None:
+    async with Node("n1") as n1, Node("n2") as n2:
+        context, links = n1.transport._context, []
+        context.callbacks = replace(
+            context.callbacks, on_connected=lambda peer: links.append(begin_a_large_message(n1, peer.name))
+        )
+        introduce(n1, n2)
+
+        await until(lambda: links and links[-1].pings.round_trip_s is not None)
+        assert n2.messages == []
+
+
+async def test_the_sender_of_a_stalled_message_is_probed_between_two_pings() -> None:
+    limits = Limits(ping_seconds=1000, peer_timeout_ms=60_000)
+    async with Node("n1", limits=limits) as n1, Node("n2", limits=limits) as n2:
+        introduce(n1, n2)
+        await connected(n1, n2)
+        pings, began_at = n2.transport._connectors["n1"].link.pings, inbound.monotonic()
+        begin_a_large_message(n1, "n2")
+
+        await until(lambda: pings.alive_after > began_at)
+        assert n2.links == ["+n1"]

@@ -139,3 +139,26 @@ def test_the_round_trip_is_the_shortest_recent_one_and_no_pong_counts_twice() ->
     assert seen == [1] * ROUND_TRIPS_KEPT + [2]
     with pytest.raises(FrameError, match="nothing has asked"):
         pings.received(PONG, 20)
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "silent_s", "is_prompt"),
+    [(0.001, 0.1, True), (0.001, 0.2, False), (0.3, 1.0, True), (0.3, 1.5, False), (5.0, 1.5, False)],
+)
+def test_a_response_vouches_for_its_sender_only_as_long_as_the_distance_requires(
+    round_trip_s: float, silent_s: float, is_prompt: bool
+) -> None:
+    pings = Pings(dialed_at=0)
+    pings.sent(0)
+    assert not pings.is_prompt(0)
+    pings.received(PONG, round_trip_s)
+    assert pings.is_prompt(round_trip_s + silent_s) == is_prompt
+
+
+def test_probes_measure_neither_silence_nor_the_round_trip() -> None:
+    pings = Pings(dialed_at=0)
+    for _ in range(SILENT_PINGS_MAX):
+        pings.probed(1)
+    assert not pings.is_silent
+    pings.received(PONG, 2)
+    assert (pings.alive_after, pings.round_trip_s) == (1, None)
