@@ -203,6 +203,9 @@ class Replication:
                 echo,
             )
             shared = self._last_append = _SharedAppend(key, message, size_bytes)
+        if progress.probing and shared.size_bytes >= WINDOW_BYTES_MIN:
+            # The peer may not know who leads, and only the parts of its leader's messages are heartbeats.
+            self._send(peer, Heartbeat(raft.term, self.sequence), 0)
         self._send(peer, shared.message, 0)
         if entries:
             progress.sent(prev_index + len(entries), shared.size_bytes, self.sequence, self._clock())

@@ -13,11 +13,14 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from raftkv.client import Client, requests
+from raftkv.kv.command import encode
+from raftkv.kv.operations import Put
 from raftkv.node import store_probe
 from raftkv.raft import part_stream
 from raftkv.raft.link_window import LinkWindow
 from raftkv.raft.membership_changes import CAUGHT_UP_ENTRIES, is_caught_up
 from raftkv.raft.messages import (
+    AppendEntries,
     Heartbeat,
     PreVote,
     PreVoteReply,
@@ -75,6 +78,23 @@ def test_a_voter_supports_no_other_election_until_its_vote_has_had_time_to_count
     node.held_lanes = set()
     assert not grants_after(0.4)
     assert grants_after(0.2)
+
+
+def test_a_returning_member_learns_who_leads_before_a_large_entry_has_arrived() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    follower = trio.follower_of(leader)
+    trio.cut = {follower.name}
+    leader.engine.propose([encode(Put(b"a", bytes(100_000)))], lambda _: None)
+    trio.wait(2)
+    assert follower.engine.core.leader is None
+
+    leader.engine.peer_connected(follower.name)
+    first, second, *_ = (message for peer, message in leader.outbox if peer == follower.name)
+    assert not isinstance(first, AppendEntries)
+    assert second.entries
+    tell(follower, leader.name, first)
+    assert follower.engine.core.leader == leader.name
 
 
 def test_a_handover_waits_for_the_syncs_of_a_successor_that_responds() -> None:
