@@ -42,7 +42,7 @@ SILENT_PINGS_MAX: Final = 4
 STALL_CHECK_S: Final = 0.1  # A check stands in for a heartbeat.
 STALL_TIMEOUTS_MAX: Final = 4  # A message that makes no progress for this many peer timeouts is lost.
 REPAIR_ROUND_TRIPS: Final = 4  # The responses may be lost too, and TCP needs a few to send them again.
-ROUND_TRIPS_KEPT: Final = 8
+ROUND_TRIPS_KEPT: Final = 6  # With more, a window would stay too small for longer after a route has changed.
 
 
 class _Ping(NamedTuple):

@@ -39,9 +39,10 @@ class LinkWindow:
 
     def delivered(self, size_bytes: int, seconds: float) -> None:
         """A message has arrived after `seconds`. `size_bytes` includes what was in transit ahead of it."""
-        # A longer round trip is believed only while the window is at its smallest. Otherwise the window's own
-        # queue would justify a larger window, again and again.
-        believed_s = ROUND_TRIP_S_MAX if self.bytes <= self._bytes_min else self._idle_round_trip_s
+        # A longer round trip is believed only if a smaller window would not shorten it: the window is at its
+        # minimum, or far below a single message. Otherwise its own queue would justify ever larger windows.
+        is_smallest = self.bytes <= max(self._bytes_min, size_bytes // 2)
+        believed_s = ROUND_TRIP_S_MAX if is_smallest else self._idle_round_trip_s
         round_trip_s = self._idle_round_trip_s = min(self._round_trip_s(), believed_s)
         target_s = 2 * round_trip_s + self._queue_s
         self.bytes_max = min(LAN_BYTES_MAX + int(round_trip_s * DISTANT_BYTES_PER_S), DISTANT_BYTES_MAX)

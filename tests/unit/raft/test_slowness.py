@@ -162,6 +162,14 @@ def test_a_window_fills_its_link_and_keeps_the_queue_short(round_trip_s: float, 
     assert round_trip_s < window.bytes / bytes_per_s < 2 * round_trip_s + 0.21
 
 
+def test_a_window_follows_a_longer_route_while_messages_exceed_it() -> None:
+    round_trip_s, bytes_per_s, message_bytes = 0.002, 2_500_000, 500_000
+    window = LinkWindow(100, 0.2, lambda: round_trip_s)
+    for round_trip_s in (0.002, *[0.3] * 5):
+        window.delivered(message_bytes, round_trip_s + message_bytes / bytes_per_s)
+    assert window.bytes > round_trip_s * bytes_per_s
+
+
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 @pytest.mark.parametrize("seed", range(5))
 def test_each_chunk_arrives_once_whatever_is_lost_or_late(
