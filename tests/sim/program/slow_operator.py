@@ -155,12 +155,21 @@ class SlowOperator(Writer):
                 "a connection", self._start_s, lambda: node.formed and node.core.leader in node.core.connected
             )
             await self._until("an offer", self._start_s, lambda: node.formed and node.engine.catch_up.running)
+            if self._should_step_aside(leader):  # It may have waited for this member to return.
+                await self._until("stepping aside", self._election_s, lambda: self._world.leader)
             with self._no_false_alarm():
                 while not node.engine.catch_up.installed:  # A new leader sends its own snapshot.
                     await self._check_transfer(node)
             backlog_bytes = load_bytes * (self._world.scheduler.now - began)
             limit_s = self._time_s(2.0, trips=12, syncs=6, size_bytes=3 * backlog_bytes)
-            await self._await_service("the log after a snapshot", limit_s)
+            # The log resumes once the member has synced the snapshot, even if it lacks only an entry or two.
+            position, sync_s = node.engine.wal.position, self._time_s(0.3, trips=0, syncs=2)
+            await asyncio.gather(
+                self._await_service("the log after a snapshot", limit_s),
+                self._until(
+                    "a snapshot's sync", sync_s, lambda: node.engine.wal.durable_position >= position
+                ),
+            )
         last_index, limit_s = leader.core.commit_index, self._time_s(0.3, trips=2, size_bytes=2 * load_bytes)
         await self._until("the last two writes", limit_s, lambda: node.core.last_applied >= last_index)
 
