@@ -49,6 +49,20 @@ class Window(NamedTuple):
     age_ms: int
 
 
+class Gap(NamedTuple):
+    """A restore has skipped the revisions strictly between these two."""
+
+    before: int
+    after: int
+
+
+class ClockMark(NamedTuple):
+    """One moment, in log time and on the leader's wall clock."""
+
+    log_time_ms: int
+    unix_ms: int
+
+
 class Bounds:
     """The part of a `History` that needs none of its changes. The attributes are decoded copies of the table
     `bounds`, so only the methods may set them."""
@@ -76,8 +90,8 @@ class Bounds:
         self.level = 0  # see `Machine.level`
         self.leases_since_ms = 0  # see `Machine.lease_end_ms`
         self.floor = 0  # the oldest revision that can be read; it never falls
-        self.gaps: tuple[tuple[int, int], ...] = ()  # no revision lies strictly within any of these
-        self.clock: tuple[tuple[int, int], ...] = ()  # (log time, Unix time) when each leader began
+        self.gaps: tuple[Gap, ...] = ()  # oldest first
+        self.clock: tuple[ClockMark, ...] = ()  # oldest first; each applies until the next one
 
     def set_lasting(self, window: Window) -> None:
         """Sets the window that applies once `make_lasting` was called."""
@@ -89,7 +103,8 @@ class Bounds:
         stored = self.bounds.get(_LASTING)
         if stored is not None:
             self.lasts = True
-            self.set_lasting(msgspec.msgpack.decode(stored, type=tuple[Window, bool])[0])
+            window, _ = msgspec.msgpack.decode(stored, type=tuple[Window, bool])
+            self.set_lasting(window)
 
     def set_level(self, level: int, leases_since_ms: int) -> None:
         self.level, self.leases_since_ms = level, leases_since_ms
@@ -129,16 +144,19 @@ class Bounds:
         if before in ("", cluster):
             return revision
         following = max(revision + 1, point * _REVISIONS_PER_POINT)
-        self.gaps = (*(gap for gap in self.gaps if gap[1] > self.floor), (revision, following))
+        self.gaps = (*(gap for gap in self.gaps if gap.after > self.floor), Gap(revision, following))
         self.bounds.set(_GAPS, _encode(self.gaps))
         return following
 
     def note_compactor(self, revision: int, log_time_ms: int) -> None:
         """Records that a client has asked to compact up to `revision`, whether or not that was possible."""
         if self.level >= WITH_LASTING_HISTORY:
-            self.bounds.set(_COMPACTION, _encode((max(revision, self._compaction()[0]), log_time_ms)))
+            requested, _ = self._compaction()
+            self.bounds.set(_COMPACTION, _encode((max(revision, requested), log_time_ms)))
 
     def _compaction(self) -> tuple[int, int]:
+        """Returns the highest floor that a client has requested, or -1, and the log time of the last
+        request."""
         stored = self.bounds.get(_COMPACTION)
         return (-1, 0) if stored is None else msgspec.msgpack.decode(stored, type=tuple[int, int])
 
@@ -168,9 +186,12 @@ class Bounds:
 
     def unix_ms(self, log_time_ms: int) -> int:
         """Converts a log time to Unix time, by the clock of the leader at that time."""
-        at = bisect_right(self.clock, log_time_ms, key=lambda mark: mark[0]) - 1
-        mark = self.clock[max(at, 0)] if self.clock else (0, 0)
-        return mark[1] + log_time_ms - mark[0]
+        mark = self.clock[self._mark_at(log_time_ms)] if self.clock else ClockMark(0, 0)
+        return mark.unix_ms + log_time_ms - mark.log_time_ms
+
+    def _mark_at(self, log_time_ms: int) -> int:
+        """Returns the position of the mark that applies. The first one also covers all earlier times."""
+        return max(bisect_right(self.clock, log_time_ms, key=lambda mark: mark.log_time_ms) - 1, 0)
 
     def load_bounds(self) -> None:
         """Call this after loading the table of bounds. Raises ValueError."""
@@ -182,13 +203,13 @@ class Bounds:
         try:
             self.floor = _U64.unpack(floor)[0]
             self.window = Window(*msgspec.msgpack.decode(window, type=tuple[int, int, int]))
-            self.clock = msgspec.msgpack.decode(clock, type=tuple[tuple[int, int], ...])
+            self.clock = msgspec.msgpack.decode(clock, type=tuple[ClockMark, ...])
             gaps, level = self.bounds.get(_GAPS), self.bounds.get(_LEVEL)
             if (lasting := self.bounds.get(_LASTING)) is not None:
-                self.lasts = msgspec.msgpack.decode(lasting, type=tuple[Window, bool])[1]
+                _, self.lasts = msgspec.msgpack.decode(lasting, type=tuple[Window, bool])
             if level is not None:
                 self.level, self.leases_since_ms = msgspec.msgpack.decode(level, type=tuple[int, int])
-            self.gaps = () if gaps is None else msgspec.msgpack.decode(gaps, type=tuple[tuple[int, int], ...])
+            self.gaps = () if gaps is None else msgspec.msgpack.decode(gaps, type=tuple[Gap, ...])
         except (struct.error, msgspec.MsgspecError) as error:
             raise ValueError(f"the history's bounds can't be read: {error}") from error
 
@@ -202,9 +223,10 @@ class Bounds:
         self._changes += (_FLOOR, _U64.pack(floor))
 
     def _note_floor(self, floor: int) -> None:
+        """Unlike `_set_floor`, this does not enter the state hash."""
         self.floor = floor
         self.bounds.set(_FLOOR, _U64.pack(floor))
 
-    def _set_clock(self, clock: tuple[tuple[int, int], ...]) -> None:
+    def _set_clock(self, clock: tuple[ClockMark, ...]) -> None:
         self.clock = clock
         self.bounds.set(_CLOCK, _encode(clock))

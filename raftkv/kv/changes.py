@@ -102,6 +102,7 @@ class Changes:
 
 
 def is_gone(new: Record) -> bool:
+    """Whether a change's `new` marks a removal. Such a mark is shorter than any record."""
     return len(new) < record.HEAD_BYTES
 
 

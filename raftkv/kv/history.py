@@ -28,7 +28,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
-from raftkv.kv.bounds import Bounds
+from raftkv.kv.bounds import Bounds, ClockMark
 from raftkv.kv.bounds import Window as Window
 from raftkv.kv.changes import DELETED as DELETED
 from raftkv.kv.changes import Changed, Changes, DeletedRun
@@ -79,7 +79,9 @@ class History(Bounds):
         self._count = 0  # this and `_bytes` are sums over `_segments`
         self._bytes = 0
         self._tail_bytes = 0  # the last segment's share of `_bytes`
-        self._segments: list[Segment] = [_open()]  # oldest first; all but the last are sealed and not empty
+        self._segments: list[Segment] = [
+            _empty_segment()
+        ]  # oldest first; all but the last are sealed and not empty
         # The rest is local to this node, and not part of the replicated state.
         self.announced: int | None = None  # watchers have been notified up to this revision
         self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
@@ -104,8 +106,10 @@ class History(Bounds):
             self._note_floor(revision)
         self._set_window(window)
         times = self._segments[-1].times or (self._segments[-2].times if len(self._segments) > 1 else ())
-        used = self.clock and times and times[-1] >= self.clock[-1][0]
-        self._set_clock((*(self.clock if used else self.clock[:-1]), (log_time_ms, time_ms)))
+        # A mark that dates no change is replaced, so that elections in an idle cluster add none.
+        is_used = self.clock and times and times[-1] >= self.clock[-1].log_time_ms
+        kept = self.clock if is_used else self.clock[:-1]
+        self._set_clock((*kept, ClockMark(log_time_ms, time_ms)))
 
     def settle(self, log_time_ms: int) -> None:
         """Ends a log entry: adds its changes, and drops those that have left the window."""
@@ -175,7 +179,7 @@ class History(Bounds):
     def _seal_tail(self) -> None:
         if self._segments[-1].keys:
             self._segments[-1].seal(self._tail_bytes)
-            self._segments.append(_open())
+            self._segments.append(_empty_segment())
             self._tail_bytes = 0
         del self._dropped[-2:]  # A replay has no ticks, and must still free more than it adds.
 
@@ -184,13 +188,21 @@ class History(Bounds):
         window, first = self.window, self._segments[0]
         if window is None or not first.times:
             return self.floor
-        changes, size, since = self._count - window.changes, self._bytes - window.bytes, -1
+        excess_changes = self._count - window.changes
+        excess_bytes = self._bytes - window.bytes
+        keep_since_ms = -1
         if first.times[0] < log_time_ms - window.age_ms:
-            since = log_time_ms - window.age_ms + window.age_ms // _SLACK
-        elif changes <= 0 and size <= 0:
+            keep_since_ms = log_time_ms - window.age_ms + window.age_ms // _SLACK
+        elif excess_changes <= 0 and excess_bytes <= 0:
             return self.floor
-        changes += window.changes // _SLACK if changes > 0 else 0
-        size += window.bytes // _SLACK if size > 0 else 0
+        if excess_changes > 0:
+            excess_changes += window.changes // _SLACK
+        if excess_bytes > 0:
+            excess_bytes += window.bytes // _SLACK
+        return self._floor_that_drops(excess_changes, excess_bytes, keep_since_ms)
+
+    def _floor_that_drops(self, changes: int, size: int, since: int) -> int:
+        """Returns the lowest floor that drops this many changes and bytes, and all before that log time."""
         floor = self.floor
         for segment in self._segments:
             count = len(segment.keys)
@@ -251,7 +263,7 @@ class History(Bounds):
     def _forget_clocks(self) -> None:
         """Removes the clocks that no remaining change was stamped by."""
         times = self._segments[0].times
-        passed = bisect_right(self.clock, times[0], key=lambda mark: mark[0]) - 1 if times else 0
+        passed = self._mark_at(times[0]) if times else 0
         if passed > 0:
             self._set_clock(self.clock[passed:])
 
@@ -295,13 +307,14 @@ class History(Bounds):
         """Frees everything, in steps so that other threads can run in between."""
         self.drop_overflow()
         self._dropped += self._segments
-        self._segments = [_open()]
+        self._segments = [_empty_segment()]
         while self._dropped:
             self.free_some()
         self._count = self._bytes = self._tail_bytes = 0
 
 
 def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
+    """Copies the unsealed segment, since later writes extend it."""
     later = segments[bisect_right(segments, revision, key=_last_revision) :]
     if not later:
         return iter(())
@@ -313,7 +326,7 @@ def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
     return (segment for segment in later if segment.keys)
 
 
-def _open() -> Segment:
+def _empty_segment() -> Segment:
     return Segment(array("Q"), array("Q"), [], [], [])
 
 

@@ -90,7 +90,7 @@ class ItemsView:
 class HistoryView:
     """Encoded changes, which are read forward like a `TableView`."""
 
-    kept = 0
+    kept = 0  # Changes are never overwritten.
 
     def __init__(self, pairs: Iterator[tuple[bytes, bytes]]) -> None:
         self._pairs = pairs
@@ -123,11 +123,13 @@ def _numbered(segments: deque[Segment]) -> Iterator[NumberedChange]:
         for revision, time, key, old, new in zip(
             segment.revisions, segment.times, segment.keys, segment.olds, segment.news, strict=True
         ):
-            number, previous = number + 1 if revision == previous else 0, revision
+            number = number + 1 if revision == previous else 0
+            previous = revision
             yield revision, number, time, key, old, new
 
 
 def encode(changes: Iterable[NumberedChange], floor: int, supplied: Tally) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the pair for each change, and keeps `supplied` up to date: see `Sharing`."""
     pack = _POSITION.pack
     for revision, number, time, key, old, new in changes:
         if len(new) >= HEAD_BYTES:
@@ -186,7 +188,8 @@ class Loader:
         """Gives each key its new record. Returns the columns of the changes."""
         olds: list[Record | None] = [None] * len(keys)
         news = list(records)
-        doomed, count, size = self._doomed, 0, 0
+        doomed = self._doomed
+        count = size = 0  # the records that these changes supply, less those that they replace
         for at, block in enumerate(self._items.locate_many(keys)):
             key, old_length, new = keys[at], old_lengths[at], news[at]
             held = block.get(key)
@@ -195,10 +198,10 @@ class Loader:
             if old_length == _PREVIOUS:
                 olds[at] = held
                 count, size = count - 1, size - len(held)
-            elif held != key:
+            elif held != key:  # Any other change must find the key without a record.
                 raise ValueError("a change in the history does not follow from its key's previous record")
             else:
-                key = keys[at] = held
+                key = keys[at] = held  # This is the table's own key object, if the key is an item.
                 if old_length != _ABSENT:
                     if not HEAD_BYTES <= old_length <= len(new):
                         raise ValueError(f"a change in the history has an old record of {old_length} bytes")
@@ -208,7 +211,7 @@ class Loader:
                 block[key] = new
                 count, size = count + 1, size + len(new)
             elif block is not doomed:
-                block[key] = key
+                block[key] = key  # The item was deleted, so it waits for its record again.
         self._missing -= count
         self._items.bytes += size
         return keys, olds, news

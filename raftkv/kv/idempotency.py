@@ -57,11 +57,18 @@ _SCANNED_AT_ONCE: Final = 1_000
 _SCANNED_BYTES_MAX: Final = 1 << 20
 _DIGEST_HEADER: Final = b"\xc4\x20"  # In msgpack, the digest of every reference begins with this.
 
+# The kinds of entries in the queue.
+_PLAIN_TAG: Final = b"p"
+_CLIENT_TAG: Final = b"c"
+_DROPPING_TAG: Final = b"d"
+
 _CLIENT_KEY = re.compile(rb"((?:[0-9a-z]+\0)?[A-Za-z0-9_-]{1,64})/([1-9][0-9]{0,18})")
 _QUEUE_KEY = struct.Struct(">Qc")
 _CLIENT = struct.Struct("<QQQQ")
 _OUTCOME_KEY = struct.Struct(">QQ")
 _DROPPING = struct.Struct("<cQQQ")
+
+_FINGERPRINT, _RESULT = -2, -1  # The rows of both `plain` and `outcomes` end with these.
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -82,9 +89,9 @@ class Slot(NamedTuple):
 
     name: bytes
     n: int = 0
-    session: int = -1  # none yet
-    highest: int = 0
-    queued_ms: int = 0
+    session: int = -1  # -1 if the client has none yet
+    highest: int = 0  # the highest `n` of the session
+    queued_ms: int = 0  # the log time at which the client last entered the queue
 
 
 class IdempotencyTable:
@@ -145,8 +152,9 @@ class IdempotencyTable:
     def fingerprint(self, key: bytes) -> bytes | None:
         stored, match = self.plain.get(key), _CLIENT_KEY.fullmatch(key)
         if match is not None and (header := self.clients.get(match[1])) is not None:
-            stored = self.outcomes.get(_OUTCOME_KEY.pack(_CLIENT.unpack(header)[0], int(match[2])))
-        return None if stored is None else _decode(stored)[-2]
+            session, *_ = _CLIENT.unpack(header)
+            stored = self.outcomes.get(_OUTCOME_KEY.pack(session, int(match[2])))
+        return None if stored is None else _decode(stored)[_FINGERPRINT]
 
     def results_with_references(self) -> Generator[list[Result], None, None]:
         """Yields the results that may refer to values in the store, in batches. The table may change in
@@ -154,7 +162,7 @@ class IdempotencyTable:
         with closing(self.plain.view(b"", None)) as plain, closing(self.outcomes.view(b"", None)) as outcomes:
             for view in (plain, outcomes):
                 while rows := view.read(_SCANNED_AT_ONCE, _SCANNED_BYTES_MAX)[1]:
-                    yield [_loaded(_decode(row)[-1]) for row in rows if _DIGEST_HEADER in row]
+                    yield [_loaded(_decode(row)[_RESULT]) for row in rows if _DIGEST_HEADER in row]
 
     def is_new(self, key: bytes) -> bool:
         """Whether it is a plain key, or the first one of its client."""
@@ -176,11 +184,11 @@ class IdempotencyTable:
         name, n, session, highest, queued_ms = slot
         if n == 0:
             self.plain.set(name, _encode((now_ms, fingerprint, _stored(result))))
-            self._enqueue(b"p", name, now_ms)
+            self._enqueue(_PLAIN_TAG, name, now_ms)
             return
         if session < 0:
             session, highest, queued_ms = self.sequence, n, now_ms
-            self._enqueue(b"c", b"c" + name, now_ms)
+            self._enqueue(_CLIENT_TAG, _CLIENT_TAG + name, now_ms)
         elif n > highest:
             for passed in range(max(highest - WINDOW, 0) + 1, min(n - WINDOW, highest) + 1):
                 self.outcomes.delete(_OUTCOME_KEY.pack(session, passed))
@@ -201,40 +209,44 @@ class IdempotencyTable:
         head = self.queue.first()
         if head is None:
             self.due_ms = _NEVER
-        elif head[0][-1:] == b"p":
-            self.due_ms = _decode(self.plain.get(head[1]) or b"")[0] + KEEP_MS
-        elif head[1][:1] == b"c":
-            self.due_ms = _CLIENT.unpack(self.clients.get(head[1][1:]) or b"")[3] + KEEP_MS
+            return
+        position, name = head
+        if position[-1:] == _PLAIN_TAG:
+            queued_ms, *_ = _decode(self.plain.get(name) or b"")
+            self.due_ms = queued_ms + KEEP_MS
+        elif name[:1] == _CLIENT_TAG:
+            _, _, _, queued_ms = _CLIENT.unpack(self.clients.get(name[1:]) or b"")
+            self.due_ms = queued_ms + KEEP_MS
         else:
-            self.due_ms = 0
+            self.due_ms = 0  # The outcomes of a forgotten client need not wait.
 
     def _step(self, now_ms: int) -> None:
         head = self.queue.first()
         assert head is not None
-        slot, name = head
-        if slot[-1:] == b"p":
+        position, name = head
+        if position[-1:] == _PLAIN_TAG:
             self.plain.delete(name)
-            self.queue.delete(slot)
-        elif name[:1] == b"c":
-            self._expire_client(slot, name[1:], now_ms)
+            self.queue.delete(position)
+        elif name[:1] == _CLIENT_TAG:
+            self._expire_client(position, name[1:], now_ms)
         else:
             _, session, n, highest = _DROPPING.unpack(name)
             self.outcomes.delete(_OUTCOME_KEY.pack(session, n))
             if n < highest:
-                self.queue.set(slot, _DROPPING.pack(b"d", session, n + 1, highest))
+                self.queue.set(position, _DROPPING.pack(_DROPPING_TAG, session, n + 1, highest))
             else:
-                self.queue.delete(slot)
+                self.queue.delete(position)
 
-    def _expire_client(self, slot: bytes, client: bytes, now_ms: int) -> None:
+    def _expire_client(self, position: bytes, client: bytes, now_ms: int) -> None:
         session, highest, used_ms, _ = _CLIENT.unpack(self.clients.get(client) or b"")
         if now_ms < used_ms + KEEP_MS:
-            self.queue.delete(slot)
+            self.queue.delete(position)
             self.clients.set(client, _CLIENT.pack(session, highest, used_ms, now_ms))
-            self._enqueue(b"c", b"c" + client, now_ms)
+            self._enqueue(_CLIENT_TAG, _CLIENT_TAG + client, now_ms)
             return
         self.clients.delete(client)
         lowest = max(highest - WINDOW, 0) + 1
-        self.queue.set(slot, _DROPPING.pack(b"d", session, lowest, highest))
+        self.queue.set(position, _DROPPING.pack(_DROPPING_TAG, session, lowest, highest))
 
     def _enqueue(self, kind: bytes, name: bytes, now_ms: int) -> None:
         self.queue.set(_QUEUE_KEY.pack(self.sequence, kind), name)

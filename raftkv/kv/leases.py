@@ -28,16 +28,17 @@ LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced wr
 _ID = struct.Struct(">Q")
 _LEASE = struct.Struct("<QQIB")
 _RENEWED = struct.Struct("<Q")
-_NO_WAITER = b"k"
+_NO_WAITER = b"k"  # A table's values must not be empty.
+_NUMBER_BITS = 20  # A generated id is a log index, followed by a number of this width.
 
 
 class Lease(NamedTuple):
     id: int
     ttl_ms: int
-    granted: int
-    keys: int
-    own: bool
-    renewed_ms: int = 0
+    granted: int  # the index of the log entry that created it
+    keys: int  # how many are attached
+    own: bool  # It ends with its last key.
+    renewed_ms: int = 0  # in log time; 0 if it was last granted or renewed below level 5
 
 
 def is_id(lease: int) -> bool:
@@ -101,11 +102,12 @@ class LeaseTable:
 
     def draw(self, index: int) -> int:
         """Generates an id that no lease has ever had. One entry never creates a million leases."""
-        number = self._drawn[1] + 1 if self._drawn[0] == index else 0
-        while self.get((index << 20) + number) is not None:
+        last_index, last_number = self._drawn
+        number = last_number + 1 if last_index == index else 0
+        while self.get((index << _NUMBER_BITS) + number) is not None:
             number += 1
         self._drawn = (index, number)
-        return (index << 20) + number
+        return (index << _NUMBER_BITS) + number
 
     def add(self, lease: int, ttl_ms: int, index: int, now_ms: int | None, *, own: bool = False) -> None:
         """`now_ms` is the log time, or None below level 5."""
@@ -159,7 +161,7 @@ class LeaseTable:
 
     def move_all(self, moves: Sequence[tuple[bytes, int, int]]) -> None:
         """Like `move`, but attaches first, so that an own lease survives if its last key is replaced."""
-        moves = [move for move in moves if move[1] != move[2]]
+        moves = [(key, before, after) for key, before, after in moves if before != after]
         for key, _, after in moves:
             self.move(key, 0, after)
         for key, before, _ in moves:

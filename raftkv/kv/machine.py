@@ -86,13 +86,14 @@ class Machine:
         self.objects = ObjectTable(self._hashes.changes)  # also read only
         self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
         self._own_leases: list[int] = []  # made for keys in this transaction
+        # Unlike `history`, it may lack the current entry's changes.
         self.open_history = History(self._hashes.changes)
         self._changes: list[Changed] | None = None  # `History.new.singles`, once a history is kept
         self._undo: Changes | None = None  # while a transaction runs
         self._holder_cache = (b"", -1, 0)  # caches `holder`: (lock, revision, holder)
-        self.revision = 0
-        self.log_time_ms = 0
-        self.applied_index = 0
+        self.revision = 0  # of the latest write
+        self.log_time_ms = 0  # the highest among the applied commands
+        self.applied_index = 0  # While an entry is being applied, this is already its index.
         self.frozen = False  # a thread is applying the next entry to a copy (`raft/long_entries.py`)
 
     def outcome(self, keyed: Keyed) -> Applied | None:
@@ -476,6 +477,8 @@ class Machine:
         self.revision = revision
 
     def _record_changes(self, undo: Changes) -> None:
+        """Enters a finished transaction into the history and the leases. `store` and `remove` have put that
+        off, so that a rollback need not undo it."""
         changes = undo.net()
         self.open_history.new.extend(changes)
         if self.leases.count:

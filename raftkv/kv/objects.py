@@ -108,6 +108,7 @@ class ObjectTable:
         return 0 < number < self.next_number and self.get(number) is None
 
     def marks(self, member: str) -> tuple[int, int] | None:
+        """Returns the sizes of data from which the member needs values to move, and writes to slow down."""
         stored = self.table.get(_NODE + member.encode())
         return None if stored is None else _decode_pair(stored)
 
@@ -123,6 +124,7 @@ class ObjectTable:
         return "" if stored is None else msgspec.msgpack.decode(stored, type=str)
 
     def retention(self, member: str) -> tuple[float, int] | None:
+        """Returns the seconds and the count from the member's `NameRetention`."""
         stored = self.table.get(_NEEDS + member.encode())
         return None if stored is None else _decode_retention(stored)
 
@@ -138,6 +140,7 @@ class ObjectTable:
         return min((index for _, index, until_ms in self._holds() if until_ms > log_time_ms), default=None)
 
     def _holds(self) -> list[tuple[bytes, int, int]]:
+        """Returns (key, index, until_ms) for each hold. The keys of the mirrors sort directly after them."""
         keys, rows, _ = self.table.read(_HOLD, _MIRROR, self.table.count)
         return [(key, *_decode_pair(row)) for key, row in zip(keys, rows, strict=True)]
 
@@ -215,7 +218,7 @@ class ObjectTable:
 
     def release(self, changes: Iterable[tuple[int, Key, Record | None, Record]]) -> None:
         """Subtracts the references that these changes have removed from their objects' live bytes."""
-        freed: dict[int, tuple[int, int]] = {}
+        freed: dict[int, tuple[int, int]] = {}  # by object: the bytes, and the last revision that freed any
         for revision, _, old, new in changes:
             if old is None or not record.is_reference(old):
                 continue
@@ -233,6 +236,7 @@ class ObjectTable:
             self.set(replace(stored, live=stored.live - size, revision=max(stored.revision, revision)))
 
     def _account(self, stored: StoredObject, sign: int) -> None:
+        """Adds the object to the totals if `sign` is 1, and takes it out if `sign` is -1."""
         self.count += sign
         if stored.state != "reserved":
             self.stored_bytes += sign * stored.size

@@ -61,7 +61,7 @@ class Past:
         self._fold = fold
         self._first_keys: dict[Key, Key] = {}  # the lowest that was found so far, by folded prefix
         self._changes: deque[Segment] = deque()  # after `revision`; the history may drop them meanwhile
-        self._noted = revision
+        self._noted = revision  # The changes up to this revision have been added to `_changes`.
 
     def steps(self) -> Iterator[None]:
         """Each step takes less than a millisecond, unless one revision takes longer. Raises Compacted."""
@@ -107,6 +107,8 @@ class Past:
         self.items.set(key, stored)
 
     def _note_changes(self) -> None:
+        """Holds on to the new changes before the history can drop them. Raises Compacted if it already
+        has."""
         history = self._machine.history
         if self._noted < history.floor:
             raise Compacted(self.revision, oldest_revision=history.floor)

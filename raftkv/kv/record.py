@@ -28,8 +28,13 @@ REFERENCE_BYTES = 57
 _HEAD = struct.Struct("<QQQI")
 _REVISION = struct.Struct("<Q")
 _REFERENCE = struct.Struct("<QQQ32s?")
+_LEASE_END = HEAD_BYTES + _REVISION.size
 _LEASED = 1 << 31
 _IN_STORE = 1 << 30
+# Both flags are in the last byte of the head, where they can be tested without unpacking it.
+_FLAGS_AT = HEAD_BYTES - 1
+_LEASED_BIT = _LEASED >> 24
+_IN_STORE_BIT = _IN_STORE >> 24
 _pack_head = _HEAD.pack
 unpack_head = _HEAD.unpack_from  # the first four fields, for hot paths
 _unpack_revision = _REVISION.unpack_from
@@ -74,9 +79,14 @@ def mod_revision(record: Record) -> int:
     return revision
 
 
+def version(record: Record) -> int:
+    count: int = _unpack_revision(record, 16)[0]
+    return count
+
+
 def lease(record: Record) -> int:
     """Returns the lease id, or 0 for none."""
-    lease_id: int = _unpack_revision(record, HEAD_BYTES)[0] if record[HEAD_BYTES - 1] & 0x80 else 0
+    lease_id: int = _unpack_revision(record, HEAD_BYTES)[0] if record[_FLAGS_AT] & _LEASED_BIT else 0
     return lease_id
 
 
@@ -88,23 +98,23 @@ def revision_and_value(record: Record) -> tuple[int, bytes] | None:
     return None if length else (revision, record[HEAD_BYTES:])
 
 
-def _type_at(length: int) -> tuple[int, int]:
-    """Returns the offsets of the content type and of the value."""
+def _tail_at(length: int) -> int:
+    """Returns the offset of the value or the reference. `length` is the head's last field, with its flags."""
     if length < _IN_STORE:
-        return HEAD_BYTES, HEAD_BYTES + length
-    start = HEAD_BYTES + _REVISION.size if length & _LEASED else HEAD_BYTES
-    return start, start + length % _IN_STORE
+        return HEAD_BYTES + length
+    return (_LEASE_END if length & _LEASED else HEAD_BYTES) + length % _IN_STORE
 
 
 def _value_at(length: int) -> int:
     if length & _IN_STORE:
         raise LookupError("the value is in the store, and was not fetched")
-    return _type_at(length)[1]
+    return _tail_at(length)
 
 
 def value(record: Record) -> bytes:
     """Raises LookupError if the value is in the store."""
-    return record[_value_at(unpack_head(record)[3]) :]
+    _, _, _, length = unpack_head(record)
+    return record[_value_at(length) :]
 
 
 def has_value(record: Record, expected: bytes) -> bool:
@@ -118,27 +128,32 @@ def has_value(record: Record, expected: bytes) -> bool:
 def value_length(record: Record) -> int:
     """Returns the value's length, wherever it is."""
     stored_at = reference(record)
-    return len(record) - _type_at(unpack_head(record)[3])[1] if stored_at is None else stored_at.length
+    if stored_at is not None:
+        return stored_at.length
+    _, _, _, length = unpack_head(record)
+    return len(record) - _tail_at(length)
 
 
 def without_value(record: Record) -> Record:
     if is_reference(record):
         return with_value(record, b"")
-    return record[: _type_at(unpack_head(record)[3])[1]]
+    _, _, _, length = unpack_head(record)
+    return record[: _tail_at(length)]
 
 
 def replaced(record: Record, mod_revision: int, value: bytes) -> Record:
     """Returns the record's next version, with the same create revision, content type and lease."""
     create_revision, _, version, length = unpack_head(record)
     head = _pack_head(create_revision, mod_revision, version + 1, length & ~_IN_STORE)
-    return head + record[HEAD_BYTES : _type_at(length)[1]] + value if length else head + value
+    return head + record[HEAD_BYTES : _tail_at(length)] + value if length else head + value
 
 
 def item(key: bytes, record: Record) -> Item:
     create_revision, mod_revision, version, length = unpack_head(record)
     if not length:
         return Item(key, record[HEAD_BYTES:], DEFAULT_CONTENT_TYPE, create_revision, mod_revision, version)
-    begin, end = _type_at(length)
+    end = _tail_at(length)
+    begin = _LEASE_END if length & _LEASED else HEAD_BYTES
     kind = str(record[begin:end], "utf-8") or DEFAULT_CONTENT_TYPE
     if length & _IN_STORE:
         return Item(key, b"", kind, create_revision, mod_revision, version, lease(record), reference(record))
@@ -149,12 +164,12 @@ def item(key: bytes, record: Record) -> Item:
 
 
 def is_reference(record: Record) -> bool:
-    return record[HEAD_BYTES - 1] & 0x40 != 0
+    return record[_FLAGS_AT] & _IN_STORE_BIT != 0
 
 
 def reference(record: Record) -> Reference | None:
     """Returns None if the value is in memory."""
-    if not record[HEAD_BYTES - 1] & 0x40:
+    if not record[_FLAGS_AT] & _IN_STORE_BIT:
         return None
     return Reference(*_REFERENCE.unpack_from(record, -REFERENCE_BYTES))
 
@@ -169,7 +184,7 @@ def cold_bytes(record: Record) -> int:
 
     Page limits count this, so that a page ends at the same key wherever its values are.
     """
-    if not record[HEAD_BYTES - 1] & 0x40 or record[-1]:
+    if not record[_FLAGS_AT] & _IN_STORE_BIT or record[-1]:  # A reference ends with `large`.
         return 0
     return value_length(record) - REFERENCE_BYTES
 
@@ -191,4 +206,4 @@ def _with_tail(record: Record, flag: int, tail: bytes) -> Record:
     head = _pack_head(create_revision, mod_revision, version, length & ~_IN_STORE | flag)
     if length == _IN_STORE:  # It has neither a content type nor a lease.
         return head + tail
-    return b"".join((head, record[HEAD_BYTES : _type_at(length)[1]], tail))
+    return b"".join((head, record[HEAD_BYTES : _tail_at(length)], tail))

@@ -49,7 +49,7 @@ class HashChain:
 
     def pack(self) -> None:
         """Joins the changes so far, so that those of a large range never form a list of millions."""
-        parts = self.changes[:-1]
+        parts = self.changes[:-1]  # One part stays, to show that the entry has changed something.
         del self.changes[:-1]
         for at in range(0, len(parts), _PARTS_AT_ONCE):
             piece = parts[at : at + _PARTS_AT_ONCE]

@@ -90,7 +90,7 @@ class Table:
         """Writes `key` into `block = locate(key)`, where `old = block.get(key)`."""
         if self._views:
             for view in self._views:
-                view._before(key, old)
+                view._keep_old(key, old)
         if self._shared and id(block) in self._shared:
             block = self._unshare(key)
         if old is not None:
@@ -116,7 +116,7 @@ class Table:
             return None
         if self._views:
             for view in self._views:
-                view._before(key, old)
+                view._keep_old(key, old)
         if self._shared and id(block) in self._shared:
             block = self._unshare(key)
         del block[key]
@@ -313,7 +313,7 @@ class Table:
             values += olds
             for view in self._views:
                 for key, old in zip(removed, olds, strict=True):
-                    view._before(key, old)
+                    view._keep_old(key, old)
             if self._changes is not None:
                 deletions = [b""] * (2 * len(removed))
                 deletions[::2] = removed
@@ -430,7 +430,7 @@ class TableView:
         self._raw = raw
         self._end = end
         self._next: bytes | None = start  # keys below it have been read; None once all have
-        self._kept = Table()
+        self._kept = Table()  # the old values of keys that changed before they were read
 
     @property
     def kept(self) -> int:
@@ -470,7 +470,8 @@ class TableView:
         if self in self._table._views:
             self._table._views.remove(self)
 
-    def _before(self, key: bytes, old: bytes | None) -> None:
+    def _keep_old(self, key: bytes, old: bytes | None) -> None:
+        """Called before the key changes. Only its first change has the value that the view must show."""
         if self._next is None or key < self._next or (self._end is not None and key >= self._end):
             return
         block = self._kept.locate(key)

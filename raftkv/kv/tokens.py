@@ -184,7 +184,8 @@ _decode_state = msgspec.msgpack.Decoder(AuthState).decode
 
 
 def _token(record: bytes) -> Token:
-    """The low four bits of an array's first byte are its length."""
+    """Records have no tag, so the number of fields tells their type. msgpack has that number in the low four
+    bits of a short array's first byte."""
     return _decode_by_length.get(record[0] & 0x0F, _decode)(record)
 
 
@@ -202,7 +203,7 @@ class TokenTable:
         self.table = Table(changes)
         self.version = 0
         self._enabled = False
-        self._enabled_version = -1
+        self._enabled_version = -1  # the `version` at which `_enabled` was read
 
     @property
     def state(self) -> AuthState:
@@ -232,7 +233,11 @@ class TokenTable:
     @property
     def count(self) -> int:
         """The number of tokens and users."""
-        return self.table.count - len(self.table.read(_ROLES, None, RECORDS_MAX)[0])
+        return self.table.count - len(self._rows(_ROLES))
+
+    def _rows(self, start: bytes = b"") -> dict[bytes, bytes]:
+        keys, records, _ = self.table.read(start, None, RECORDS_MAX)
+        return dict(zip(keys, records, strict=True))
 
     def get(self, name: str) -> Token | None:
         stored = self.table.get(name.encode()) if self.is_id(name) else None
@@ -262,7 +267,8 @@ class TokenTable:
     def check(self) -> None:
         """Call it after loading. Raises ValueError if the loaded data are not valid tokens."""
         try:
-            for name, token in zip(self.table.read(b"", _ROLES, TOKENS_MAX)[0], self, strict=True):
+            names, _, _ = self.table.read(b"", _ROLES, TOKENS_MAX)
+            for name, token in zip(names, self, strict=True):
                 if token.id.encode() != name:
                     raise ValueError(f"the record of token {name!r} is that of {token.id!r}")
             assert self.roles is not None  # reads them all
@@ -282,9 +288,7 @@ class TokenTable:
         """Replaces the tokens and roles with those of `other`. Returns the number of tokens removed."""
         ids = {token.id for token in other}
         removed = sum(token.id not in ids for token in self)
-        before, after = (
-            dict(zip(*tokens.table.read(b"", None, RECORDS_MAX)[:2], strict=True)) for tokens in (self, other)
-        )
+        before, after = self._rows(), other._rows()
         for key in sorted(before.keys() - after.keys()):
             self.table.delete(key)
         for key, record in after.items():

@@ -122,7 +122,8 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
     def apply(self, machine: Machine, revision: int) -> RangeDeleted:
         limit = self.limit
         if self.return_previous and not (limit >= ALL_KEYS and machine.level >= WITH_UNLIMITED_KEYS):
-            limit = len(machine.items.read(self.start, self.end, limit, PREVIOUS_BYTES_MAX)[0])
+            fitting, _, _ = machine.items.read(self.start, self.end, limit, PREVIOUS_BYTES_MAX)
+            limit = len(fitting)
         runs = machine.remove_range(self.start, self.end, limit, revision)
         deleted = sum(len(run.keys) for run in runs)
         more = deleted >= limit and any(machine.items.blocks(self.start, self.end))
@@ -144,9 +145,9 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         if self.limit < ALL_KEYS:
             return incoming.first_of(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
         size = incoming.first_of(self.start, self.end, self.limit, None)
-        return (
-            size if incoming.machine.level >= WITH_UNLIMITED_KEYS or size < PREVIOUS_BYTES_MAX else TOO_MUCH
-        )
+        if incoming.machine.level < WITH_UNLIMITED_KEYS and size >= PREVIOUS_BYTES_MAX:
+            return TOO_MUCH  # `apply` could stop early, although the whole range was requested.
+        return size
 
     def searched(self, machine: Machine) -> int:
         return min(max(self.limit, 0), machine.items.count_within(self.start, self.end))

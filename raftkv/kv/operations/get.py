@@ -92,7 +92,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     order: Order = "key"
     descending: bool = False
     keys_only: bool = False
-    create_revisions: tuple[int, int] = (0, 0)
+    create_revisions: tuple[int, int] = (0, 0)  # the minimum and the maximum, both inclusive
     mod_revisions: tuple[int, int] = (0, 0)
 
     @classmethod
@@ -120,7 +120,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     def needs(self, machine: Machine) -> list[Reference]:
         if self.order != "value":
             return []
-        return references(machine.items.read(self.start, self.end, machine.items.count)[1])
+        _, records, _ = machine.items.read(self.start, self.end, machine.items.count)
+        return references(records)
 
     def response_bytes(self, incoming: Incoming) -> int:
         limit = self.limit if self.takes_first_keys else incoming.machine.items.count
@@ -228,7 +229,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
 
 def _within(blocks: Iterable[Block], field: Field, minimum: int, maximum: int) -> list[Block]:
-    """A `maximum` of 0 is unbounded."""
+    """Keeps the pairs whose `field` is within the bounds, and drops empty blocks. A `maximum` of 0 is
+    unbounded."""
     if not minimum and not maximum:
         return list(blocks)
     maximum = maximum or 1 << 64

@@ -76,7 +76,7 @@ class Incoming(dict[Key, int]):
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
-        self._range_keys = 0
+        self._range_keys = 0  # in the ranges so far; counting stops above `RANGE_KEYS_MAX`
         self._ordered: list[Key] = []  # the keys that were noted before the last range
 
     def note(self, key: Key, size_bytes: int) -> None:
@@ -111,7 +111,7 @@ class Incoming(dict[Key, int]):
     def _noted_within(self, start: Key, end: Key | None) -> int:
         """A transaction may have thousands of writes and ranges, so a range must not look at each write."""
         ordered = self._ordered
-        for key in islice(reversed(self), len(self) - len(ordered)):
+        for key in islice(reversed(self), len(self) - len(ordered)):  # The new keys are the dict's last ones.
             insort(ordered, key)
         stop = None if end is None else bisect_left(ordered, end)
         return sum(map(self.__getitem__, ordered[bisect_left(ordered, start) : stop]))

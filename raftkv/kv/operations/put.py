@@ -40,12 +40,8 @@ class Put(KeyWrite, frozen=True, tag="p"):
 
     @classmethod
     def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Put:
-        value, content_type, ttl_ms, lease = (
-            given["value"],
-            given["content_type"],
-            given["ttl"],
-            given["lease"],
-        )
+        value, content_type = given["value"], given["content_type"]
+        ttl_ms, lease = given["ttl"], given["lease"]
         if not (ttl_ms or lease):
             return Put(key, value, content_type, condition, given["prev"])
         if ttl_ms and lease:

@@ -259,7 +259,8 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
         needed, items = super().needs(machine), machine.items
         for key_range in self.ranges:
             if _orders_values(key_range):
-                needed += references(items.read(key_range.start, key_range.end, items.count)[1])
+                _, records, _ = items.read(key_range.start, key_range.end, items.count)
+                needed += references(records)
         return needed
 
     def searched(self, machine: Machine) -> int:
@@ -293,6 +294,7 @@ def _planned(branch: tuple[operations.Step, ...], machine: Machine) -> list[Any]
 
 
 def _apply_plan(plan: Plan, machine: Machine, revision: int) -> Result:
+    """Stops at the first refusal. The caller then rolls back the steps before it."""
     succeeded, steps = plan
     responses: list[Result] = []
     size = 0
@@ -322,6 +324,7 @@ def _size_of(response: Result) -> int:
 
 
 def _orders_values(compare: Compare | RangeCompare) -> bool:
+    """Only such a comparison needs the bytes of a cold value. Its digest is enough to test equality."""
     return compare.target == "value" and compare.operator in ("<", ">") and type(compare.value) is bytes
 
 
@@ -342,7 +345,7 @@ def _compares(compare: Compare | RangeCompare, stored: Record | None, machine: M
         case "mod_revision":
             actual = 0 if stored is None else record.mod_revision(stored)
         case "version":
-            actual = 0 if stored is None else record.revisions(stored)[2]
+            actual = 0 if stored is None else record.version(stored)
         case "lease":
             actual = 0 if stored is None else record.lease(stored)
         case _:

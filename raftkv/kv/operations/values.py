@@ -328,7 +328,8 @@ class MoveValues(ValueCommand, frozen=True, tag="Vo"):
             if old is not None:
                 reference = Reference(self.object, move.offset, move.length, move.digest)
                 _relocate(machine, move.key, old, record.with_reference(old, reference))
-                count, live = count + 1, live + move.length
+                count += 1
+                live += move.length
         objects.subtract(self.object, -live)
         return ObjectsChanged(count)
 
@@ -372,6 +373,7 @@ class TrimHistory(ValueCommand, frozen=True, tag="Vt"):
 
 
 def _movable(machine: Machine, key: Key, revision: int, length: int) -> Record | None:
+    """Returns the key's record if it is still the one that the proposer read, and is old enough to move."""
     stored = machine.lookup(key)
     if stored is None or not record.mod_revision(stored) == revision <= machine.open_history.floor:
         return None
