@@ -54,7 +54,7 @@ from raftkv.snapshot.older_formats import FIRST_FORMAT
 FORMAT_WITH_SHARED_RECORDS: Final = 6
 FORMATS: Final = range(FIRST_FORMAT, FORMAT_WITH_SHARED_RECORDS + 1)
 CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
-CUTTING: Final = 2
+CUTTING: Final = 2  # see `Manifest.cutting`
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average
 PAGE_RECORDS: Final = 250  # the most records in a page; encoding that many takes about 0.1 ms
 PAGE_BYTES: Final = 1 << 20  # a page is closed when its keys and records have reached this
@@ -144,7 +144,8 @@ def is_snapshot_id(text: str) -> bool:
 
 def term_of(snapshot: str) -> int:
     """Returns the term in a snapshot's id."""
-    return int(snapshot.split("-")[1])
+    _, term, *_ = snapshot.split("-")
+    return int(term)
 
 
 def cluster_of(snapshot: str) -> str:
@@ -154,7 +155,7 @@ def cluster_of(snapshot: str) -> str:
 
 def time_of(snapshot: str) -> int:
     """Returns the Unix time in ms in a snapshot's id."""
-    text = snapshot.split("-")[3]
+    _index, _term, _revision, text, *_ = snapshot.split("-")
     return round(datetime.strptime(text, "%Y%m%dT%H%M%S.%fZ").replace(tzinfo=UTC).timestamp() * 1000)
 
 
@@ -307,6 +308,7 @@ def _lengths(parts: Sequence[bytes]) -> bytes:
 
 
 def _slices(raw: bytes, lengths_at: int, data_at: int, count: int) -> tuple[list[bytes], int]:
+    """Cuts the data by a column of `count` lengths. Returns the parts, and the offset after the last one."""
     lengths = array("I", raw[lengths_at : lengths_at + 4 * count])
     if sys.byteorder == "big":
         lengths.byteswap()

@@ -48,7 +48,7 @@ class DirectoryStore:
         """`make_room` is called when the disk is full: see `Reserve`."""
         self._disk = EncryptedDisk(DiskWithReserve(disk, make_room), keys)
         self._clock = clock
-        self._received: dict[str, set[int]] = {}
+        self._received: dict[str, set[int]] = {}  # the synced chunks of the snapshot that was offered last
         self._held: tuple[str, ...] = ()  # replaced, never changed in place: another thread reads it
         self._remove_unfinished()
 
@@ -188,7 +188,7 @@ class DirectoryPublication:
     def __init__(self, disk: Disk, snapshot: str) -> None:
         self._disk = disk
         self._snapshot = snapshot
-        self._done = False
+        self._committed = False
 
     def write_chunk(self, number: int, data: bytes) -> None:
         self._write(chunk_name(self._snapshot, number), data)
@@ -199,10 +199,10 @@ class DirectoryPublication:
         self._disk.sync_directory()
         self._disk.rename(f"{name}.tmp", name)
         self._disk.sync_directory()
-        self._done = True
+        self._committed = True
 
     def abort(self) -> None:
-        if self._done:
+        if self._committed:
             return
         # If the sync after the rename failed, the manifest may be visible. Delete it first, as in any
         # deletion.

@@ -25,6 +25,7 @@ from raftkv.errors import SnapshotDamaged
 from raftkv.journal.disk import Disk, File
 
 UNFINISHED = ".tmp"  # the suffix of a file that is being written
+_FORMAT_AT = len(MAGIC)  # in a file's header
 
 
 class EncryptedFile:
@@ -118,7 +119,7 @@ class EncryptedDisk:
         header = stored[: FILE_HEADER.size]
         if len(header) < FILE_HEADER.size:
             raise SnapshotDamaged("it ends within its header")
-        if header[7] > FORMAT:
+        if header[_FORMAT_AT] > FORMAT:
             raise SnapshotDamaged("a newer release of raftkv has encrypted it: start that release")
         key = self._keys.find(key_id_of_file(header), f"{self.directory}/{name}")
         content = FileContent(key, header, name)

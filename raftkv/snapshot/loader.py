@@ -35,16 +35,16 @@ def verify(store: Reader, snapshot: str) -> Manifest:
     number. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
     counts = dict.fromkeys(Section, 0)
-    last: tuple[int, bytes] = (-1, b"")
+    last_section, last_key = -1, b""
     for page in read_pages(store, manifest):
         counts[page.section] += len(page)
-        keys = [last[1]] if page.section == last[0] else []
+        keys = [last_key] if page.section == last_section else []
         keys += page.keys
-        if page.section < last[0] or any(map(ge, keys, islice(keys, 1, None))):
+        if page.section < last_section or any(map(ge, keys, islice(keys, 1, None))):
             raise damaged(
                 store, manifest_name(snapshot), f"records of section {page.section.name} out of order"
             )
-        last = (page.section, page.keys[-1])
+        last_section, last_key = page.section, page.keys[-1]
     _check_counts(store, manifest, (counts[Section.ITEMS], counts[Section.PLAIN] + counts[Section.OUTCOMES]))
     return manifest
 

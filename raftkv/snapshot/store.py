@@ -161,6 +161,7 @@ class SnapshotWriter:
         self._membership = membership
         self._state = image.state
         self._sharing = image.sharing
+        # These three are set at the first write to the store, because the constructor must not block.
         self._time_ms = 0
         self._id = ""
         self._publication: Publication | None = None
@@ -170,10 +171,10 @@ class SnapshotWriter:
         self._page_bytes = 0
         self._pages: list[bytes] = []  # of the chunk that is being filled
         self._pages_bytes = 0
-        self._chunks: list[Chunk] = []
+        self._chunks: list[Chunk] = []  # those that are durable
         self._counts = dict.fromkeys(Section, 0)
-        self._data_bytes = 0
-        self._digest = hashlib.sha256()
+        self._data_bytes = 0  # the keys and records in the closed pages of items
+        self._digest = hashlib.sha256()  # of the raw bytes of `_chunks`
 
     def write(self, page: Page) -> None:
         """Adds the image's next page, and writes any chunk that is full. Each chunk begins a new page, so
@@ -253,8 +254,10 @@ class SnapshotWriter:
         return self._publication
 
     def _begin(self) -> Publication:
+        """Chooses the snapshot's id. If it is taken, tries that of the next millisecond."""
         first_ms = self._store.time_ms()
-        for self._time_ms in range(first_ms, first_ms + _ID_COLLISIONS_MAX):
+        for time_ms in range(first_ms, first_ms + _ID_COLLISIONS_MAX):
+            self._time_ms = time_ms
             self._id = snapshot_id(
                 index=self._state.index,
                 term=self._term,
