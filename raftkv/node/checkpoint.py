@@ -56,6 +56,7 @@ class Checkpoint:
         return Machine() if self.snapshot is None else load_machine(self.store, self.snapshot.id)
 
     def apply(self, entries: Sequence[LogEntry]) -> None:
+        """Applies the committed entries that the snapshot lacks. Raises JournalDamaged or ReleaseTooOld."""
         if self.snapshot is not None:
             protocol.check_level(self.snapshot.membership, self._journal_directory)
         machine = self.machine
@@ -81,6 +82,7 @@ class Checkpoint:
             self._term = term
 
     def commit(self) -> None:
+        """Makes what was applied durable as a snapshot, so that the journal may drop those entries."""
         if self._term is None:
             return
         membership = self._membership or (None if self.snapshot is None else self.snapshot.membership)

@@ -24,10 +24,10 @@ FORWARDING_S: Final = 1.0  # how long after a forwarded write its follower is ex
 
 @dataclass(slots=True)
 class _Peer:
-    held: Commit | None = None
-    committed_at: float = -math.inf
+    held: Commit | None = None  # Any later message to the peer replaces or releases it.
+    committed_at: float = -math.inf  # when its last `Commit` was sent or held
     busy: bool = False  # an append has followed the last commit within HOLD_S
-    forwards_until: float = -math.inf
+    forwards_until: float = -math.inf  # Nothing is held until then.
 
 
 class CommitDelay:

@@ -28,8 +28,8 @@ log = logging.getLogger("raftkv.node")
 @dataclass(slots=True)
 class DataDirectory:
     path: Path
-    stored: Stored
-    opened: startup.Opened
+    stored: Stored  # the content of the identity file
+    opened: startup.Opened  # Its machine and snapshot are those that the node started from.
     journal: OsDisk
     reserve: Reserve
     marks: dict[str, int]  # see `witness.py`

@@ -207,12 +207,14 @@ class Links:
     def _dial(self) -> None:
         """Waits while a member whose address has changed relays a request, which may be the one that changed
         it. Its response would be lost with the old connection."""
-        dialed, relaying = self.known.dialed, {peer for peer, _ in self.tunnel.streams}
+        dialed = self.known.dialed
+        relaying = {peer for peer, _ in self.tunnel.streams}
         moved = {
             member.name for member in dialed if self._addresses.get(member.name, member.peer) != member.peer
         }
         if moved.isdisjoint(relaying) or now_s() >= self._dial_by:
-            self._dial_by, self._addresses = math.inf, {member.name: member.peer for member in dialed}
+            self._dial_by = math.inf
+            self._addresses = {member.name: member.peer for member in dialed}
             self.transport.set_members(dialed)
 
     def _on_message(self, peer: Hello, message: Message) -> None:
@@ -236,11 +238,13 @@ class Links:
             engine.part_received(peer.name)
 
     def _on_called(self, peer: Hello) -> None:
+        """The peer's connection to this node was admitted."""
         self.tunnel.reset(peer.name)  # Its previous connection may have lost segments.
         if self.known.called(peer):
             self.membership_changed()
 
     def _on_connected(self, peer: Hello) -> None:
+        """This node's connection to the peer was admitted."""
         self._duplicate_since = math.inf
         if self._witness is not None:
             self._witness.tell(peer.name)

@@ -24,6 +24,8 @@ _NO_BATCHES = Histogram(COUNT_BUCKETS)
 
 
 class Measures:
+    """What the node counts outside its engine, since it started."""
+
     def __init__(self) -> None:
         self.sync_seconds = Histogram(SHORT_BUCKETS)
         self.sync_bytes = Histogram(BYTES_BUCKETS)
@@ -31,7 +33,7 @@ class Measures:
         self.leader_changes = 0
         self.collector_seconds = 0.0
         self._collecting_since = 0.0
-        self._leader: tuple[str, int] | None = None
+        self._leader: tuple[str, int] | None = None  # the last known leader, and its term
 
     def synced(self, seconds: float, size: int) -> None:
         """Records one group commit."""

@@ -243,10 +243,12 @@ class RaftNode:
             try:
                 if reason := self._not_ready():
                     if reason != reported:
-                        on_waiting(reported := reason)
+                        reported = reason
+                        on_waiting(reason)
                     raise NotReady(reason)
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                deadline, timeout_s = deadline_in(timeout_s), min(2 * timeout_s, READY_READ_S_MAX)
+                deadline = deadline_in(timeout_s)
+                timeout_s = min(2 * timeout_s, READY_READ_S_MAX)
                 self.read_soon(callback_for(future), deadline=deadline)
                 await future
             except (RaftkvError, TimeoutError):

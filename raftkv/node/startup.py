@@ -51,7 +51,10 @@ class Opened:
     @property
     def membership(self) -> Membership | None:
         """The latest membership that is known to be committed."""
-        return self.configurations[0][1] if self.configurations else None
+        if not self.configurations:
+            return None
+        _, oldest = self.configurations[0]
+        return oldest
 
 
 def open_wal(disk: Volume, keys: DiskKeys, overflow: Overflow | None) -> Wal:
@@ -122,11 +125,15 @@ def reconcile_log(
     log: Sequence[tuple[int, int]], index: int, term: int
 ) -> Literal["keep", "reset", "refuse"]:
     """Decides what to do with a log, given the (index, term) of its entries and of the snapshot."""
-    if not log or log[0][0] > index:
+    if not log:
         return "refuse"
-    if log[-1][0] < index:
+    (first_index, _), (last_index, _) = log[0], log[-1]
+    if first_index > index:
+        return "refuse"
+    if last_index < index:
         return "reset"
-    return "keep" if log[index - log[0][0]][1] == term else "reset"
+    _, logged_term = log[index - first_index]
+    return "keep" if logged_term == term else "reset"
 
 
 def sync(wal: Wal) -> None:
@@ -152,15 +159,15 @@ def configurations_of(
                 f"the journal in {directory} starts at index {index} and there is no snapshot of what came "
                 f"before: put back the snapshots directory, or {READMIT}"
             )
-        covered = (1, _read(payload, 1, directory))
+        base_index, base = 1, _read(payload, 1, directory)
     else:
-        covered = (snapshot.index, snapshot.membership)
+        base_index, base = snapshot.index, snapshot.membership
     later = [
         (index, _read(payload, index, directory))
         for payload, index, _ in wal[:]
-        if index > covered[0] and payload[:1] == MEMBERSHIP
+        if index > base_index and payload[:1] == MEMBERSHIP
     ]
-    return (covered, *later)
+    return ((base_index, base), *later)
 
 
 def _read(payload: bytes, index: int, directory: str) -> Membership:

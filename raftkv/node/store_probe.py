@@ -34,14 +34,14 @@ class StoreProbe:
         leads: Callable[[], bool],
         thread: str,
     ) -> None:
-        self._idle_threads = [f"{thread}-spare", thread]
-        self._outcomes: asyncio.Queue[bool | BaseException] = asyncio.Queue()
+        self._idle_threads = [f"{thread}-spare", thread]  # a stack; at most two probes run at once
+        self._outcomes: asyncio.Queue[bool | BaseException] = asyncio.Queue()  # whether the store exists
         self.error = ""
         self._store = store
         self._executors = executors
         self._is_recorded = is_recorded
         self._leads = leads
-        self._worked_at: float | None = None
+        self._worked_at: float | None = None  # the last success, or else the first attempt
 
     @property
     def silent_s(self) -> float:
@@ -49,6 +49,7 @@ class StoreProbe:
         return 0.0 if self._worked_at is None else now_s() - self._worked_at
 
     async def step(self) -> float:
+        """Probes once, and returns the seconds until the next probe."""
         if self._worked_at is None:
             self._worked_at = now_s()
         is_recorded, url = self._is_recorded(self._store), self._store.url

@@ -35,9 +35,11 @@ STOP_IDLE_S = 0.05  # after that time, how long it still waits for each thread
 
 
 class Executors:
+    """The threads of one node, by name. Call its methods on the event loop."""
+
     def __init__(self) -> None:
         self._threads = {name: ExecutorThread(f"raftkv-{name}") for name in DISK_THREADS}
-        self._store_calls = 0
+        self._store_calls = 0  # the threads of `call_store` that still run, even after their timeout
         self._stopping = False
 
     def run(self, name: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
