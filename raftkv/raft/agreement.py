@@ -34,13 +34,13 @@ class Agreement:
         self._machine = machine
         self._clock = clock
         self._next_send_at = float("-inf")
-        self._sent_index = 0
-        self._expected: tuple[str, StateHash] | None = None
+        self._sent_index = 0  # at which this node, as the leader, last took its hash
+        self._expected: tuple[str, StateHash] | None = None  # the leader, and its hash at `expected_index`
         self.expected_index = 0  # 0 if no comparison is pending
-        self.checked_index = 0
+        self.checked_index = 0  # of the latest comparison
         self.checks = 0
         self.mismatches = 0
-        self.divergence: Divergence | None = None
+        self.divergence: Divergence | None = None  # the first mismatch since the state was last replaced
 
     def send_hash(self) -> None:
         """Sends the leader's hash if one is due. Call it before the commit index is broadcast."""

@@ -133,10 +133,10 @@ class CatchUp:
         self._store = store
         self._ports = ports
         self._clock = clock
-        self._fetch: _Fetch | None = None
+        self._fetch: _Fetch | None = None  # the transfer to this node; there is at most one
         self._failure = _Failure(0, "")  # the last snapshot that could not be fetched
         self._acknowledgement = _Acknowledgement(0, -math.inf)  # the latest
-        self._offers: dict[str, _Offer] = {}
+        self._offers: dict[str, _Offer] = {}  # by peer
         self._served: dict[str, _Served] = {}  # what each peer has requested last
         compaction.served = self._recently_served
         self.installed = 0  # snapshots received from a leader since startup
@@ -261,6 +261,8 @@ class CatchUp:
         return {snapshot for snapshot, requested_at in self._served.values() if requested_at >= since}
 
     def on_fetch(self, peer: str, message: SnapshotFetch) -> None:
+        """Sends a part. A chunk of the newest snapshot is verified with its first part, so that damage on
+        this disk leads to a new snapshot, and not to endless retries."""
         newest = self._compaction.manifest
         self._served[peer] = _Served(message.snapshot, self._clock())
         if peer in self._offers:
@@ -300,7 +302,7 @@ class _Fetch:
         self._ports = catch_up._ports
         self.peer = peer
         self.manifest = manifest
-        self._receiver: DirectoryReceiver | None = None
+        self._receiver: DirectoryReceiver | None = None  # None until `begin` has opened it
         core = catch_up._core
         self.parts = part_stream.PartStream(
             manifest, lambda fetch: core.send(peer, fetch, 0), core.clock, partial(core.round_trip_s, peer)
@@ -308,7 +310,7 @@ class _Fetch:
         self._missing: list[int] = []  # the chunks that are not durable here
         self._unwritten: deque[_Chunk] = deque()  # those of them that have arrived, and wait for the disk
         self._resume_at = 0.0  # no part is requested before then
-        self._read_began_at = 0.0
+        self._read_began_at = 0.0  # of the latest read from the backup store
         self._busy = False
         self.discarded = False  # the old state is gone, so only this snapshot can replace it
         self._backup_store = catch_up._backup_store  # None after its first failure
@@ -356,6 +358,8 @@ class _Fetch:
         self._next_step()
 
     def _next_step(self) -> None:
+        """Starts the next job: writes a chunk that has arrived, fetches a missing one, or installs them
+        all."""
         if self._unwritten:
             self._write_chunk(self._unwritten.popleft())
             self._request_parts()
@@ -447,6 +451,8 @@ class _Fetch:
         self._catch_up._loaded(self, machine)
 
     def _run(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
+        """Runs a job on the snapshot thread. A failure ends the transfer. If the old state is gone by then,
+        it also stops the node, which has nothing left to serve."""
         self._busy = True
 
         def done(result: Any) -> None:

@@ -36,7 +36,7 @@ PAGE_RECORDS = 250
 # This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if a follower is
 # waiting, if disk or memory is nearly full, or if the log outgrows its limits in the meantime.
 RECORDS_PER_TICK = 2_000
-NO_ARCHIVE = 1 << 62
+NO_ARCHIVE = 1 << 62  # Without a backup, every index counts as backed up.
 DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
 # The delay after a failed snapshot, which usually means that the disk is full.
 RETRY_S = 10.0
@@ -104,42 +104,53 @@ class Compaction:
         self._machine = machine
         self._fail = fail
         self._clock = clock
-        self._not_before = float("-inf")
-        self._records_left = RECORDS_PER_TICK
-        self._paused = False  # the current snapshot is throttled until the next tick
         self._store = store
         self._ports = ports
         self._limits = limits
-        self._lull = Lull()
-        self._forced_layout: Layout | None = None  # see `HistoryDisagrees`; it lasts until a restart
-        self._image: Image | None = None
-        self.progress = 0.0  # the share of the last or running snapshot that has been written
-        self._writer: SnapshotWriter | None = None
-        self._waiting: list[Done] = []  # for the next snapshot
-        self._requesters: list[Done] = []  # for the current one
-        self._started_at = 0.0
-        self._suspended = False
-        self._urgent = False  # a follower is waiting for the current snapshot
-        self._covered: _LogPoint | None = None
-        self._covering = _LogPoint(0, 0)  # where the current snapshot ends
-        self._evicted_at = 0  # the applied index at the last eviction
-        self._wanted_first = 0  # where the log would start if nobody needed older entries
-        self._next_drop_at = float("-inf")
-        self._room_bytes: int | None = None  # see `save_space`
-        # A snapshot keeps the old records of all keys that change before it has read them.
-        self.memory_is_tight = False
-        self._has_listed = False  # until then, `kept` may lack an older snapshot
         self.archived = archived  # the last index that is backed up
         self.served: Callable[[], Collection[str]] = lambda: ()  # the snapshots that followers are fetching
         self.on_adopted = on_adopted  # a new snapshot is durable
         self.journal_waits = journal_waits  # for space
+
+        # When the next snapshot starts, and how it is written.
+        self._lull = Lull()
+        self._waiting: list[Done] = []  # those who have requested it
+        self._suspended = False  # from `suspend` until `resume`
+        self._not_before = float("-inf")  # After a failure, only a request starts one before this time.
         self._failed_index = 0  # of the last snapshot that failed
-        self.snapshots_taken = 0  # since startup
+        self._forced_layout: Layout | None = None  # see `HistoryDisagrees`; it lasts until a restart
+        self._room_bytes: int | None = None  # see `save_space`
+        # This lifts the throttle, since a snapshot keeps the old records of all keys that change before it
+        # has read them.
+        self.memory_is_tight = False
+
+        # The current snapshot. `_image` and `_writer` are both set while it runs, and both None otherwise.
+        self._image: Image | None = None
+        self._writer: SnapshotWriter | None = None
+        self._covering = _LogPoint(0, 0)  # where it ends
+        self._requesters: list[Done] = []  # They get its result.
+        self._started_at = 0.0
+        self._records_left = RECORDS_PER_TICK  # what it may still read before the next tick
+        self._paused = False  # It has used that up, and the next tick continues it.
+        self._urgent = False  # A follower is waiting for it.
+        self.progress = 0.0  # the share of the last or running snapshot that has been written
+
+        # The log.
+        self._covered: _LogPoint | None = None  # the cached result of `_snapshot_end`
+        self._evicted_at = 0  # the applied index at the last eviction
+        self._wanted_first = 0  # where the log would start if nobody needed older entries; it never falls
+        self._next_drop_at = float("-inf")
+
+        # Statistics since startup.
+        self.snapshots_taken = 0
         self.failures = 0
         self.failures_in_row = 0
         self.seconds_last = 0.0
+
+        # The snapshots on this disk.
         self.manifest: Manifest | None = None
-        self.manifest_bytes: bytes | None = None
+        self.manifest_bytes: bytes | None = None  # the same, encoded for offers
+        self._has_listed = False  # until then, `kept` may lack an older snapshot
         self.kept: tuple[Manifest, ...] = () if snapshot is None else (snapshot,)  # oldest first
         if snapshot is not None:
             self._adopt(snapshot)
@@ -219,6 +230,7 @@ class Compaction:
 
     @property
     def _outgrown(self) -> bool:
+        """Whether the journal exceeds its allowance by the limits once more, which lifts the throttle."""
         entries, size = self._log_after(self._snapshot_end())
         factor = self._scale + 1
         return entries >= factor * self._limits.log_entries_max or size >= factor * self._limits.log_bytes_max
@@ -226,9 +238,9 @@ class Compaction:
     def _reaches_limits(self, start: _LogPoint, factor: float) -> bool:
         limits = self._limits
         entries, size = self._log_after(start)
-        return entries >= factor * (limits.log_entries_max - limits.log_entries_kept) or size >= factor * (
-            limits.log_bytes_max - limits.log_bytes_kept
-        )
+        entries_max = limits.log_entries_max - limits.log_entries_kept
+        bytes_max = limits.log_bytes_max - limits.log_bytes_kept
+        return entries >= factor * entries_max or size >= factor * bytes_max
 
     def _log_after(self, start: _LogPoint) -> tuple[int, int]:
         """Returns the number and the total size of the entries after `start`."""
@@ -348,6 +360,8 @@ class Compaction:
         self._step(None)
 
     def _step(self, result: Any) -> None:
+        """Hands the next page to the thread, or commits after the last. `result` is that of the previous
+        page."""
         image, writer = self._image, self._writer
         if isinstance(result, BaseException):
             self._finish(result)
@@ -374,16 +388,7 @@ class Compaction:
         self._image = self._writer = None
         self._urgent = False
         if isinstance(result, BaseException):
-            self.failures += 1
-            self._failed_index = self._covering.index
-            self.failures_in_row += 1
-            log.error("snapshot_failed node=%s error=%s", self._core.name, result)
-            self._not_before = self._clock() + RETRY_S
-            self._ports.run("snapshot", writer.abort, lambda _: None)
-            if isinstance(result, HistoryDisagrees):
-                self._forced_layout = Layout.REPEATED
-            if isinstance(result, Fatal):
-                self._fail(result)
+            self._abort(writer, result)
         else:
             self.snapshots_taken += 1
             self.failures_in_row = 0
@@ -393,6 +398,19 @@ class Compaction:
             done(result)
         if self._waiting:
             self.start()
+
+    def _abort(self, writer: SnapshotWriter, error: BaseException) -> None:
+        """Removes what a failed snapshot has written, and delays the next attempt."""
+        self.failures += 1
+        self._failed_index = self._covering.index
+        self.failures_in_row += 1
+        log.error("snapshot_failed node=%s error=%s", self._core.name, error)
+        self._not_before = self._clock() + RETRY_S
+        self._ports.run("snapshot", writer.abort, lambda _: None)
+        if isinstance(error, HistoryDisagrees):
+            self._forced_layout = Layout.REPEATED
+        if isinstance(error, Fatal):
+            self._fail(error)
 
     def published(self, manifest: Manifest) -> None:
         """Adopts a snapshot that is now durable, and drops older entries and snapshots."""

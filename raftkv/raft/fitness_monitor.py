@@ -64,12 +64,12 @@ class FitnessMonitor:
         self._core = core
         self._syncs = syncs
         self._clock = clock
-        self._reasons: frozenset[str] = frozenset()
-        self._condition = Condition()
-        self._reported_room_bytes = 0
-        self._reports: dict[str, _Report] = {}
+        self._reasons: frozenset[str] = frozenset()  # those of `defects`
+        self._condition = Condition()  # from which `defects` were assessed
+        self._reported_room_bytes = 0  # in this node's latest report
+        self._reports: dict[str, _Report] = {}  # the latest of each peer, even if it has expired
         self._symptom_at: dict[str, float] = {}  # when this node last had each, within SYMPTOM_MEMORY_S
-        self._job_failed_at: dict[str, float] = {}
+        self._job_failed_at: dict[str, float] = {}  # when each peer last reported a failing job
         self._fitter_since: dict[str, float] = {}  # on a leader, the voters that are fitter than it
         self._assess_at = self._report_at = -math.inf
 
@@ -223,6 +223,8 @@ class FitnessMonitor:
     # --- leadership ---------------------------------------------------------------------------------------
 
     def _is_fitter(self, peer: str) -> bool:
+        """A defect that is only suspected of the peer counts against it if this node has that defect
+        itself."""
         reasons = self.reasons_of(peer)
         if reasons is None or peer not in self._core.members.voters:
             return False

@@ -108,8 +108,8 @@ class Forwarder:
         # values. A write is in flight until it is applied, so the window allows for the syncs too.
         self._window = LinkWindow(WINDOW_BYTES_MIN, core.timing.lag_s_max, self._round_trip_s)
         self._sample: _Sample | None = None
-        self._session: _Session | None = None
-        self._retry_at = -math.inf
+        self._session: _Session | None = None  # It is replaced only while nothing is in flight.
+        self._retry_at = -math.inf  # A closed session gets no successor in its term before then.
         self._expire_at = -math.inf
         self.writes = 0  # accepted since the start
 
@@ -147,6 +147,7 @@ class Forwarder:
         return 0.0 if self._session is None else self._core.round_trip_s(self._session.leader)
 
     def _usable_session(self) -> _Session | None:
+        """Returns the session to send in, and opens one if necessary. Returns None if writes must wait."""
         core, session = self._core, self._session
         leader = core.leader
         if leader is None:
@@ -165,6 +166,7 @@ class Forwarder:
         return self._session
 
     def _transmit(self, session: _Session, writes: Sequence[_Write], now: float) -> None:
+        """Splits the writes into messages. A message names only its first number, so a gap ends it too."""
         start = size = 0
         for end, write in enumerate(writes, 1):
             size += len(write.command)
@@ -269,6 +271,7 @@ def _message(session: _Session, writes: Sequence[_Write], now: float) -> Forward
 
 
 def _error_of(message: ForwardRejected) -> RaftkvError:
+    """Rebuilds the leader's error. It bypasses `__init__`, whose parameters differ between the classes."""
     kind = _ERRORS.get(message.code, CommitTimeout)  # a newer release's error may mean anything
     error = kind.__new__(kind, message.detail)
     vars(error).update(message.fields)
@@ -299,8 +302,8 @@ class _Incoming:
 
     def __init__(self, peer: str, session: int, send: Send) -> None:
         self.session = session
-        self.next_number = 0
-        self.closed_by: RaftkvError | None = None
+        self.next_number = 0  # Writes with a lower number have been seen, and are skipped.
+        self.closed_by: RaftkvError | None = None  # Once set, it rejects all later writes.
         self._peer = peer
         self._send = send
 

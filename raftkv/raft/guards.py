@@ -63,7 +63,8 @@ def is_from_member(disks: Mapping[str, str], peer: str, instance: str) -> bool:
 
 def is_new_vote(vote: tuple[str, int], voters: Collection[str], counted: Collection[tuple[str, int]]) -> bool:
     """Accepts each (peer, term) once, and only from a voter."""
-    return vote[0] in voters and vote not in counted
+    peer, _ = vote
+    return peer in voters and vote not in counted
 
 
 def is_for_this_term(raft: PySyncObjAdapter, message: AppendReply | SnapshotInstalled) -> bool:

@@ -57,17 +57,19 @@ class Deadlines:
         self._machine = machine
         self._propose = propose
         self._clock = clock
-        self._read = clock()
-        self._now = 0.0
-        self._ends: dict[int, float] = {}
-        self._queue: list[tuple[float, int]] = []  # each lease is queued at or before its deadline
-        self._ending: set[int] = set()
+        self._clock_reading = clock()  # at the last `_advance`
+        self._now = 0.0  # The timers' clock, which skips pauses. All times in seconds below are on it.
+        self._ends: dict[int, float] = {}  # the deadline of each lease
+        # A heap of (time, lease). A lease that comes up before its deadline is queued again.
+        self._queue: list[tuple[float, int]] = []
+        self._ending: set[int] = set()  # the leases whose end was proposed, but not applied yet
         self._leads = False
-        self._started_at = 0.0
+        self._started_at = 0.0  # the last `restart`
         self._started_ms = 0  # the log time at that moment
-        self._epoch = (0, 0)
-        self._logged = (0, 0.0)  # the newest log time, and when it was reached or a checkpoint was proposed
-        self._unread: int | None = 0  # leases after this id have not been read since then
+        self._epoch = (0, 0)  # the `_current_epoch` at that moment
+        self._logged_ms = 0  # the newest log time that `_checkpoint` has seen
+        self._logged_at = 0.0  # when that was reached, or a checkpoint was last proposed
+        self._unread: int | None = 0  # the id after which leases have yet to be read; None once all have been
         self.restart(leads=False)
 
     def restart(self, *, leads: bool) -> None:
@@ -100,8 +102,8 @@ class Deadlines:
     def _advance(self) -> None:
         """Also called before setting a deadline, so that it counts from now rather than from the last
         tick."""
-        read, self._read = self._read, self._clock()
-        self._now += min(self._read - read, STEP_S_MAX)
+        previous, self._clock_reading = self._clock_reading, self._clock()
+        self._now += min(self._clock_reading - previous, STEP_S_MAX)
 
     def _read_batch(self) -> None:
         assert self._unread is not None
@@ -143,11 +145,17 @@ class Deadlines:
             self._read_batch()
         if self._leads and self._machine().level >= WITH_LOGGED_LEASES:
             self._checkpoint()
+        self._expire_due()
+
+    def _expire_due(self) -> None:
         queue = self._queue
         for _ in range(EXPIRIES_PER_TICK_MAX):
-            if not self._leads or not queue or queue[0][0] > self._now:
+            if not self._leads or not queue:
                 return
-            _, lease = heapq.heappop(queue)
+            due_at, lease = queue[0]
+            if due_at > self._now:
+                return
+            heapq.heappop(queue)
             end = self._ends.get(lease)
             if end is None or lease in self._ending:
                 continue
@@ -163,22 +171,29 @@ class Deadlines:
                 heapq.heappush(queue, (self._now + RETRY_S, lease))
 
     def _checkpoint(self) -> None:
-        machine, queue = self._machine(), self._queue
-        log_time_ms, logged_at = self._logged
-        if machine.log_time_ms != log_time_ms or not machine.leases.count:
-            self._logged = machine.log_time_ms, self._now
+        """Advances the log time of an idle cluster that has leases; see `CHECKPOINT_S_MIN`."""
+        machine = self._machine()
+        if machine.log_time_ms != self._logged_ms or not machine.leases.count:
+            self._logged_ms, self._logged_at = machine.log_time_ms, self._now
             return
-        idle_s = self._now - logged_at
+        idle_s = self._now - self._logged_at
         if idle_s < CHECKPOINT_S_MIN:
             return
-        while queue and queue[0][1] not in self._ends:
-            heapq.heappop(queue)
-        following = machine.leases.get(queue[0][1]) if queue else None
+        following = self._next_lease()
         tenth_s = 0.0 if following is None else following.ttl_ms / 10_000
         if idle_s >= min(tenth_s, (self._now - self._started_at) / 4, CHECKPOINT_S_MAX):
-            self._logged = log_time_ms, self._now
+            self._logged_at = self._now
             with suppress(RaftkvError):  # the next one makes up for it
                 self._propose(encode(RenewLeases(())))
+
+    def _next_lease(self) -> Lease | None:
+        """Returns the lease at the head of the queue, after dropping those that have ended."""
+        while self._queue:
+            _, lease = self._queue[0]
+            if lease in self._ends:
+                return self._machine().leases.get(lease)
+            heapq.heappop(self._queue)
+        return None
 
     def keep(self, lease: int) -> int | None:
         """Renews a lease below level 5. Returns its time to live in ms, or None if it has ended or its end

@@ -29,7 +29,7 @@ class LogCatchUp:
         self._wal = wal
         self._ports = ports
         self._handle = handle
-        self._reading: set[str] = set()
+        self._reading: set[str] = set()  # the peers for which a read is running, at most one each
         self._cursors: dict[str, Cursor] = {}  # where the last read for each peer ended
 
     def replicate(self, peer: str) -> bool:
@@ -58,6 +58,8 @@ class LogCatchUp:
         )
 
     def _send(self, peer: str, index: int, result: EntriesRead | BaseException) -> None:
+        """Sends what was read from `index` on, unless the role or the peer's position has changed
+        meanwhile."""
         core = self._core
         self._reading.remove(peer)
         if not core.is_leader or peer not in core.replication.progress or core.next_index[peer] != index:

@@ -22,7 +22,7 @@ from raftkv.raft.ports import Ports
 
 LONG_ENTRY_KEYS: Final = 20_000  # deleting as many takes about 10 ms
 
-Prepared = tuple[Machine, list[Applied]]
+Prepared = tuple[Machine, list[Applied]]  # the copy after the entry, and the entry's results
 
 
 class LongEntries:
@@ -35,7 +35,7 @@ class LongEntries:
         self._machine = machine
         self._ports = ports
         self._handle = handle
-        self._prepared: Prepared | None = None
+        self._prepared: Prepared | None = None  # from the end of the thread's work until the next `apply`
 
     def apply(self, index: int, log_time_ms: int, commands: Sequence[Command]) -> list[Applied] | None:
         """Returns the results of the entry's commands, or None if the entry went to a thread. Then call it
@@ -46,10 +46,9 @@ class LongEntries:
             machine.swap(copy)
             self._ports.run("snapshot", copy.discard, lambda _: None)
             return results
-        if (
-            sum([command.range_keys(machine) for command in commands if type(command) is not Put])
-            > LONG_ENTRY_KEYS
-        ):
+        # Most commands are puts, which have no range, so they are spared the call.
+        keys = sum([command.range_keys(machine) for command in commands if type(command) is not Put])
+        if keys > LONG_ENTRY_KEYS:
             self._start(machine, index, log_time_ms, commands)
             return None
         apply = machine.apply

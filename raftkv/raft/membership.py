@@ -184,8 +184,8 @@ def _removed(before: Membership, name: str) -> Membership:
     return replace(
         _without_learner_status(before, name),
         members=tuple(member for member in before.members if member.name != name),
-        instances=tuple(pair for pair in before.instances if pair[0] != name),
-        placeholders=tuple(pair for pair in before.placeholders if pair[0] != name),
+        instances=tuple((member, disk) for member, disk in before.instances if member != name),
+        placeholders=tuple((member, former) for member, former in before.placeholders if member != name),
     )
 
 

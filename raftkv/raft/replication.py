@@ -180,6 +180,7 @@ class Replication:
         self._replicate(peer)
 
     def send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
+        """Sends one AppendEntries, and returns whether the peer's window has room for another."""
         raft = self._raft
         progress = self.progress[peer]
         acknowledged = progress.probing and 0 < prev_index == raft.match_index[peer]
@@ -212,6 +213,8 @@ class Replication:
         return progress.window_open
 
     def on_append_reply(self, peer: str, message: AppendReply) -> None:
+        """An acknowledgement may open the window for more entries. A rejection moves back to the follower's
+        hint, but never over entries that it has acknowledged (§5.3)."""
         raft = self._raft
         if message.term > raft.term:
             self._standing.step_down(message.term)
@@ -296,14 +299,12 @@ class Replication:
 
     def _majority_reached(self, own: int, peer_value: Callable[[Progress], int]) -> int:
         """Returns the highest value that a majority of the voters has reached."""
-        reached = [
-            own
-            if name == self._raft.name
-            else peer_value(self.progress[name])
-            if name in self.progress
-            else 0
-            for name in self._members.voters
-        ]
+        reached = []
+        for name in self._members.voters:
+            if name == self._raft.name:
+                reached.append(own)
+            else:
+                reached.append(peer_value(self.progress[name]) if name in self.progress else 0)
         return quorum_index(reached)
 
     @property

@@ -27,7 +27,7 @@ class Transfer:
         self._core = core
         self._clock = clock
         self._began_at = 0.0
-        self._sent_in_term = 0
+        self._sent_in_term = 0  # the term of this transfer's TimeoutNow, or 0 until that is sent
 
     def begin(self, to: str | None) -> bool:
         """Starts a transfer to `to`, or else to the best voter. Returns False if none can take over."""
