@@ -156,7 +156,7 @@ class Forming:
         self._current = founding  # the newest membership known to be committed
         self._durable = founding is not None
         self._connected: dict[str, Hello] = {}  # the peers with an outbound connection
-        self._formed_peers: set[str] = set()
+        self._formed_peers: set[str] = set()  # the peers that are known to have a cluster on disk
         self._rounds: dict[str, str] = {}  # on the coordinator: the round sent to each connected peer
         self._ready: dict[str, str] = {}  # on the coordinator: the instance of each peer that is ready
         self._pending_probe: tuple[str, str] | None = None  # (the coordinator's instance, its round)

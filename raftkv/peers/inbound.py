@@ -66,7 +66,7 @@ class Listener:
         self._dialed = dialed
         self._both_run = both_run
         self.throttled_log = ThrottledLog(logger)
-        self.admitted: dict[str, InboundConnection] = {}
+        self.admitted: dict[str, InboundConnection] = {}  # by the peer's name
         self.unauthenticated: dict[InboundConnection, None] = {}  # oldest first
         self._closing: dict[InboundConnection, None] = {}  # still sending a refusal or shutting down TLS
         self._on_admitted = on_admitted
@@ -188,16 +188,17 @@ class InboundConnection(asyncio.Protocol):
         self._listener = listener
         self._context = context = listener.context
         self._transport: asyncio.Transport | None = None
-        self._deadline: asyncio.TimerHandle | None = None
+        self._deadline: asyncio.TimerHandle | None = None  # for the handshake
         self._stall_check: asyncio.TimerHandle | None = None  # Set whenever a message is incomplete.
         self._address = "?"
-        self._closed = False
-        self._opener: Opener | None = None
-        self._sealer: Sealer | None = None
+        self._closed = False  # Once set, nothing more is delivered, although the socket may still be open.
+        # These two, `peer` and `secret` are set together, when the handshake succeeds.
+        self._opener: Opener | None = None  # for the peer's frames
+        self._sealer: Sealer | None = None  # for pongs and receipts
         self._receipt_at = math.inf  # Bytes that arrive after this time are confirmed.
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
         self.peer: Hello | None = None
-        self.heard_at = monotonic()
+        self.heard_at = monotonic()  # when bytes last arrived
         self.secret = b""
         self._handshake = Acceptor(
             secrets=context.secrets,
@@ -288,6 +289,7 @@ class InboundConnection(asyncio.Protocol):
             if kind == KIND_PING:
                 self._respond(PONG)
                 continue
+            # The callbacks run outside of this block, so that their errors are not blamed on the peer.
             try:
                 if kind == KIND_RAFT:
                     message = messages.decode(body)

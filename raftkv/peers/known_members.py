@@ -40,7 +40,7 @@ class KnownMembers:
         self, initial: tuple[Member, ...], joined: Membership | None, *, joining: bool, name: str = ""
     ) -> None:
         self._own = next((member for member in initial if member.name == name), None)
-        self.committed = joined
+        self.committed = joined  # the newest that is known to be committed; its version never falls
         self.effective: Membership | None = None  # the newest in this node's own log, committed or not
         self._departing: dict[str, Member] = {}  # by disk; see `raft/departures.py`
         self._last_departing: dict[str, str] = {}  # by name, the process that was last told to stop
@@ -222,21 +222,10 @@ class KnownMembers:
         if membership is None or member is None:
             return None
         if member.is_placeholder:
-            # The node at its address rejects a call for another name, but introduces itself.
-            refused = self.refusals.get(name)
-            own_member = refused.peer.me if refused is not None and refused.peer.joining else None
-            return (
-                None
-                if own_member is None
-                else Introduce(name, Member(own_member.name, member.peer, own_member.client_url))
-            )
+            return self._introduction_due(member)
         instance = membership.instance(name)
         if instance == "":
-            # Only a live connection counts, because an earlier Hello may name a disk that is gone.
-            hello = self._outbound.get(name)
-            if hello is None or hello.process == self._last_departing.get(name):
-                return None  # A member that is replaced while it runs is about to stop.
-            return Bind(name, hello.instance)
+            return self._binding_due(name)
         announced = self._announced(name, instance)
         if announced is None:
             return None
@@ -245,6 +234,21 @@ class KnownMembers:
         if announced == member or name in self._settled:
             return None
         return Move(announced, self._making_way(announced, membership))
+
+    def _introduction_due(self, placeholder: Member) -> Introduce | None:
+        """The node at a placeholder's address rejects a call for that name, but introduces itself."""
+        refused = self.refusals.get(placeholder.name)
+        found = refused.peer.me if refused is not None and refused.peer.joining else None
+        if found is None:
+            return None
+        return Introduce(placeholder.name, Member(found.name, placeholder.peer, found.client_url))
+
+    def _binding_due(self, name: str) -> Bind | None:
+        """Only a live connection counts, because an earlier Hello may name a disk that is gone."""
+        hello = self._outbound.get(name)
+        if hello is None or hello.process == self._last_departing.get(name):
+            return None  # A member that is replaced while it runs is about to stop.
+        return Bind(name, hello.instance)
 
     def _making_way(self, moved: Member, membership: Membership) -> tuple[Member, ...]:
         """Returns the members that must move too, because their addresses are taken, as in an exchange."""

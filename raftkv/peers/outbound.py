@@ -73,16 +73,16 @@ class Connector:
         self._resolver = resolver
         self._rng = rng
         self._name = name
-        self.address = address
+        self.address = address  # as the membership records it
         self.found_at = address  # where the peer last responded
         self.link: OutboundConnection | None = None  # None unless authenticated
-        self.peer: Hello | None = None
+        self.peer: Hello | None = None  # It is set exactly while `link` is.
         self.problem = "not connected yet"
         self._woken = asyncio.Event()
         self._rivals: dict[str, float] = {}  # when each other process first called in the peer's name
-        self._failures = 0
+        self._failures = 0  # the exponent of the backoff; negative after a stable connection was lost
         self._secret_index = 0  # of the secret to dial with
-        self._renewal: asyncio.Task[None] | None = None
+        self._renewal: asyncio.Task[None] | None = None  # runs `_renew_link`
         self._renewed: OutboundConnection | None = None  # authenticated, and about to replace `link`
         self._task = tasks.create_task(self._run(), name=f"raft dialer of {name}")
 
@@ -140,7 +140,8 @@ class Connector:
             outcome = attempts[ended[0]].result()
             if not isinstance(outcome, Established):
                 return outcome
-            established, self.found_at = ended[0], address
+            established = ended[0]
+            self.found_at = address
             return established
         finally:
             keep_only(established)
@@ -236,7 +237,8 @@ class Connector:
         while self._uses_old_secret():
             link = await self._open(self.found_at, self._context.secrets[0])
             if isinstance(link, OutboundConnection):
-                self._secret_index, self._renewed = 0, link
+                self._secret_index = 0
+                self._renewed = link
                 if self.link is not None:
                     self.link.end("replaced by a connection under the newest secret")
                 self.wake()
@@ -359,7 +361,7 @@ class OutboundConnection(asyncio.Protocol):
         self.secret = secret
         self.transport: asyncio.Transport | None = None
         self.tcp_transport: asyncio.Transport | None = None  # the TCP transport under TLS, if there is TLS
-        self.sealer: Sealer | None = None
+        self.sealer: Sealer | None = None  # None until the handshake has succeeded
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[Established | Refused] = loop.create_future()
         self.lost: asyncio.Future[str] = loop.create_future()

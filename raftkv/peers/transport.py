@@ -74,7 +74,7 @@ class Transport:
                     "put 32 random bytes (or their hex) in the secret file of every node"
                 )
         self._listen = listen
-        self._configured_secrets = tuple(secrets)
+        self._configured_secrets = tuple(secrets)  # without the legacy secret
         accepted_secrets = (*secrets, legacy_secret) if legacy_secret else tuple(secrets)
         self._context = PeerContext(
             accepted_secrets, admission_state, callbacks, limits or Limits(), credentials
@@ -84,7 +84,7 @@ class Transport:
         self._rng = random.Random()
         self._resolver = Resolver()
         self._tasks = asyncio.TaskGroup()
-        self._encoded_message: Message | None = None
+        self._encoded_message: Message | None = None  # the last one that was sent; `_encoded` is its payload
         self._encoded: bytes | bytearray = b""
 
     async def __aenter__(self) -> Transport:

@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from time import monotonic
 from typing import Annotated, Any, Final
@@ -65,7 +66,7 @@ class Tunnel:
         self.send = send
         self.round_trip_s = round_trip_s
         self.accept: Callable[[], asyncio.Protocol | None] = lambda: None
-        self.streams: dict[tuple[str, int], Stream] = {}
+        self.streams: dict[tuple[str, int], Stream] = {}  # by peer and number
 
     async def open(self, peer: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Connects `protocol` to the peer. Raises ConnectionError. The caller sets a timeout."""
@@ -116,6 +117,18 @@ class _ReadWindow:
         return credit
 
 
+class _Phase(Enum):
+    """A stream only moves down this list."""
+
+    OPENING = auto()  # No segment has arrived yet.
+    OPEN = auto()  # The protocol is connected.
+    ENDED = auto()  # The tunnel has forgotten the stream.
+
+
+# Each segment checks these, and Python 3.11 looks up an enum's members slowly.
+_OPENING, _OPEN, _ENDED = _Phase
+
+
 class Stream(asyncio.Transport):
     """One end of a stream. Apart from `connection_made` and flow control, its protocol is called in a later
     iteration of the loop, so that it can neither delay nor break the Raft connection's own callbacks."""
@@ -128,16 +141,15 @@ class Stream(asyncio.Transport):
         self._number = number
         self._protocol = protocol
         self._loop = asyncio.get_running_loop()
-        self._credit = 0
+        self._credit = 0  # how many more bytes the peer accepts
         self._read_window = _ReadWindow(partial(tunnel.round_trip_s, peer), monotonic())
         self._unsent = bytearray()
         self._unread = bytearray()
-        self._is_open = False  # The first segment has arrived, and the protocol is connected.
-        self._is_reading = True
-        self._is_writing = True
-        self._is_closing = False  # by this end, once everything is sent
+        self._phase = _OPENING
+        self._is_reading = True  # false while the protocol has paused reading
+        self._is_writing = True  # false while the protocol has been told to pause writing
+        self._is_closing = False  # Writes are ignored, and the stream ends once everything is sent.
         self._peer_closed = False  # The stream ends once everything is read.
-        self._has_ended = False
         tunnel.streams[peer, number] = self
 
     def send(self, data: bytes = b"", *, credit: int = 0, opens: bool = False) -> None:
@@ -145,23 +157,23 @@ class Stream(asyncio.Transport):
             self.abort()
 
     def receive(self, segment: Segment) -> None:
-        if self._has_ended:
+        if self._phase is _ENDED:
             return
-        if segment.closes and not self._is_open:
+        if segment.closes and self._phase is _OPENING:
             self.abort()
             return
         self._credit += segment.credit
         self._unread += segment.data
         self._peer_closed = segment.closes
-        if not self._is_open:
-            self._is_open = True
+        if self._phase is _OPENING:
+            self._phase = _OPEN
             self._protocol.connection_made(self)
             self.on_opened(None)
         self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
         # A closing end discards what it gets. Without credit, the peer might never get to read either.
-        if self._unread and (self._is_reading or self._is_closing) and not self._has_ended:
+        if self._unread and (self._is_reading or self._is_closing) and self._phase is not _ENDED:
             data, self._unread = bytes(self._unread), bytearray()
             for credit in range(self._read_window.credit_for(len(data), monotonic()), 0, -WINDOW_BYTES):
                 self.send(credit=min(credit, WINDOW_BYTES))
@@ -172,7 +184,7 @@ class Stream(asyncio.Transport):
         self._flush()
 
     def _flush(self) -> None:
-        if self._has_ended:
+        if self._phase is _ENDED:
             return
         if size := min(self._credit, len(self._unsent)):
             data = bytes(self._unsent[:size])
@@ -216,12 +228,14 @@ class Stream(asyncio.Transport):
         self._loop.call_soon(self._deliver)
 
     def abort(self) -> None:
-        if self._has_ended:
+        if self._phase is _ENDED:
             return
-        self._has_ended = self._is_closing = True
+        was_open = self._phase is _OPEN
+        self._phase = _ENDED
+        self._is_closing = True
         del self._tunnel.streams[self.peer, self._number]
         self._tunnel.send(self.peer, Segment(self._number, closes=True))
-        if self._is_open:
+        if was_open:
             self._loop.call_soon(self._protocol.connection_lost, None)
         else:
             self.on_opened(ConnectionRefusedError(f"{self.peer} is not connected, or is not serving"))
