@@ -150,10 +150,8 @@ def _summarize(inspection: Inspection, recovered: Recovered) -> None:
     inspection.term, inspection.voted_for = recovered.term, recovered.voted_for
     inspection.commit_index = recovered.commit_index
     if recovered.entries:
-        inspection.first_index, inspection.last_index = (
-            recovered.entries[0][INDEX],
-            recovered.entries[-1][INDEX],
-        )
+        inspection.first_index = recovered.entries[0][INDEX]
+        inspection.last_index = recovered.entries[-1][INDEX]
         inspection.log_bytes = sum(len(payload) for payload, _, _ in recovered.entries)
     counted = {segment.name for segment in inspection.segments}
     inspection.to_be_removed = [name for name in recovered.ours if name not in counted]

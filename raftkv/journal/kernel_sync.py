@@ -54,7 +54,8 @@ class KernelSync:
         system_call = ctypes.PyDLL(None).syscall  # holds the GIL: only `close` may block
         system_call.restype = ctypes.c_long
         context = ctypes.c_ulong(0)
-        if system_call(calls[0], 1, ctypes.byref(context)) != 0:
+        io_setup, *_ = calls
+        if system_call(io_setup, 1, ctypes.byref(context)) != 0:
             return None
         return cls(loop, system_call, calls, context, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
 
@@ -74,7 +75,7 @@ class KernelSync:
         self._iocb = ctypes.create_string_buffer(IOCB.size)
         self._iocbs = (ctypes.c_void_p * 1)(ctypes.addressof(self._iocb))
         self._event = ctypes.create_string_buffer(EVENT.size)
-        self._done: Callable[[OSError | None], None] | None = None
+        self._done: Callable[[OSError | None], None] | None = None  # set while a sync runs
         loop.add_reader(self._eventfd, self._ended)
 
     def begin(self, file: int, done: Callable[[OSError | None], None]) -> bool:

@@ -55,6 +55,7 @@ from raftkv.journal.record import (
     segment_name,
 )
 
+_JOURNAL_ID_AT, _NUMBER_AT = 16, 32  # offsets in a segment's header, for error messages
 _ZEROS = bytes(4096)
 _ENTRY_OVERHEAD_BYTES = 128  # the memory that an entry takes beyond its payload
 
@@ -130,8 +131,8 @@ class Recovered:
     voted_for: str | None = None
     commit_index: int = 0
     entries: list[LogEntry] = field(default_factory=list)
-    next_sequence: int = 1
-    next_number: int = 1
+    next_sequence: int = 1  # of the next frame
+    next_number: int = 1  # of the next segment
     segments: int = 0
     frames: int = 0
     torn: TornTail | None = None
@@ -229,11 +230,11 @@ def _chain(numbers: Sequence[int], read: Callable[[str, int], bytes]) -> list[Se
         except Unreadable as error:
             raise damaged(name, 0, str(error), newer=error.newer) from error
         if header.number != number:
-            raise damaged(name, 32, f"its header says that it is segment {header.number}")
+            raise damaged(name, _NUMBER_AT, f"its header says that it is segment {header.number}")
         if chain and header.journal_id != chain[-1].journal_id:
             raise damaged(
                 name,
-                16,
+                _JOURNAL_ID_AT,
                 f"it belongs to journal {header.journal_id.hex()}, the next segment to "
                 f"{chain[-1].journal_id.hex()}",
             )
@@ -394,7 +395,7 @@ class Replay:
         self.commit_index = 0
         self.entries: list[LogEntry] = []  # from _held_from on
         self._held_from = 0  # above _present_from once entries have been evicted
-        self._held_bytes = 0
+        self._held_bytes = 0  # the `_size` of all `entries`
         self._base: LogEntry | None = None  # the log's first entry; None: the log is empty
         self._present_from = 0
         self._next_index = 0  # meaningful while there is a base
@@ -436,6 +437,7 @@ class Replay:
         self._blank = False
 
     def finish(self, name: str) -> None:
+        """Checks that no entry is missing. If the first one was only carried over, adds it to `entries`."""
         if self._base is None:
             return
         payload, index, term = self._base
@@ -528,13 +530,8 @@ class Replay:
 
     def _carry(self, carry: Carry) -> None:
         if not self._blank:  # there was a segment before: both must agree
-            ours = (self.term, self.voted_for, self._base and self._base[1:], self._base and self._next_index)
-            theirs = (
-                carry.term,
-                carry.voted_for,
-                carry.base and carry.base[1:],
-                carry.base and carry.next_index,
-            )
+            ours = (self.term, self.voted_for, *_extent(self._base, self._next_index))
+            theirs = (carry.term, carry.voted_for, *_extent(carry.base, carry.next_index))
             if ours != theirs:
                 raise Unreadable(f"the segments before end with {ours}, this one continues from {theirs}")
             return
@@ -542,6 +539,11 @@ class Replay:
         self._base = carry.base
         self._next_index = carry.next_index
         self._present_from = self._held_from = carry.next_index
+
+
+def _extent(base: LogEntry | None, next_index: int) -> tuple[tuple[int, int] | None, int | None]:
+    """Returns the index and term at which a log begins, and its next index. An empty log has neither."""
+    return (None, None) if base is None else ((base[INDEX], base[TERM]), next_index)
 
 
 def _size(entry: LogEntry) -> int:

@@ -46,11 +46,11 @@ class Reserve:
 
     def __init__(self, open_disk: Callable[[], Volume]) -> None:
         self._open_disk = open_disk
-        self._disk: Volume | None = None
+        self._disk: Volume | None = None  # None until `_load` has opened it
         self._lock = threading.Lock()
         self._files: list[str] = []
-        self._wanted_files = 0
-        self._journal_files_left = JOURNAL_FILES
+        self._wanted_files = 0  # as of the last `resize`, including the journal's part
+        self._journal_files_left = JOURNAL_FILES  # what the journal may take until its part is renewed
         self._can_grow = True  # false once it is closed, or if the file system can't preallocate
 
     @property
@@ -138,7 +138,8 @@ class Reserve:
             return False
         if (inodes := disk.free_inodes()) is not None and inodes <= LAST_FILES:
             return False
-        name, is_allocated = f"{os.urandom(8).hex()}{_SUFFIX}", False
+        name = f"{os.urandom(8).hex()}{_SUFFIX}"
+        is_allocated = False
         try:
             with _unless_full(), closing(disk.create(name)) as file:
                 try:

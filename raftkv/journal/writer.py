@@ -64,6 +64,8 @@ class Segment:
 
 
 class Writer:
+    """Owns the segment files. One write runs at a time, so it needs no lock."""
+
     def __init__(
         self,
         disk: Volume,
@@ -78,23 +80,23 @@ class Writer:
     ) -> None:
         self.segments: list[Segment] = []  # oldest first; the last one is written to
         self.disk_bytes = 0  # of all segments
-        self.spaces_frames = True
+        self.spaces_frames = True  # see "spaced body" in `record.py`
         self.sync_count = 0
         self.sync_seconds_last = 0.0
         self._disk = disk
         self._journal_id = journal_id
-        self._number = number
-        self._sequence = sequence
+        self._number = number  # of the next segment
+        self._sequence = sequence  # of the next frame
         self._segment_bytes_max = segment_bytes_max
         self._clock = clock
         self._key = keys.newest
         self._draw_salt = draw_salt
         self._cipher: BodyCipher | None = None  # of the segment that is written to
         self._file: File | None = None
-        self._seed = 0
-        self._offset = 0
-        self._limit = 0
-        self._failure: JournalFailed | None = None
+        self._seed = 0  # for the checksums of that segment
+        self._offset = 0  # where its next frame begins
+        self._limit = 0  # A frame that would end beyond this offset goes into a new segment.
+        self._failure: JournalFailed | None = None  # Once set, it stays, and every write raises.
 
     def begin(self, groups: Sequence[Group], last_index: int) -> None:
         """Writes a segment that restarts the journal with `groups`, and supersedes all older segments."""
@@ -205,6 +207,7 @@ class Writer:
             self._file = None
 
     def _publish(self, groups: Sequence[Group], *, anew: bool, minimal: bool = False) -> None:
+        """Creates the next segment with these frames, in the order that the module docstring gives."""
         content = HEADER_BYTES if self._key is None else HEADER_BYTES_MAX
         content += sum(map(self._frame_bytes, groups))
         name = segment_name(self._number)
@@ -293,6 +296,7 @@ class Writer:
 
     @contextmanager
     def _failing(self, action: str, needed_bytes: int) -> Iterator[None]:
+        """Turns an OSError into the journal's permanent failure. The arguments are for its message."""
         self._check_usable()
         try:
             yield
