@@ -437,8 +437,8 @@ MUTANTS = tuple(
             (
                 lease_deadlines.Deadlines,
                 "_advance",
-                "min(self._read - read, STEP_S_MAX)",
-                "self._read - read",
+                "min(self._clock_reading - previous, STEP_S_MAX)",
+                "self._clock_reading - previous",
             ),
         ),
         (

@@ -312,8 +312,8 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             startup,
             "reconcile_log",
-            'if log[-1][0] < index:\n        return "reset"',
-            'if log[-1][0] < index:\n        return "keep"',
+            'if last_index < index:\n        return "reset"',
+            'if last_index < index:\n        return "keep"',
         ),
     ),
     _mutant(
@@ -495,7 +495,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "members-forgotten",
         "a restart knows only the membership of its snapshot",
-        (startup, "configurations_of", "return (covered, *later)", "return (covered,)"),
+        (startup, "configurations_of", ", *later)", ",)"),
         members=True,
     ),
     # --- reads and responses ---
