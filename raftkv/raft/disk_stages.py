@@ -24,7 +24,7 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum, auto
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from raftkv.journal.reserve import RESERVE_FILE_BYTES
 from raftkv.raft.status import Room
@@ -111,6 +111,15 @@ def stage_of(disk: Disk, shortage: Shortage | None = None) -> Stage:
     if shortage is None:
         return Stage.RECLAIMING if _recovers(disk, cut_bytes=disk.usage.spare_history_bytes) else Stage.LOW
     return Stage.RECLAIMING if before is Stage.RECLAIMING and lasted_s < RECLAIMING_S_MAX else Stage.LOW
+
+
+def running_out_of(room: Room) -> Literal["bytes", "inodes"] | None:
+    """What the `disk_low` alarm warns of, if anything. It does not depend on the stage."""
+    if room.bytes < WARNING_BYTES:
+        return "bytes"
+    if room.inodes is not None and room.inodes < WARNING_INODES:
+        return "inodes"
+    return None
 
 
 def counts_on_compression(room_bytes_min: int) -> bool:

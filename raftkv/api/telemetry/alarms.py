@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from raftkv.access.audit import Audit
 from raftkv.backup.status import MoveStatus
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.disk_stages import WARNING_BYTES, WARNING_INODES
-from raftkv.raft.status import NodeStatus
+from raftkv.raft.disk_stages import WARNING_BYTES, running_out_of
+from raftkv.raft.status import NodeStatus, Room
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 
@@ -70,6 +70,7 @@ def alarms(service: KVService, status: NodeStatus, security: Security, audit: Au
     """Yields the active alarms, each name at most once."""
     machine = service.machine
     yield from _node_alarms(status)
+    yield from _backup_alarms(status)
     yield from _value_alarms(status)
     yield from _capacity_alarms(service.capacity, machine.bytes, machine.idempotency_bytes)
     if service.writes.keys.is_full:
@@ -130,21 +131,26 @@ def _move_alarms(move: MoveStatus) -> Iterator[Alarm]:
         yield Alarm("store_moving", f"the cluster has moved to {move.store}, but {move.error or waiting}")
 
 
-def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -> Iterator[Alarm]:
-    quota_bytes = capacity.quota_bytes
-    room = capacity.reading.room
-    if room is not None and room.bytes < WARNING_BYTES:
+def _disk_alarms(room: Room) -> Iterator[Alarm]:
+    resource = running_out_of(room)
+    if resource == "bytes":
         yield Alarm(
             "disk_low",
             f"{max(0, room.bytes)} bytes are left after the next snapshot, and the journal may need "
             f"{WARNING_BYTES}. Free some space, enlarge the volume, or delete keys",
         )
-    elif room is not None and room.inodes is not None and room.inodes < WARNING_INODES:
+    elif resource == "inodes":
+        assert room.inodes is not None
         yield Alarm(
             "disk_low",
             f"{max(0, room.inodes)} inodes are left after the next snapshot. Delete files of other programs "
             "on the data directory's file system (see df -i)",
         )
+
+
+def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -> Iterator[Alarm]:
+    if capacity.reading.room is not None:
+        yield from _disk_alarms(capacity.reading.room)
     if refusing := capacity.refusing(state_bytes):
         causes = list(refusing.values())
         if "disk" in refusing and outcome_bytes > max(state_bytes, OUTCOME_BYTES_MIN):
@@ -153,6 +159,7 @@ def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -
                 "writes return large values, and these expire within 4 minutes"
             )
         yield Alarm("no_room", "; ".join(causes))
+    quota_bytes = capacity.quota_bytes
     if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are rejected already
         yield Alarm(
             "quota_near",
@@ -192,6 +199,9 @@ def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
             f"{status.snapshot.failures_in_row} attempts in a row to make a local snapshot have failed: "
             "remove the cause that snapshot_failed in the log names",
         )
+
+
+def _backup_alarms(status: NodeStatus) -> Iterator[Alarm]:
     if status.archive is not None and status.archive.state == "failing":
         yield Alarm("archive_failing", status.archive.error)
     if status.archive is not None and status.archive.damage:

@@ -14,6 +14,7 @@ from raftkv.raft.disk_stages import (
     Stage,
     Usage,
     cut_delay_s,
+    running_out_of,
     stage_of,
 )
 from raftkv.raft.status import Room
@@ -92,3 +93,11 @@ def test_the_history_is_cut_only_when_needed(
 ) -> None:
     others = [room * MIB for room in rooms], [space * MIB for space in spaces]
     assert cut_delay_s(stage_of(readings), readings, *others) == delay_s
+
+
+@pytest.mark.parametrize(
+    ("room", "inodes", "resource"),
+    [(256, None, None), (256, 64, None), (255, None, "bytes"), (256, 63, "inodes"), (255, 63, "bytes")],
+)
+def test_the_early_warning_names_what_runs_out(room: int, inodes: int | None, resource: str | None) -> None:
+    assert running_out_of(Room(room * MIB, inodes)) == resource
