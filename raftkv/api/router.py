@@ -46,8 +46,8 @@ class Router:
         for route, handler in () if other is None else other.handlers:
             self._other_routes[route.template.encode()] = route
             self._handlers[route.name] = handler
-        self._endpoints: dict[tuple[str, str, str], Endpoint] = {}
-        self._queries: dict[tuple[Endpoint, bytes], Query] = {}
+        self._endpoints: dict[tuple[str, str, str], Endpoint] = {}  # by template, route name and method
+        self._queries: dict[tuple[Endpoint, bytes], Query] = {}  # a cache, which is emptied when it is full
 
     def find(
         self, method: str, path: bytes, query: bytes | None, *, ops: bool
@@ -89,7 +89,8 @@ class Router:
         if parsed is None:
             assert endpoint.route is not None
             allowed = endpoint.route.by_name
-            known = raw if endpoint.render is None else _only(allowed, raw)  # etcd ignores other parameters
+            # Only etcd's endpoints have a `render`. Like etcd, they ignore unknown parameters.
+            known = raw if endpoint.render is None else _keep_parameters(allowed, raw)
             parsed = Query(parse_query(known, allowed, self._limits), self._limits)
             if len(raw) <= QUERY_BYTES_MAX:
                 if len(self._queries) >= QUERIES_MAX:
@@ -120,10 +121,10 @@ BY_TEMPLATE: dict[str, dict[str, Route]] = {}
 for _route in ROUTES:
     BY_TEMPLATE.setdefault(_route.template, {})[_route.method] = _route
 
-_LITERAL = {template.encode(): template for template in BY_TEMPLATE if "{" not in template}
-_NAME = re.compile(r"\{[a-z]+\}")
-_NAMED = [
-    (re.compile(b"([^/]+)".join(re.escape(part).encode() for part in _NAME.split(template))), template)
+_FIXED_PATHS = {template.encode(): template for template in BY_TEMPLATE if "{" not in template}
+_PLACEHOLDER = re.compile(r"\{[a-z]+\}")
+_PATH_PATTERNS = [
+    (re.compile(b"([^/]+)".join(re.escape(part).encode() for part in _PLACEHOLDER.split(template))), template)
     for template in BY_TEMPLATE
     if template != KEY_TEMPLATE and "{" in template
 ]
@@ -156,21 +157,21 @@ def match(
     if method == "OPTIONS" and path in PROBE_PATHS:  # HAProxy's method unless it is told another
         method = "GET"
     other = others.get(path)
-    if other is not None and (not ops or (other.method, other.access) == ("GET", "open")):  # its probes
-        if (method, other.method) == ("GET", "POST"):  # which is how a WebSocket begins
+    if other is not None and (not ops or _is_probe(other)):
+        if method == "GET" and other.method == "POST":  # This is how a WebSocket begins.
             raise MethodNotAllowed(
                 f"{other.template} does not take GET, and unlike in etcd it is no WebSocket; allowed: POST",
                 allow=("POST",),
             )
         return Match(_choose(method, {other.method: other}, other.template), None)
-    template = _LITERAL.get(path)
+    template = _FIXED_PATHS.get(path)
     if template is not None:
         if template == STORE_TEMPLATE and not ops:
             return Match(_choose_by_query(method, names), None)
         route = _choose(method, BY_TEMPLATE[template], template)
         if not ops or route.name in OPS_ROUTES:
             return Match(route, None)
-    for pattern, template in _NAMED:
+    for pattern, template in _PATH_PATTERNS:
         named = None if ops else pattern.fullmatch(path)
         if named is not None:
             return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(named.groups()))
@@ -180,7 +181,11 @@ def match(
     )
 
 
-def _only(names: Collection[str], query: bytes) -> bytes:
+def _is_probe(route: Route) -> bool:
+    return route.method == "GET" and route.access == "open"
+
+
+def _keep_parameters(names: Collection[str], query: bytes) -> bytes:
     return b"&".join(pair for pair in query.split(b"&") if pair.partition(b"=")[0].decode("latin-1") in names)
 
 
@@ -195,6 +200,7 @@ def _choose(method: str, routes: Mapping[str, Route], template: str) -> Route:
 
 
 def _choose_by_query(method: str, names: list[bytes]) -> Route:
+    """Chooses a route of `/v1/kv`, which addresses one key if the query names it, and otherwise a range."""
     if b"key" in names or b"key_base64" in names:
         return _choose(method, BY_QUERY, STORE_TEMPLATE)
     routes = BY_TEMPLATE[STORE_TEMPLATE]

@@ -53,14 +53,14 @@ class Scheduler:
         self._clock = clock
         self._soon = soon
         self._later = later
-        self._began: float | None = None  # when this iteration's first long request started
-        self._first = ""  # its caller
+        self._round_began: float | None = None  # when this iteration's first long request started
+        self._round_caller = ""  # its caller
         self._busy_s = 0.0  # time spent on long requests since the last pause
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # by caller; the next one is first
-        self._next_scheduled = False  # `_next` will be called
+        self._grant_is_scheduled = False  # `_grant_turn` will be called
         self._blocked_until = 0.0  # until then, a write blocks every node's loop
         self._throttled_until: dict[str, float] = {}  # when each caller's throttling ends
-        self._contended_until = 0.0
+        self._contended_until = 0.0  # Throttling applies only until then.
 
     async def take(self, caller: str, *, continuation: bool = False) -> None:
         """Waits until the caller may block the loop. Call this right before doing so. `continuation`
@@ -71,10 +71,10 @@ class Scheduler:
             await resumed
         if caller in self._waiting or self._is_full():
             await self._wait(caller, continuation)
-        if self._began is None:
-            self._began = self._clock()
-            self._first = caller
-            self._soon(self._ended)
+        if self._round_began is None:
+            self._round_began = self._clock()
+            self._round_caller = caller
+            self._soon(self._end_round)
 
     def keep(self, seconds: float) -> None:
         """Call this after `take`, for a write that will block every node's loop for `seconds`. The next long
@@ -106,7 +106,9 @@ class Scheduler:
 
     def _is_full(self) -> bool:
         now = self._clock()
-        return now < self._blocked_until or (self._began is not None and now - self._began >= ROUND_S)
+        return now < self._blocked_until or (
+            self._round_began is not None and now - self._round_began >= ROUND_S
+        )
 
     async def _wait(self, caller: str, continuation: bool) -> None:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -115,36 +117,39 @@ class Scheduler:
             turns.appendleft(turn)
         else:
             turns.append(turn)
-        if self._began is None and not self._next_scheduled:
-            self._next_scheduled = True
-            self._later(self._blocked_until - self._clock(), self._next)
+        if self._round_began is None and not self._grant_is_scheduled:
+            self._grant_is_scheduled = True
+            self._later(self._blocked_until - self._clock(), self._grant_turn)
         try:
             await turn
         except asyncio.CancelledError:
             if not turn.cancelled():  # pass the turn on
-                self._next()
+                self._grant_turn()
             raise
 
-    def _ended(self) -> None:
-        assert self._began is not None
-        elapsed_s, self._began = self._clock() - self._began, None
+    def _end_round(self) -> None:
+        """Runs in the iteration after a round. Charges the round's first caller, and plans the next turn."""
+        assert self._round_began is not None
+        elapsed_s = self._clock() - self._round_began
+        self._round_began = None
         self._busy_s += elapsed_s
-        self.spent(self._first, elapsed_s)
+        self.spent(self._round_caller, elapsed_s)
         if not self._waiting:
             self._busy_s = 0.0
-        elif not self._next_scheduled:
-            self._next_scheduled = True
+        elif not self._grant_is_scheduled:
+            self._grant_is_scheduled = True
             delay_s = self._blocked_until - self._clock()
             if self._busy_s >= ROUND_S and self._shared():
                 delay_s = max(delay_s, self._busy_s)
                 self._busy_s = 0.0
             if delay_s > 0:
-                self._later(delay_s, self._next)
+                self._later(delay_s, self._grant_turn)
             else:
-                self._soon(self._next)
+                self._soon(self._grant_turn)
 
-    def _next(self) -> None:
-        self._next_scheduled = False
+    def _grant_turn(self) -> None:
+        """Wakes one request of the next caller. Requests that were cancelled are skipped."""
+        self._grant_is_scheduled = False
         while self._waiting:
             caller = next(iter(self._waiting))
             turns = self._waiting.pop(caller)

@@ -218,9 +218,12 @@ class Capacity:
         return Disk(room, self.room_bytes_min, Usage() if gauge is None else gauge.usage())
 
     def _check_disk(self) -> None:
-        before, now, shortage = self._own_stage, self.reading.taken_at, None
+        before = self._own_stage
+        now = self.reading.taken_at
+        shortage = None
         if before >= Stage.RECLAIMING:
-            shortage = Shortage(before, now - self._onset.at, self._data_bytes < self._onset.data_bytes // 2)
+            has_halved = self._data_bytes < self._onset.data_bytes // 2
+            shortage = Shortage(before, lasted_s=now - self._onset.at, data_has_halved=has_halved)
         else:
             self._onset = _Onset(now, self._data_bytes)
         disk = self._disk()
@@ -312,12 +315,13 @@ class Capacity:
         total size of their values. Call this only if `bounded`, and not for commands that were applied
         already."""
         used_bytes = machine.bytes + in_flight_bytes
-        enough = not 0 < self.quota_bytes < used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands)
+        may_exceed_quota = 0 < self.quota_bytes < used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands)
         room_bytes = self.room_bytes
         if room_bytes is not None and room_bytes < self.room_bytes_min and self._own_stage < Stage.RECLAIMING:
-            self._check_disk()
-        only_deletes, is_low = not self._holds(in_flight_bytes + size_bytes), self._stops_growth
-        if enough and not is_low and not only_deletes:
+            self._check_disk()  # Writes have used up the room since the last reading.
+        only_deletes = not self._holds(in_flight_bytes + size_bytes)
+        is_low = self._stops_growth
+        if not (may_exceed_quota or is_low or only_deletes):
             return len(commands)  # They fit even if each adds a key, so none has to be looked up.
         for number, command in enumerate(commands):
             sizes = Sizes(machine)

@@ -134,6 +134,7 @@ class Throttle:
     def __init__(self, machine: Callable[[], Machine], stall_bytes: int) -> None:
         self._machine = machine
         self.stall_bytes = stall_bytes
+        # The responses that are held back, each with the timer that sends it at the latest.
         self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
 
     def applies(self, command: Command) -> bool:
@@ -153,7 +154,8 @@ class Throttle:
         if isinstance(outcome, RaftkvError) or not self._is_stalled():
             done(outcome)
             return
-        respond, delay_s = partial(done, outcome), min(DELAY_S, seconds_until(deadline) / 2)
+        respond = partial(done, outcome)
+        delay_s = min(DELAY_S, seconds_until(deadline) / 2)
         self._delayed[respond] = asyncio.get_running_loop().call_later(delay_s, self._end, respond)
 
     def applied(self) -> None:

@@ -74,6 +74,8 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
 async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
     """Returns whether the history shows that the claim was released, rather than ending with its lease."""
     history = machine.history
+    # The token is the revision that created the claim. That change names the key, and the key's next removal
+    # has the cause.
     claim_key: Key | None = None
     for number, segment in enumerate(history.after(token - 1) if token > history.floor else (), 1):
         if number % STEPS_AT_ONCE == 0:

@@ -156,6 +156,7 @@ class Feed:
             self._fetched[position] = self._read_ahead = values
 
     def _continue(self, position: int) -> EventBatch:
+        """Runs one step of the batch after `position`. Returns an empty batch if more steps are needed."""
         steps = self._unfinished.pop(position, None) or self._build(position)
         try:
             needs = next(steps)
@@ -182,7 +183,9 @@ class Feed:
         if segments is None:
             raise Compacted(position, oldest_revision=history.floor)
         revisions: list[Revision] = []
-        size, scanned, work_max = 0, position, self.work + STEP_WORK
+        size = 0  # of all encoded parts
+        scanned = position  # The last revision of the previous segment. It may continue in the next one.
+        work_max = self.work + STEP_WORK
         overdue = False  # It has taken more than one step, so it ends as soon as its revision does.
         latest = 0  # the last one in `revisions`
         parts: list[bytes] = []  # of that revision

@@ -114,6 +114,7 @@ class IdempotencyKeys:
     def note_doubt(self, keys: Sequence[Idempotency]) -> None:
         """Records that these writes may still commit, although nobody waits for them any more."""
         doubts, applied = self._in_doubt, self._consensus.machine.applied_index
+        # They are ordered by age, so those that have been decided are at the front.
         while doubts and next(iter(doubts.values())) <= applied:
             del doubts[next(iter(doubts))]
         for idempotency in keys:
@@ -133,7 +134,8 @@ class IdempotencyKeys:
     ) -> bool:
         """Holds a rejection on a new leader until it has applied the entries of earlier terms, and returns
         whether it did. Before that any key may be in the log, so the outcome would have to be unknown."""
-        consensus, rejection = self._consensus, error.bare()
+        consensus = self._consensus
+        rejection = error.bare()
         if consensus.machine.applied_index >= consensus.inherited_index:
             return False
         if isinstance(error, NoLeader | Draining):

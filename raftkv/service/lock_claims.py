@@ -153,8 +153,9 @@ class Claim:
         return AbandonLock(request.key, request.lease, self._waiter_id, revokes=bool(request.ttl_ms))
 
     async def _send(self, command: Command) -> Result:
-        request, before = self._request, self.state
-        self.state = ClaimState.IN_DOUBT
+        request = self._request
+        before = self.state
+        self.state = ClaimState.IN_DOUBT  # It is set first, because the request may be cancelled meanwhile.
         try:
             applied = await self._service.write(
                 command,

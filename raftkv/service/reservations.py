@@ -28,10 +28,12 @@ RETRY_S: Final = 0.05
 
 
 class Reservation:
+    """One upload's permission to write to an object."""
+
     def __init__(self, service: KVService) -> None:
-        self.object = 0
-        self.size = 0
-        self.received = 0  # so no more than this can have been written
+        self.object = 0  # The object's id. It is 0 until the first `cover` has returned.
+        self.size = 0  # The bytes that the cluster has confirmed. It only grows.
+        self.received = 0  # Set by the uploader. No more than this can have been written.
         self._service = service
         self._renew_at = 0.0
 
@@ -40,12 +42,16 @@ class Reservation:
         now = asyncio.get_running_loop().time()
         if size <= self.size and now < self._renew_at:
             return
-        size, ttl_ms = self.size if size <= self.size else max(size, 2 * self.size), RESERVATION_S * 1000
-        command: Command = ExtendReservation(self.object, size, ttl_ms)
-        if not self.object:
+        # Doubling keeps the number of log entries small for a body of unknown length.
+        size = self.size if size <= self.size else max(size, 2 * self.size)
+        ttl_ms = RESERVATION_S * 1000
+        if self.object:
+            command: Command = ExtendReservation(self.object, size, ttl_ms)
+        else:
             command = reserving(size, ttl_ms, self._service.leadership.level)
         self.object = await across_elections(partial(self._write, command, deadline), deadline)
-        self.size, self._renew_at = size, now + RENEW_S
+        self.size = size
+        self._renew_at = now + RENEW_S
 
     async def _write(self, command: Command, deadline: Deadline) -> int:
         try:

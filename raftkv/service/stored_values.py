@@ -65,6 +65,7 @@ class StoredValues:
     def propose(self, command: Command, deadline: Deadline | None = None) -> asyncio.Future[Result]:
         """Proposes or forwards a command on this node's own authority. The result may be ignored."""
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        # Retrieving the error keeps asyncio from logging it if nobody awaits the future.
         future.add_done_callback(lambda _: future.cancelled() or future.exception())
 
         def ended(outcome: Sequence[Applied] | RaftkvError) -> None:
@@ -119,7 +120,9 @@ class StoredValues:
     def start(
         self, supervisor: Supervisor, *, restorable: Callable[[], Restorable], log_time_ms: Callable[[], int]
     ) -> None:
-        """Starts the background jobs. See `Collector` for the arguments."""
+        """Starts the background jobs, each of which returns the seconds until its next round.
+
+        See `Collector` for the arguments."""
         store, consensus = self._store, self._consensus
         if store is None:
             return
@@ -151,7 +154,8 @@ class StoredValues:
     async def _nominate(self, store: ValueStore) -> float:
         """Tells the others if this member's `--snapshots` is not the cluster's store, or is that again, and
         if its `--mirror` or its retention has changed."""
-        machine, recorded, wanted = self._consensus.machine, store.recorded, store.stores.own.url
+        machine = self._consensus.machine
+        recorded, wanted = store.recorded, store.stores.own.url
         if recorded is None or store.level < NominateStore.since or machine.level < WITH_STORED_VALUES:
             return NOMINATE_S
         # A member that has announced nothing counts as having named and found the recorded store.
@@ -173,7 +177,8 @@ class StoredValues:
 
     async def _share_marks(self, store: ValueStore, mover: Mover) -> float:
         """Publishes this member's marks, and adopts the lowest ones of all members."""
-        objects, own = self._consensus.machine.objects, (self._marks.move, self._marks.stall)
+        objects = self._consensus.machine.objects
+        own = (self._marks.move, self._marks.stall)
         published = [marks for member in store.members if (marks := objects.marks(member))]
         mover.marks = Marks(*min([own, *published]))
         self._writes.throttle.stall_bytes = mover.marks.stall

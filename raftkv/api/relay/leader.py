@@ -109,13 +109,14 @@ class Leader:
 
 async def unless(give_up: GiveUp, work: Awaitable[T]) -> T:
     """Awaits `work`. Raises NoResponse if it fails with an OSError, or once `give_up` names a reason."""
-    loop, reason = asyncio.get_running_loop(), ""
+    loop = asyncio.get_running_loop()
+    reason = ""
     timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal reason, timer
         if reason := give_up():
-            scope.reschedule(0)
+            scope.reschedule(0)  # A deadline in the past cancels `work`.
         else:
             timer = loop.call_later(CHECK_S, check)
 
