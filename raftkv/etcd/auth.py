@@ -168,7 +168,8 @@ async def revoke_role(
 
 async def get_user(request: Request, message: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Users may look themselves up."""
-    tokens, own_token = (await linearizable_read(request)).tokens, request.caller.token
+    tokens = (await linearizable_read(request)).tokens
+    own_token = request.caller.token
     if not (isinstance(own_token, User) and own_token.name == message.name):
         request.caller.check_cluster()
     user = tokens.users.get(message.name)
@@ -183,7 +184,7 @@ async def list_users(request: Request, message: pb.AuthUserListRequest) -> pb.Au
 
 
 def _new_user(request: Request, name: str, *, no_password: bool = False) -> User:
-    user = without_password(new_token()[0], name, created_ms=int(time.time() * 1000))
+    user = without_password(new_token().id, name, created_ms=int(time.time() * 1000))
     return msgspec.structs.replace(user, created_by=request.caller.id, no_password=no_password)
 
 

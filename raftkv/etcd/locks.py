@@ -66,14 +66,15 @@ async def campaign(request: Request, message: pb.CampaignRequest) -> pb.Campaign
 async def _acquire(request: Request, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
     """Waits until the client holds the lock. A client that supplies a lease renews it itself. If its key
     exists already, it is set to `value`, unless that is None."""
-    prefix, lease_id = lock_prefix(name), lease or random_lease_id()
+    prefix = lock_prefix(name)
+    lease_id = lease or random_lease_id()
     lock_request = LockRequest(
-        prefix,
-        check_key(prefix + b"%x" % lease_id, "name", request.limits),
-        unsigned(lease_id),
-        value or b"",
-        request.deadline,
-        request.timeout_s,
+        prefix=prefix,
+        key=check_key(prefix + b"%x" % lease_id, "name", request.limits),
+        lease=unsigned(lease_id),
+        value=value or b"",
+        deadline=request.deadline,
+        timeout_s=request.timeout_s,
         ttl_ms=0 if lease else TTL_MS,
         replaces_value=value is not None,
         owner=request.caller.id,
@@ -100,8 +101,9 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
     claim = claim_of(request.service.machine, prefix)
     if claim is None:
         raise Refused(ELECTION_NO_LEADER)
-    at, item = header(request.service), await request.service.resolver.items(claim.item, request.deadline)
-    return pb.LeaderResponse(header=at, kv=key_value(item))
+    claim_header = header(request.service)  # The revision may move on while a cold value is fetched.
+    item = await request.service.resolver.items(claim.item, request.deadline)
+    return pb.LeaderResponse(header=claim_header, kv=key_value(item))
 
 
 def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
@@ -112,7 +114,8 @@ def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.Le
 
 
 async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
-    service, sent = request.service, None
+    service = request.service
+    sent = None  # the key and mod_revision of the last leader that the client got
     await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     while not request.body.abandoned():
         if service.watches.closing:  # a stream that ends with OK would tell the client not to come back

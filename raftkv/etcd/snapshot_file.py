@@ -191,9 +191,12 @@ class _Batch(NamedTuple):
     def positions(self) -> list[bytes]:
         """Returns their keys in the bucket."""
         revisions = Heads(self.records).column("mod_revision")
-        positions, previous, sub = [], revisions[0], self.first_sub - 1
+        positions = []
+        previous = revisions[0]
+        sub = self.first_sub - 1
         for revision in revisions:
-            previous, sub = revision, sub + 1 if revision == previous else 0
+            sub = sub + 1 if revision == previous else 0
+            previous = revision
             positions.append(_REVISION.pack(revision, b"_", sub))
         return positions
 
@@ -230,6 +233,7 @@ def _piles(items: TableView) -> Generator[None, None, deque[_Pile]]:
 
 
 def _sorted_batches(pile: _Pile) -> Iterator[_Batch]:
+    """Sorts a pile by revision, and cuts it into batches. A revision may span batches, but never piles."""
     keys, records = pile[::2], pile[1::2]
     heads = Heads(records)
     revisions = heads.column("mod_revision").tolist()
@@ -322,6 +326,12 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     return machine
 
 
+def _revision_of(position: bytes) -> int:
+    revision: int
+    revision, _separator, _sub = _REVISION.unpack_from(position)
+    return revision
+
+
 def _newest_records(
     database: bbolt.Reader, leases: Container[int]
 ) -> tuple[dict[record.Key, record.Record], int]:
@@ -330,9 +340,9 @@ def _newest_records(
     revision = 1
     for name, value in database.items(b"meta"):
         if name in _COMPACTION_KEYS:
-            revision = max(revision, _REVISION.unpack_from(value)[0])
+            revision = max(revision, _revision_of(value))
     for position, value in database.items(b"key"):
-        revision = max(revision, _REVISION.unpack_from(position)[0])
+        revision = max(revision, _revision_of(position))
         item = KeyValue.FromString(value)
         if position[_REVISION.size :] == _TOMBSTONE:
             records.pop(item.key, None)

@@ -204,15 +204,10 @@ class WatchStream:
         service.make_history_last()
         created.watch_id = message.watch_id or self._free_id()
         self._send(created)
-        machine, start = service.machine, message.start_revision
-        history = machine.history
-        position = start - 1 if start else machine.revision
-        if history.is_whole:  # nothing was compacted, so an earlier start has missed nothing
-            position = max(position, history.floor)
-        if any(start == first for _, first in history.gaps):  # A restore began here, and changed no key.
-            position = start
-        watch = Watch(self, created.watch_id, position, message)
-        if not history.has(position):
+        machine = service.machine
+        start = message.start_revision
+        watch = Watch(self, created.watch_id, self._first_position(start), message)
+        if not machine.history.has(watch.position):
             self._send_compacted(watch)
             return
         form = Form(
@@ -226,6 +221,16 @@ class WatchStream:
             self._start(watch, keys, form)
         else:
             self._unstarted[watch] = keys, form
+
+    def _first_position(self, start: int) -> int:
+        """Returns the revision after which a watch's events begin. A `start` of 0 means from now on."""
+        machine = self._service.machine
+        history = machine.history
+        if any(start == first for _, first in history.gaps):  # A restore began here, and changed no key.
+            return start
+        position = start - 1 if start else machine.revision
+        # If nothing was compacted, an earlier start has missed nothing.
+        return max(position, history.floor) if history.is_whole else position
 
     def _start(self, watch: Watch, keys: Range, form: Form) -> None:
         watch.feed = self._service.watches.follow(watch, (keys,), form)

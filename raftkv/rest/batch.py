@@ -84,7 +84,7 @@ class Part:
         self.size = size
         self.pending = len(lines)  # writes without an outcome
         self.groups: dict[int, bytes] = {}  # the responses to the others, by their first line
-        self.responses: bytes | None = None
+        self.responses: bytes | None = None  # set once every line has its response
 
 
 class Batch:
@@ -96,15 +96,15 @@ class Batch:
         self._service = request.service
         self._key = parse_idempotency_key(request.headers)
         self._lines_max = request.limits.batch_in_flight_max
-        self._number = 0  # lines read so far
+        self._lines_read = 0
         self._parts: deque[Part] = deque()  # in order; the first ones may be complete
         self._lines = 0  # in all parts
-        self._bytes = 0
-        self._unfinished = 0  # bytes of an incomplete line
+        self._bytes = 0  # the sum of the parts' sizes
+        self._unfinished_bytes = 0  # bytes of an incomplete line
         self._parts_pending = 0  # parts that await their responses
-        self._ended = False  # no more lines will arrive
+        self._input_ended = False  # no more lines will arrive
         self._response_ended = False  # the response has ended, though writes may still be in flight
-        self._failure: RaftkvError | None = None
+        self._failure: RaftkvError | None = None  # why the body could not be read to its end
         self._output_ready = asyncio.Event()  # there may be responses to send
         self._progressed = asyncio.Event()  # there may be room again, or a response has arrived
 
@@ -115,8 +115,8 @@ class Batch:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._read())
-                while not self._ended or self._parts:
-                    out = self._ready()
+                while not self._input_ended or self._parts:
+                    out = self._take_responses()
                     if out:
                         yield out
                         continue
@@ -130,7 +130,7 @@ class Batch:
             yield self._error_line(self._failure)
             raise self._failure
 
-    def _ready(self) -> bytes:
+    def _take_responses(self) -> bytes:
         """Takes the responses that are ready, in order, up to the first missing one."""
         parts, size = self._parts, 0
         out: list[bytes] = []
@@ -153,21 +153,21 @@ class Batch:
             self._failure = error.bare()
         except ConnectionError:
             pass  # the client is gone; writes continue, and the next send ends this batch
-        self._ended = True
+        self._input_ended = True
         self._output_ready.set()
 
     async def _pieces(self) -> AsyncIterator[bytes]:
         """Yields the body, and accounts for the memory that this batch holds."""
         async for piece in self._request.body.pieces():
             end = piece.rfind(b"\n") + 1
-            self._unfinished = len(piece) - end + (0 if end else self._unfinished)
+            self._unfinished_bytes = len(piece) - end + (0 if end else self._unfinished_bytes)
             self._account_memory()
             yield piece
 
     def _account_memory(self) -> None:
         if self._response_ended:  # the request is over, so these bytes would never be released
             return
-        unfinished = min(self._unfinished, self._request.limits.batch_line_bytes_max)
+        unfinished = min(self._unfinished_bytes, self._request.limits.batch_line_bytes_max)
         self._request.body.keep(self._bytes + unfinished + unfinished // OVERHEAD_DIVISOR)
 
     async def _take_all(self, lines: Sequence[bytes | TooLongLine]) -> None:
@@ -175,7 +175,10 @@ class Batch:
             await self._take(group)
 
     async def _take(self, lines: Sequence[bytes | TooLongLine]) -> None:
-        """Waits until there is room, and starts the lines."""
+        """Waits until there is room, and starts the lines.
+
+        Later lines wait for two kinds of writes: one that may have to be proposed again with a cold value,
+        which they would overtake, and one whose lock takes long to check."""
         size = sum(map(len, lines))
         await self._until(
             lambda: (
@@ -186,7 +189,7 @@ class Batch:
         self._request.restart_deadline(self._request.timeout_s)
         together: list[Line] = []  # consecutive writes, which are proposed as one part
         for parsed_line in parsed(lines, self._request.limits):
-            line = self._prepared(parsed_line, self._number + len(together) + 1)
+            line = self._prepared(parsed_line, self._lines_read + len(together) + 1)
             if isinstance(line, RaftkvError) or isinstance(line.operation, NO_WRITES):
                 self._write(together)
                 await self._take_non_write(line)
@@ -219,7 +222,7 @@ class Batch:
         try:
             if request.caller.bucket is not None:  # Each line counts against the rate limit.
                 admission.check_rate(request.caller)
-            if admission.audit.writes:  # The line must be one that can be audited. `_record` does that.
+            if admission.audit.writes:  # The line must be one that can be audited. `_audit` does that.
                 request.touched = Touched()
             if isinstance(operation, Get):
                 request.permit(operation)
@@ -249,11 +252,11 @@ class Batch:
 
     async def _take_non_write(self, line: Line | RaftkvError) -> None:
         """Handles a line that is not a write."""
-        part = self._part((Line(None),))
+        part = self._add_part((Line(None),))
         if isinstance(line, RaftkvError):
             self._complete(part, self._error_line(line))
         elif isinstance(line.operation, Get):
-            await self._until(lambda: self._parts_pending == 1)
+            await self._until(lambda: self._parts_pending == 1)  # Only this line's own part is left.
             if self._bytes > BYTES_IN_FLIGHT_MAX:  # Short lines can have long responses.
                 await self._until(lambda: self._bytes <= BYTES_IN_FLIGHT_MAX or self._parts[0] is part)
                 self._request.restart_deadline(self._request.timeout_s)
@@ -267,7 +270,7 @@ class Batch:
             await service.read_barrier(LINEARIZABLE, deadline=self._deadline())
             self._request.admission.recheck_token(self._request.caller)
             stored = await service.lookup(key, self._request.deadline)
-            self._record(Get(key), 404 if stored is None else 200)
+            self._audit(Get(key), 404 if stored is None else 200)
             if stored is None:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")
             return _line({"status": 200, **envelope(record.item(key, stored))})
@@ -282,7 +285,7 @@ class Batch:
             return
         commands = cast(list[Command], [line.operation for line in lines])
         size = sum([command.size_bytes for command in commands])
-        done = partial(self._written, self._part(lines, size))
+        done = partial(self._written, self._add_part(lines, size))
         try:
             deadline = self._deadline()
         except Overloaded as error:
@@ -305,7 +308,7 @@ class Batch:
         if self._request.admission.audit.writes:
             for number, line in enumerate(lines):
                 error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[number].result)
-                self._record(line.operation, 200 if error is None else status_of(error).status)
+                self._audit(line.operation, 200 if error is None else status_of(error).status)
         try:
             if isinstance(outcome, RaftkvError):
                 part.groups[start] = self._error_line(outcome) * count
@@ -330,7 +333,7 @@ class Batch:
         assert body is not None
         return _line({"status": status, **body, **replayed})
 
-    def _record(self, operation: Command | Get | None, status: int) -> None:
+    def _audit(self, operation: Command | Get | None, status: int) -> None:
         """Writes one line's audit record."""
         request = self._request
         request.touched = request.admission.touched(request.route, None, {})
@@ -338,9 +341,9 @@ class Batch:
             operation.permit(request.touched)
             request.record(status)
 
-    def _part(self, lines: Sequence[Line], size: int = 0) -> Part:
-        part = Part(lines, self._number + 1, size)
-        self._number += len(lines)
+    def _add_part(self, lines: Sequence[Line], size: int = 0) -> Part:
+        part = Part(lines, self._lines_read + 1, size)
+        self._lines_read += len(lines)
         self._lines += len(lines)
         self._bytes += size
         self._parts_pending += 1

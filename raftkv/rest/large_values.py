@@ -60,7 +60,10 @@ async def accepts_uploads(request: Request) -> bool:
             return True
         if body.length is None:
             request.check_writable(keyed="Idempotency-Key" in request.headers)
-        if await body.exceeds(limit) if body.length is None else body.length > limit:
+            is_large = await body.exceeds(limit)
+        else:
+            is_large = body.length > limit
+        if is_large:
             await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     return service.machine.objects.mode == "on"
 
@@ -142,12 +145,13 @@ async def _pieces(
     request: Request, earlier: _EarlierAttempt, reservation: Reservation | None
 ) -> AsyncIterator[bytes]:
     """Yields the body, each piece once the reservation covers it."""
-    limits, size = request.limits, 0
+    limits = request.limits
+    size = 0
     async for piece in request.body.pieces(stall_s=limits.write_stall_seconds_max):
         size += len(piece)
         if size > limits.large_value_bytes_max:
             raise _too_large(request, None)
-        earlier.has_outcome()
+        earlier.has_outcome()  # This saves the outcome before the state machine forgets it.
         if reservation is not None:
             await reservation.cover(size, deadline_in(request.timeout_s))
             reservation.received = size
@@ -231,8 +235,9 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
     admitted. Raises Overloaded."""
     connection = request.connection
     share, memory = connection.server.transfer_memory, connection.server.memory
-    transfer, began = _Transfer(connection), monotonic()
-    budgets = (*shares, share, memory)
+    transfer = _Transfer(connection)
+    began = monotonic()
+    budgets = (*shares, share, memory)  # the smallest first
     parts = [Part(budget, connection.who, transfer) for budget in budgets]
     try:
         if not all(part.resize(min(size, budgets[0].capacity)) for part in parts):

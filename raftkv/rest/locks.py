@@ -67,33 +67,41 @@ async def take_lock(request: Request) -> Response:
     permit_renewal(request, (lease,))
     check_kept(request.service.machine)
     await lock_turn(request, prefix)
-    before = None if has_lease else request.service.machine.lookup(prefix + b"%x" % lease)
-    if before is not None:  # from an earlier request under this idempotency key
-        if not record.has_value(before, value):
-            raise idempotency_mismatch()
-        request.add_header("Raftkv-Replayed", "true")
+    key = prefix + b"%x" % lease
+    if not has_lease:
+        _check_replay(request, key, value)
     lock_request = LockRequest(
-        prefix,
-        prefix + b"%x" % lease,
-        lease,
-        value,
-        deadline,
-        request.timeout_s,
-        wait_s,
-        ttl_ms,
+        prefix=prefix,
+        key=key,
+        lease=lease,
+        value=value,
+        deadline=deadline,
+        timeout_s=request.timeout_s,
+        wait_s=wait_s,
+        ttl_ms=ttl_ms,
         comeback=comeback,
         owner=request.caller.id,
         forwards=request.may_forward,
     )
     try:
-        item, _, ttl_ms = await acquire(request.service, lock_request, lock_client(request))
+        acquired = await acquire(request.service, lock_request, lock_client(request))
     except LockHeld as error:
         if not request.caller.may_all("read", prefix):
             error.holder = ""
         raise
-    return json_response(
-        200, schemas.LockAcquired(token=item.create_revision, lease=f"{lease:x}", ttl_ms=ttl_ms)
-    )
+    token = acquired.item.create_revision
+    return json_response(200, schemas.LockAcquired(token=token, lease=f"{lease:x}", ttl_ms=acquired.ttl_ms))
+
+
+def _check_replay(request: Request, key: bytes, value: bytes) -> None:
+    """Marks the response as replayed if an earlier request under the same idempotency key made the claim.
+    Raises if that request had another value."""
+    earlier = request.service.machine.lookup(key)
+    if earlier is None:
+        return
+    if not record.has_value(earlier, value):
+        raise idempotency_mismatch()
+    request.add_header("Raftkv-Replayed", "true")
 
 
 async def _check_present(request: Request) -> None:
@@ -155,6 +163,7 @@ async def release_lock(request: Request) -> Response:
 
 
 def _release(service: KVService, claim: Item) -> Command:
+    """Returns a command that removes the claim, and that every member understands."""
     if service.leadership.level >= ReleaseLock.since:
         return ReleaseLock(claim.key, claim.create_revision)
     if has_own_lease(service.machine, claim.key, claim.lease):

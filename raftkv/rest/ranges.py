@@ -59,14 +59,19 @@ async def list_keys(request: Request) -> Response | Streamed:
     keys_only = query.get("keys_only", False)
     if not keys_only:  # before the status is sent, so that a store that is down gives 503
         page = await page.resolved(service.resolver, request.deadline)
+    return _page_response(request, page, cursor, keys_only=keys_only, folds=bool(key_range.delimiter))
+
+
+def _page_response(
+    request: Request, page: Selection, cursor: str | None, *, keys_only: bool, folds: bool
+) -> Response | Streamed:
     if wants_ndjson(request.headers):
         headers = () if cursor is None else (("Raftkv-Next-Cursor", cursor),)
-        head, parts = (
-            Response(200, content_type=NDJSON, headers=headers),
-            _ndjson_parts(page, cursor, keys_only),
-        )
+        head = Response(200, content_type=NDJSON, headers=headers)
+        parts = _ndjson_parts(page, cursor, keys_only)
     else:
-        head, parts = Response(200), _json_parts(page, cursor, keys_only, folds=bool(key_range.delimiter))
+        head = Response(200)
+        parts = _json_parts(page, cursor, keys_only, folds=folds)
     size_bytes = sum(page.sizes())
     if size_bytes >= STREAMED_BYTES_MIN:
         return Streamed(head, _scheduled(request, parts), holds=size_bytes)
@@ -74,6 +79,7 @@ async def list_keys(request: Request) -> Response | Streamed:
 
 
 def _json_parts(page: Selection, cursor: str | None, keys_only: bool, *, folds: bool) -> Iterator[bytes]:
+    """Yields one JSON object in parts. Each is encoded by itself, and loses its brackets to fit in."""
     yield b'{"revision":%d,"items":[' % page.revision
     prefixes: list[bytes] = []
     separator = b""
@@ -125,6 +131,7 @@ async def delete_prefix(request: Request) -> Response:
         raise BadRequest("query parameter all: cannot be combined with prefix")
     limit = bounded(request, "limit", "delete_keys_max")
     await no_body(request)
+    # A retry must have the same fingerprint on a node that has another limit.
     requested = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
     result = await write(request, DeletePrefix(prefix, limit), requested=requested)
     assert isinstance(result, Deleted)

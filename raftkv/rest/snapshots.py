@@ -79,13 +79,14 @@ class Operations:
     """Long-running operations. Only one of each kind runs at a time; a second request joins it."""
 
     def __init__(self) -> None:
-        self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._by_id: dict[str, schemas.Operation] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}  # of the running operations, by id
+        self._by_id: dict[str, schemas.Operation] = {}  # running and ended ones, oldest first
         self._numbers = itertools.count(1)
 
     async def create_snapshot(self, request: Request) -> Response:
         await no_body(request)
-        service, base_url = request.service, ""
+        service = request.service
+        base_url = ""
         if service.consensus.snapshots.publishes:
             service.check_leads()  # a follower relays this, so the operation may run on another node
             base_url = service.leadership.leader_url or ""

@@ -66,9 +66,9 @@ async def create_token(request: Request) -> Response:
             "omit the header, and check the token list if the outcome is unknown"
         )
     body = await read_body(request, CreateBody, _ALLOWED)
-    name, text = new_token()
-    token = _token(body, name, request)
-    request.target_id = name
+    token_id, text = new_token()
+    token = _token(body, token_id, request)
+    request.target_id = token_id
     if body.identity is not None:
         return await _create_for(body.identity, token, request)
     request.permit(CreateToken(token))
@@ -77,15 +77,16 @@ async def create_token(request: Request) -> Response:
     await check_roles(request, token.grants)
     parts = split(text)
     assert parts is not None
-    token = msgspec.structs.replace(
-        token, hash=await request.admission.hasher.hash(parts[1], token, request.connection.who)
-    )
+    _, secret = parts
+    hashed = await request.admission.hasher.hash(secret, token, request.connection.who)
+    token = msgspec.structs.replace(token, hash=hashed)
     result = await write(request, CreateToken(token))
     assert isinstance(result, TokenCreated)
     return json_response(201, schemas.TokenCreated(**described(token), token=text, revision=result.revision))
 
 
-def _token(body: CreateBody, name: str, request: Request) -> Token:
+def _token(body: CreateBody, token_id: str, request: Request) -> Token:
+    """Returns the requested token, still without its hash. It expires no later than the caller's own."""
     if not NAME.fullmatch(body.name):
         raise BadRequest(
             "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
@@ -103,16 +104,16 @@ def _token(body: CreateBody, name: str, request: Request) -> Token:
     if caller.expires_s is not NEVER:
         expires_ms = min(expires_ms or INTEGER_MAX, int(caller.expires_s * 1000))
     return Token(
-        name,
-        body.name,
-        grants_of(body.grants, request),
-        secrets.token_bytes(SALT_BYTES),
-        b"",
-        RANDOM_SECRET_COST,
-        now_ms,
-        expires_ms,
-        body.rate,
-        caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
+        id=token_id,
+        name=body.name,
+        grants=grants_of(body.grants, request),
+        salt=secrets.token_bytes(SALT_BYTES),
+        hash=b"",
+        cost=RANDOM_SECRET_COST,
+        created_ms=now_ms,
+        expires_ms=expires_ms,
+        rate=body.rate,
+        created_by=caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
     )
 
 
@@ -126,6 +127,7 @@ def _check_token_count(request: Request) -> None:
 
 
 async def _create_for(identity: IdentityBody, token: Token, request: Request) -> Response:
+    """Creates a token without a secret, whose owner signs in at an identity provider."""
     for field, text in (("issuer", identity.issuer), ("subject", identity.subject)):
         if not (0 < len(text) <= IDENTITY_CHARACTERS_MAX and text.isascii() and text.isprintable()):
             raise BadRequest(

@@ -54,12 +54,12 @@ _LAST_CHUNK = b"0\r\n\r\n"
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """A client's message format. `chunked` frames messages as HTTP/1.1 chunks. `only` filters by type."""
+    """A client's message format."""
 
-    events: bool
-    chunked: bool
-    previous: bool = False
-    only: str | None = None
+    events: bool  # server-sent events, or else NDJSON
+    chunked: bool  # Messages are framed as HTTP/1.1 chunks.
+    previous: bool = False  # A change includes the item that it replaced.
+    only: str | None = None  # "put" or "delete", to leave out the other type
 
     def encode(self, changes: Sequence[Change]) -> bytes:
         matching = changes if self.only is None else filter(self._wants, changes)
@@ -143,8 +143,8 @@ class WatchStream(asyncio.Protocol):
         self._slot = Part(server.slots, who, self)
         self._memory = Part(server.memory, who, self)  # charged while the client is not reading
         self._written_bytes = 0  # this watch's share of the last message, which others may share
-        self._paused = False
-        self._ended = False
+        self._paused = False  # The transport's buffer is full. This may still change after the end.
+        self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
