@@ -87,9 +87,9 @@ class Audit:
         self._key = key
         self._required = required
         self._clock = clock
-        self._second = 0
+        self._second = 0  # of the clock, at the last denial
         self._written: Counter[str] = Counter()  # in this second, by caller
-        self._suppressed: Counter[str] = Counter()
+        self._suppressed: Counter[str] = Counter()  # since each caller's last logged denial
         self.denials: Counter[str] = Counter()
         self.actions = 0
 
@@ -116,7 +116,9 @@ class Audit:
         self, who: str, what: str, touched: Touched, *, status: int, revision: int, request_id: str
     ) -> None:
         """Records the keys of a completed request, whether or not it succeeded."""
-        file, writes, reads = self.file, touched.writes, touched.reads if self.reads else ()
+        file = self.file
+        writes = touched.writes
+        reads = touched.reads if self.reads else ()
         if file is not None and (writes or reads):
             used = self._render_keys(writes), self._render_keys(reads)
             file.add(file.access_line(who, what, *used, status, revision, request_id))

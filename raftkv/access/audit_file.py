@@ -34,9 +34,10 @@ class AuditFile(logging.Handler):
         self.access_line = access_line
         self.failure = ""
         self._file = _open(path)
+        # It needs no lock: callers only append, and only the thread removes lines, from the front.
         self._waiting: list[str] = []
         self._text = b""  # the oldest lines, not yet completely written
-        self._lost = 0
+        self._lost = 0  # lines that the full queue has dropped, until a recovery reports them
         self._wake = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftkv-audit", daemon=True)

@@ -62,7 +62,9 @@ async def make_first_token(
 
 
 async def first_token(text: str, hasher: Hasher) -> Token:
-    grants, now_ms = (Grant("admin", b""),), int(time.time() * 1000)
+    """Returns the record of an administrator of every key. `text` must be a valid token or hashed token."""
+    grants = (Grant("admin", b""),)
+    now_ms = int(time.time() * 1000)
     if match := HASHED_TOKEN.fullmatch(text):
         name, salt, digest = match.group(1, 2, 3)
         return Token(

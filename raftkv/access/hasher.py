@@ -49,7 +49,7 @@ class Hasher:
         self._executor = DaemonExecutor(1, "raftkv-token")
         self._slots = Budget(WAITING_MAX)
         self._queue: dict[_Job, str] = {}  # with the caller, the oldest first
-        self._running: _Job | None = None
+        self._running: _Job | None = None  # It stays in the queue until it has ended.
         self._failed: dict[str, None] = {}  # callers whose last secret was wrong, the oldest first
         self._throttle_timer: asyncio.TimerHandle | None = None  # they are throttled until it fires
 
@@ -82,7 +82,8 @@ class Hasher:
             if not succeeded:
                 self._throttle(caller, elapsed_s * PENALTY_FACTOR)
 
-        return (await self.run(check, caller, on_checked))[0]
+        result, _ = await self.run(check, caller, on_checked)
+        return result
 
     def _throttle(self, caller: str, seconds: float) -> None:
         if len(self._failed) >= FAILED_MAX:
@@ -95,7 +96,7 @@ class Hasher:
     def _end_throttle(self) -> None:
         """This must not compare times: uvloop rounds to milliseconds, so its timers can fire early."""
         self._throttle_timer = None
-        self._next()
+        self._start_next()
 
     async def run(
         self, job: Callable[[], T], caller: str, on_result: Callable[[T], None] = lambda result: None
@@ -107,7 +108,7 @@ class Hasher:
         if slot is None:
             raise Overloaded(f"{WAITING_MAX} tokens are already waiting for verification; try again shortly")
         self._queue[entry] = caller
-        self._next()
+        self._start_next()
         try:
             await entry.started
             result = await asyncio.get_running_loop().run_in_executor(self._executor, job)
@@ -118,9 +119,9 @@ class Hasher:
                 self._running = None
             del self._queue[entry]
             slot.release()
-            self._next()
+            self._start_next()
 
-    def _next(self) -> None:
+    def _start_next(self) -> None:
         waiting = [entry for entry in self._queue if not entry.started.done()]
         if self._throttle_timer is not None:
             waiting = [entry for entry in waiting if self._queue[entry] not in self._failed]

@@ -156,9 +156,10 @@ class Keys:
         self._location = location
         self._read = read
         self._monotonic = monotonic
-        self._cached: Sequence[jwt.PyJWK] = ()
-        self._cached_at = self._tried_at = float("-inf")
-        self._fetching: asyncio.Task[None] | None = None
+        self._cached: Sequence[jwt.PyJWK] = ()  # from the last fetch that succeeded
+        self._cached_at = float("-inf")
+        self._tried_at = float("-inf")  # when a client's token last caused a fetch
+        self._fetching: asyncio.Task[None] | None = None  # All callers share one fetch.
         self._is_unreachable = False  # the last fetch failed, or is taking too long
         self.error = ""
 
@@ -172,10 +173,12 @@ class Keys:
         Raises NotReady, or PyJWTError if there are none.
         """
         now = self._monotonic()
-        missing, old = not self._matching(name), now - self._cached_at > KEYS_SECONDS_MAX
+        missing = not self._matching(name)
+        old = now - self._cached_at > KEYS_SECONDS_MAX
         if (missing or old) and self._fetching is None and now - self._tried_at > PAUSE_S:
             self._tried_at = now
             self._fetching = asyncio.create_task(self._fetch())
+        # An old key may have been withdrawn, which is worth a wait only while the issuer responds.
         if self._fetching is not None and (missing or (old and not self._is_unreachable)):
             timeout_s = READ_SECONDS_MAX * (DOCUMENTS if missing else 1)
             done, _ = await asyncio.wait({self._fetching}, timeout=timeout_s)
@@ -192,7 +195,8 @@ class Keys:
     async def _fetch(self) -> None:
         try:
             self._cached = await asyncio.to_thread(self._load)
-            self._cached_at, self._is_unreachable = self._monotonic(), False
+            self._cached_at = self._monotonic()
+            self._is_unreachable = False
             self.error = ""
         except FETCH_ERRORS as error:
             self._is_unreachable = True

@@ -69,7 +69,8 @@ class Callers:
         self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
 
     def load(self, table: TokenTable) -> None:
-        self.table, self.version, self.epoch = table, table.version, object()
+        self.table, self.version = table, table.version
+        self.epoch = object()
         # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
         switches = table.state.switches
         before = {name: caller for name, caller in self.by_id.items() if caller.switches == switches}
@@ -158,7 +159,8 @@ def _callers_of(table: TokenTable, before: Mapping[str, Caller]) -> Iterator[Cal
             grants = granted(token, roles, maker)
             ranges = permitted_ranges(token, roles, grants, maker)
             if old is not None and _is_unchanged(old, token, grants, maker) and old.ranges.widen(ranges):
-                caller, old.token = old, token
+                caller = old
+                caller.token = token
             else:
                 caller = Caller(token, maker, grants, ranges)
             makers.append(caller)

@@ -136,8 +136,9 @@ class ApiServer:
         self.port = 0
         self.ops_port: int | None = None
         self.listeners = Listeners(limits)
-        self.keeps_alive = True
-        self.closing = False
+        # Each changes once, in this order, when the server stops.
+        self.keeps_alive = True  # until `announce_stop`
+        self.closing = False  # until `retire`
 
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
@@ -171,6 +172,10 @@ class ApiServer:
         self.planned = {} if tasks_only else self.pipeline.router.planned()
         self.grpc = Grpc() if other is None else other.grpc(self)
 
+        self._register_metrics(node_samples)
+
+    def _register_metrics(self, node_samples: Source) -> None:
+        service = self.service
         self.metrics.source(node_samples)
         self.metrics.source(lambda: samples(service, VERSION, self.security, self.admission.audit))
         self.metrics.source(lambda: values_samples(service.machine, service.resolver.cache))
@@ -261,7 +266,9 @@ class ApiServer:
         Closing a connection would fail a request that is already on its way, so clients are told first."""
         self.listeners.close()
         self.retire()
-        service, deadline, received = self.service, time.monotonic() + timeout_s, -1
+        service = self.service
+        deadline = time.monotonic() + timeout_s
+        received: int | None = None  # `bytes_received` before the last wait
         while (self.connections or self.watch_streams) and time.monotonic() < deadline:
             waiting = service.writes.in_flight + service.reads.in_flight + service.watches.count
             if received == self.bytes_received and not (waiting or self.requests_in_flight):
@@ -331,13 +338,13 @@ class ApiServer:
         return Guard(
             lambda: self.service.machine.tokens,
             self.hasher,
-            self._refresh,
+            self._refresh_tokens,
             issuers=issuers,
             notes=notes,
             sign_ins=sign_ins,
         )
 
-    async def _refresh(self) -> None:
+    async def _refresh_tokens(self) -> None:
         """Waits until this node has the newest tokens."""
         await self.service.read_barrier(LINEARIZABLE, deadline=deadline_in(TOKEN_REFRESH_S))
         if self.service.lacks_token:  # a new cluster creates its first token just after the first election

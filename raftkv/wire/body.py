@@ -164,7 +164,8 @@ class Body:
     def fail(self, error: Exception) -> None:
         if not self.ended:
             self.ended = True
-            self.failed, self._failure = True, error
+            self.failed = True
+            self._failure = error
         wake(self._waiter)
 
     def skip(self) -> None:
@@ -214,7 +215,8 @@ class Body:
         if self.ended and not self._buffered:
             return False
         self.failed = self.failed or not self.ended
-        self.ended, self._failure = True, error
+        self.ended = True
+        self._failure = error
         self._buffered.clear()
         self._buffered_bytes = 0
         wake(self._waiter)
@@ -270,7 +272,7 @@ class Body:
         async for piece in self.pieces():
             size += len(piece)
             parts.append(piece)
-            if size > limit:
+            if size > limit:  # Put everything back, for the next call of `pieces`.
                 self._buffered[:0] = parts
                 self._buffered_bytes += size
                 self._consumed_bytes -= size
@@ -300,6 +302,7 @@ class Body:
                 self._waiter = loop.create_future()
                 self.waits_since = monotonic()
                 minimum, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
+                # Each byte extends the deadline by the time that it takes at the minimum rate.
                 remaining_s = deadline + self._consumed_bytes / minimum - loop.time()
                 try:
                     async with asyncio.timeout(min(remaining_s, stall_s)):

@@ -10,7 +10,7 @@ import base64
 import hashlib
 import re
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.errors import BadRequest
 from raftkv.wire.parsing import DIGEST_HEADERS, quoted
@@ -24,6 +24,12 @@ _FROM_START: Final = re.compile(
 )
 
 
+class _Digest(NamedTuple):
+    header: str
+    algorithm: str  # as hashlib names it
+    expected: bytes
+
+
 class BodyClaims:
     """Checks a body against the headers. `length` is None if the body's end will tell it.
 
@@ -33,7 +39,9 @@ class BodyClaims:
     def __init__(self, method: str, headers: Mapping[str, str], length: int | None) -> None:
         self._range = headers.get("Content-Range") if method == "PUT" else None
         self._claims = list(_claims(headers))
-        self._hashes = {name: hashlib.new(name, usedforsecurity=False) for _, name, _ in self._claims}
+        self._hashes = {
+            claim.algorithm: hashlib.new(claim.algorithm, usedforsecurity=False) for claim in self._claims
+        }
         self._received_bytes = 0
         _refuse_partial(self._range, length)
 
@@ -68,15 +76,14 @@ def _refuse_partial(content_range: str | None, length: int | None) -> None:
     )
 
 
-def _claims(headers: Mapping[str, str]) -> Iterator[tuple[str, str, bytes]]:
-    """Yields the header, hashlib's name of the algorithm, and the digest."""
+def _claims(headers: Mapping[str, str]) -> Iterator[_Digest]:
     if "Content-MD5" in headers:
-        yield "Content-MD5", "md5", _decoded("Content-MD5", "md5", headers["Content-MD5"])
+        yield _Digest("Content-MD5", "md5", _decoded("Content-MD5", "md5", headers["Content-MD5"]))
     for header in DIGEST_HEADERS:
         for member in filter(str.strip, headers.get(header, "").split(",")):
             algorithm, _, text = member.partition(";")[0].strip().partition("=")
             if (name := _ALGORITHMS.get(algorithm.lower())) is not None:
-                yield header, name, _decoded(header, name, text.strip(':"'))
+                yield _Digest(header, name, _decoded(header, name, text.strip(':"')))
 
 
 def _decoded(header: str, name: str, text: str) -> bytes:

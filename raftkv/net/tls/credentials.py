@@ -172,10 +172,12 @@ class PeerFiles:
                 f"certificate of {self.name} has {self.name}{PEER_SUFFIX} or {self.name} as a DNS name. A "
                 f"certificate from etcd may have the host of its Raft address instead, {self.host}"
             )
-        subject, dialing = f"--peer-tls-cert {self.cert}", []
+        subject = f"--peer-tls-cert {self.cert}"
+        dialing = []
         if self.client_pair is not None:
-            subject += f" or --peer-tls-client-cert {self.client_pair[0]}"
-            dialing = [self._client_certificate(self.client_pair[0], by_host=by_host)]
+            client_cert, _ = self.client_pair
+            subject += f" or --peer-tls-client-cert {client_cert}"
+            dialing = [self._client_certificate(client_cert, by_host=by_host)]
         _check_handshake(server, client, subject, f"a peer with --peer-tls-ca {self.ca}")
         ca = _first_to_expire(_certificates("peer_ca", "--peer-tls-ca", self.ca))
         return Loaded(server, client, (own, *dialing, ca), by_host=by_host)
@@ -235,16 +237,17 @@ def _check_handshake(
 ) -> None:
     """Checks that the two contexts accept each other's certificates. Validity periods are left to `poll` and
     `warn_if_due`, since a wrong clock must not keep a node from starting."""
-    ends = [(ssl.MemoryBIO(), ssl.MemoryBIO()) for _ in range(2)]
-    called = server.wrap_bio(*ends[0], server_side=True)
-    calling = client.wrap_bio(*ends[1], server_hostname=host)
+    server_in, server_out = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client_in, client_out = ssl.MemoryBIO(), ssl.MemoryBIO()
+    called = server.wrap_bio(server_in, server_out, server_side=True)
+    calling = client.wrap_bio(client_in, client_out, server_hostname=host)
     try:
         for _ in range(4):  # flights; TLS 1.3 has three
             for end in (calling, called):
                 with contextlib.suppress(ssl.SSLWantReadError):
                     end.do_handshake()
-                ends[0][0].write(ends[1][1].read())
-                ends[1][0].write(ends[0][1].read())
+                server_in.write(client_out.read())
+                client_in.write(server_out.read())
     except ssl.SSLCertVerificationError as error:
         if error.verify_code == X509_V_ERR_INVALID_PURPOSE:
             usage = "clientAuth" if end is called else "serverAuth"
@@ -319,6 +322,7 @@ class Credentials:
             loaded = self.files.load()
         except ConfigError as error:
             return error
+        # A flaw rejects the new files only if those in use don't have it too.
         if loaded.refused and not self._loaded.refused:
             return ConfigError(loaded.refused)
         now = datetime.now(UTC)

@@ -177,7 +177,7 @@ class SecurePort:
         self._ready: dict[asyncio.Future[None], None] = {}  # handshakes that are waiting to begin
         self._next_scheduled = False  # `_next` will run
         self._throttled_log = ThrottledLog(log)
-        self._resume: asyncio.TimerHandle | None = None
+        self._resume: asyncio.TimerHandle | None = None  # accepts again after running out of files
         self._loop.add_reader(listening, self._accept)
 
     @property
@@ -220,7 +220,8 @@ class SecurePort:
                     OUT_OF_FILES_PAUSE_S, self._loop.add_reader, self._listening, self._accept
                 )
                 return
-            self._begin(connection, f"{peer[0]}:{peer[1]}")
+            host, port = peer[:2]
+            self._begin(connection, f"{host}:{port}")
 
     def _begin(self, connection: socket.socket, address: str) -> None:
         connection.setblocking(False)
