@@ -296,7 +296,7 @@ class Request:
         self.touched: Touched | None = None  # the keys that it uses, if the audit log records keys
         self.relayed = False  # being relayed to the leader, or queued for that
         self.sent_on = False  # the last attempt went to another node
-        self.lease = 0  # the leader revokes it if the client disconnects before the response
+        self.lease = 0  # of a lock request; the relay revokes it if the client leaves before the response
 
     @property
     def service(self) -> KVService:

@@ -145,6 +145,7 @@ class Writer:
         assert self._root, "finish() comes first"
         pages = []
         for page in (0, 1):
+            # Both describe the same tree. The page's id serves as its transaction.
             meta = Meta(_MAGIC, _VERSION, PAGE_BYTES, 0, self._root, 0, _FREELIST_PAGE, self._next_page, page)
             fields = _META_FIELDS.pack(*meta)
             pages.append(_page(page, _META, 0, fields + _CHECKSUM.pack(_fnv1a(fields))))
@@ -191,7 +192,7 @@ class Writer:
 
     def _branches(self) -> Generator[bytes, None, int]:
         """Yields the levels above the leaves, and returns the id of the root."""
-        if not self._children:
+        if not self._children:  # An empty tree still has a root, which is a leaf.
             self._next_page += 1
             yield _page(self._next_page - 1, _LEAF, 0, b"")
             return self._next_page - 1

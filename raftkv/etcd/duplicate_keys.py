@@ -33,6 +33,7 @@ class _Written:
         """Like etcd, this ignores a delete that has no end."""
         if end is not None and start < end:
             first, last = bisect_left(self.deleted, start), bisect_right(self.deleted, end)
+            # The bounds in between are covered now. One that falls into an existing range merges with it.
             self.deleted[first:last] = ([] if first % 2 else [start]) + ([] if last % 2 else [end])
 
     def add_put(self, key: Key) -> None:

@@ -75,6 +75,7 @@ def key_values(keys: Iterable[Key], records: Iterable[Record], *, keys_only: boo
 def messages(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> list[bytes]:
     """Returns each `KeyValue` by itself, without the tag and the length of a field."""
     pieces = key_values(keys, records, keys_only=keys_only)
+    # Each has three pieces: the tag with the length, the other fields, and the value.
     return list(map(b"".join, zip(pieces[1::3], pieces[2::3], strict=True)))
 
 

@@ -88,7 +88,7 @@ def _as_range(result: Result) -> GotRange:
         case Got(item=item):
             return GotRange((), 0) if item is None else GotRange((item,), 1)
         case TransactionDone(responses=(GotRange(items=items), GotRange(count=count))):
-            return GotRange(items, count)
+            return GotRange(items, count)  # A filtered range is a read, and a count without the filters.
         case _:
             assert isinstance(result, GotRange)
             return result

@@ -145,7 +145,7 @@ class Session(Link):
     def _send_ping_acks(self) -> None:
         self._ping_timer = None
         if self._ping_acks:
-            self.send(b"")
+            self.send(b"")  # This schedules a flush, which appends them.
 
     def spend_credit(self) -> None:
         self.control_credit -= 1

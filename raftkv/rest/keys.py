@@ -39,7 +39,7 @@ from raftkv.wire.responses import (
 
 
 async def _receive_read(request: Request) -> bytes:
-    _decode_read(request)
+    _decode_read(request)  # This rejects a malformed request before any wait for its body.
     await no_body(request)
     return b""
 
@@ -53,7 +53,7 @@ def _decode_read(request: Request) -> Plan:
     freshness = request.parsed.freshness
     if query:
         contradictory = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
-        if "after" in query or "revision" in query or contradictory:
+        if "after" in query or "revision" in query or contradictory:  # `read_barrier` rejects the last.
             return partial(_read_in_steps, request, key)
     may_omit_value = request.endpoint.method == "HEAD" or "If-None-Match" in request.head.headers
     return Lookup(key, _encode_lookup, freshness, None, not may_omit_value)
@@ -97,7 +97,7 @@ def _encode_item(
     if conditions is not None and conditions.is_not_modified(item.mod_revision):
         return not_changed(item.mod_revision)
     if item.reference is not None and not item.reference.large:
-        if request.method == "HEAD" and not as_json:
+        if request.method == "HEAD" and not as_json:  # Only the length matters, so the store is not asked.
             return _encode_item(request, key, blank(stored), revision)
         return partial(_encode_cold, request, key, stored, revision)
     if not as_json:

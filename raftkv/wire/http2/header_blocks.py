@@ -50,9 +50,9 @@ class Table:
         """`list_bytes_max` bounds all headers of a block, since a few bytes can stand for many."""
         self._list_bytes_max = list_bytes_max
         self._fields = list(STATIC)  # by index, so the dynamic ones follow, the newest first
-        self._bytes = 0
+        self._bytes = 0  # of the dynamic fields
         self._bytes_max = TABLE_BYTES_MAX
-        self.changes = 0
+        self.changes = 0  # After each, the same block may decode to other headers.
 
     def decode(self, block: bytes) -> tuple[list[Field], int]:
         """Returns the headers and their size. Raises Broken, after which the connection must end, since the

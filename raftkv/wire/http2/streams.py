@@ -148,10 +148,10 @@ class Stream:
         self.room = ROOM_BYTES  # the receive window, in bytes
         self.owed = 0  # consumed bytes that no WINDOW_UPDATE has reported yet
         self.client_ended = False  # the whole request has arrived
-        self.ended = False
-        self.lost = False
+        self.ended = False  # It is independent of `client_ended`, since either side may end first.
+        self.lost = False  # It has `ended` with a reset or a disconnect, and not with a complete response.
         self.on_lost: Callable[[], object] | None = None
-        self.on_sent: Callable[[], None] | None = None  # called once the whole response is sent
+        self.on_sent: Callable[[], None] | None = None  # called when all that was written has been sent
         self.task: asyncio.Task[None] | None = None  # serves the request
         self.moved_at = 0.0  # when part of `_unsent` was last sent
         self.who = link.who  # the client that is charged: see `raftkv/budget.py`
@@ -159,12 +159,14 @@ class Stream:
         self.holds = 0  # bytes held to produce the rest of the response
         self._memory: Part | None = None
         self._headers_sent = False
-        self._incoming: list[bytes] = []
+        self._incoming: list[bytes] = []  # the part of the body that the handler has not consumed
         self._unsent = b""  # pending from offset `_sent`, so that small windows cause no copying
         self._sent = 0
-        self._trailers: Headers | None = None  # sent after `_unsent`
-        self._reader: asyncio.Future[None] | None = None
-        self._writer: asyncio.Future[None] | None = None
+        # None until the handler ends the response. They are sent after `_unsent`. If they are empty, a DATA
+        # frame ends the stream instead.
+        self._trailers: Headers | None = None
+        self._reader: asyncio.Future[None] | None = None  # wakes `read`
+        self._writer: asyncio.Future[None] | None = None  # wakes `drain`
 
     # --- for handlers ------------------------------------------------------------------------------
 
@@ -283,7 +285,7 @@ class Stream:
         while at < len(unsent):
             size = min(len(unsent) - at, self.window, link.window)
             if size <= 0 or link.paused:
-                if self.window > 0:
+                if self.window > 0:  # Otherwise the stream's own WINDOW_UPDATE resumes it.
                     link.wait_for_window(self)
                 break
             link.window -= size
@@ -302,7 +304,7 @@ class Stream:
             if self._memory is not None:
                 self._memory.resize(0)
             _wake(self._writer)
-            if self._trailers == () and moved:
+            if self._trailers == () and moved:  # The last DATA frame has ended the stream.
                 self._on_end()
             elif self._trailers is not None:
                 self._finish()
@@ -468,7 +470,7 @@ class UnaryStream(Stream):
         self.link.taken(self, len(data))
         if self.ended:
             return
-        if not ends or self._size:
+        if not ends or self._size:  # A body in a single frame needs no buffer.
             if not self._keep(data):
                 return
             data = b"".join(self._incoming) if ends else b""
