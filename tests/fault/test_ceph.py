@@ -395,7 +395,7 @@ def peak_kb():
     return next(int(line.split()[1]) for line in open("/proc/self/status") if line.startswith("VmHWM"))
 
 local = DirectoryStore.open(Path(sys.argv[1]))
-image = SimpleNamespace(state=MachineState(9, 9, 0, 0), state_hash=bytes(16))
+image = SimpleNamespace(state=MachineState(9, 9, 0, 0), state_hash=bytes(16), sharing=None)
 writer = SnapshotWriter(local, cluster=CLUSTER, index=9, term=1, membership=MEMBERSHIP, image=image)
 for n in range(300):
     keys = [b"%06d" % (n * 8 + i) for i in range(8)]
