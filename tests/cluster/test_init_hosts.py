@@ -148,9 +148,10 @@ def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
             assert (
                 admin.on("kv3", "cat /etc/raftkv/secret") == (tmp_path / "prod/secret").read_text() != secret
             )
-            for titles in (["Add a node"], ["Retire a machine", "Replace a lost disk"]):
-                admin.follow(*titles)
-                wait_until(lambda: "learner" not in admin.run("raftkv member list"), "the promotion")
+            admin.follow("Add a node")
+            admin.wait_healthy(4)
+            admin.follow("Retire a machine", "Replace a lost disk")
+            admin.wait_healthy(3)
             admin.machines["kv3"].cut_power()
             admin.follow("Replace a lost machine")
         admin.wait_healthy(3)
