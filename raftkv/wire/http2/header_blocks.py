@@ -200,33 +200,36 @@ class HeaderBlocks:
 
     def __init__(self, list_bytes_max: int) -> None:
         self._table = Table(list_bytes_max)
-        self._cache: dict[bytes, RequestHeaders] = {}
-        self._cached_at = 0  # the table's `changes` when they were decoded
+        self._cache: dict[bytes, RequestHeaders] = {}  # The table has not changed since these were decoded.
 
     def request(self, block: bytes, stream: int) -> RequestHeaders:
         """Raises Broken."""
         cached = self._cache.get(block)
         if cached is not None:
             return cached
-        fields, size = self._table.decode(block)
+        changes = self._table.changes
+        fields, size = self._decode(block)
         small = size <= CACHED_BYTES_MAX
         try:
             request = read_request(fields, _cached_request if small else _read_request)
         except Malformed as error:
             raise Broken(PROTOCOL_ERROR, str(error), stream) from error
-        if self._cached_at != self._table.changes or len(self._cache) >= CACHED_MAX:
-            self._cache.clear()
-            self._cached_at = self._table.changes
-        elif small:
+        if small and changes == self._table.changes:
             self._cache[block] = request
         return request
 
     def trailers(self, block: bytes) -> list[Field]:
         """Decodes request trailers, which are ignored but can change the table. Raises Broken."""
-        fields, _ = self._table.decode(block)
-        if self._cached_at != self._table.changes:
-            self._cache.clear()
+        fields, _ = self._decode(block)
         return fields
+
+    def _decode(self, block: bytes) -> tuple[list[Field], int]:
+        """A block changes the table even if its request is then rejected."""
+        changes = self._table.changes
+        decoded = self._table.decode(block)
+        if changes != self._table.changes or len(self._cache) >= CACHED_MAX:
+            self._cache.clear()
+        return decoded
 
 
 def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], RequestHeaders]) -> RequestHeaders:

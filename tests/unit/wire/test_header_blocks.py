@@ -99,3 +99,16 @@ def test_same_response_always_encodes_to_the_same_bytes() -> None:
     block = encoded(response)
     assert [tuple(header) for header in Decoder().decode(block)] == list(response)
     assert encoded(response) == block
+
+
+@given(st.lists(st.tuples(st.sampled_from(["/a", "/b", "/c"]), st.booleans()), max_size=12))
+@example([("/a", False), ("/a", False), ("/b", True), ("/b", False)])
+def test_a_rejected_request_does_not_change_the_meaning_of_later_ones(requests) -> None:
+    encoder, blocks = Encoder(), HeaderBlocks(LIST_BYTES_MAX)
+    for path, is_malformed in requests:
+        headers = [(":method", "GET"), (":scheme", "http"), (":path", path)]
+        if is_malformed:
+            with pytest.raises(Broken):
+                blocks.request(encoder.encode([*headers, NeverIndexedHeaderTuple("connection", "close")]), 1)
+        else:
+            assert blocks.request(encoder.encode(headers), 1).path == path.encode()
