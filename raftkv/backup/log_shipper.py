@@ -112,6 +112,8 @@ class LogShipper:
             None  # a follower's last poll, until it is compared
         )
         self._conflict = ""  # describes a committed entry that the store has differently
+        # An index that the store had before this leader did. Only a deposed leader never commits it.
+        self._taken_index: int | None = None
         self._applied = 0
         self._applied_at = clock()
         self._behind_since: float | None = None  # tracked on followers too: one may be elected mid-outage
@@ -184,6 +186,10 @@ class LogShipper:
         if now.applied > self._applied:
             self._revisions.append((now.applied, now.revision))
             self._applied_at = self._clock()
+        if now.term != self._term:
+            self._taken_index = None
+        elif self._taken_index is not None and now.applied >= self._taken_index:
+            self._conflict, self._taken_index = _different_entry(self._taken_index), None
         if now.term is None:
             if self._term is not None:
                 self.failures.clear()  # the next leader sends now
@@ -261,14 +267,18 @@ class LogShipper:
         nothing to compare, and an earlier conflict still counts."""
         first, last = journal[0][1], journal[-1][1]
         if newest is None:
-            self._conflict = ""
+            self._conflict, self._taken_index = "", None
         elif first <= newest.last <= last:
             payload, _, term = journal[newest.last - first]
-            is_same = newest.ends_with(term, payload if newest.last > first else None)  # See `Journal`.
-            self._conflict = "" if is_same else f"has a different entry {newest.last} than this cluster's log"
+            has_payload = newest.last > first  # See `Journal`.
+            if not newest.ends_with(term, payload if has_payload else None):
+                self._conflict = _different_entry(newest.last)
+            elif has_payload and payload[:1] == COMMANDS:  # Other entries can be alike in two histories.
+                self._conflict = ""
         problem = self._conflict
         if newest is not None and newest.last > last:  # A leader has every committed entry.
             problem = f"has entries up to {newest.last}, and this cluster's log ends at {last}"
+            self._taken_index = last + 1
         self.divergence = other_history(self._log.url, problem) if problem else None
         self.is_confirmed = not problem
         return self.is_confirmed
@@ -456,3 +466,7 @@ def _bounds(leaders: Sequence[tuple[int, int]]) -> dict[int, tuple[int, int]]:
         lowest, highest = bounds.get(term, (offset, offset))
         bounds[term] = min(lowest, offset), max(highest, offset)
     return bounds
+
+
+def _different_entry(index: int) -> str:
+    return f"has a different entry {index} than this cluster's log"

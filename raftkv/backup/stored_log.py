@@ -192,12 +192,20 @@ class StoredLog:
                 return sealed
             overlap = min(len(existing.entries), len(entries))
             same = list(existing.entries[:overlap]) == list(entries[:overlap])
-            if not same or existing.head.previous != head.previous:
+            if same and existing.head.previous == head.previous:
+                return existing
+            if not same or not self._continues_at(head):
                 raise other_history(
                     self.url, f"has different entries in {name} than this cluster's log"
                 ) from None
-            return existing
+            # It was sealed just after the store was rolled back, and follows a range that is gone.
+            self._bucket.write([(name, data)])
         return sealed
+
+    def _continues_at(self, head: Head) -> bool:
+        """Whether the register's range begins like `head`, so that no sealed range there is in use yet."""
+        newest, _ = self._load()
+        return newest is not None and (newest.head.first, newest.head.previous) == (head.first, head.previous)
 
     def _write(
         self, head: Head, entries: Sequence[Entry], version: str | None, sealed_bytes: int = 0

@@ -508,6 +508,38 @@ def test_a_follower_releases_its_journal_only_after_it_has_compared_the_stored_l
     assert ("has a different entry 6" in str(follower.archive.divergence)) == (history == "another")
 
 
+@pytest.mark.parametrize("first_index", [6, 8])
+def test_a_rolled_back_leader_stays_out_after_its_log_has_passed_the_stored_one(
+    node: Node, first_index: int
+) -> None:
+    node.write(5)
+    node.pass_time(2)
+    older = Node("n1", node.bucket)
+    older.write(2)
+    older.pass_time(0.1)
+    older.write(10, size=11)
+    older.compact(first_index)
+    older.pass_time(5)
+
+    assert "has a different entry 4" in str(older.archive.divergence)
+    assert node.sent() == node.journal_entries()
+
+
+def test_a_range_that_was_sealed_just_after_a_rollback_of_the_store_is_replaced(node: Node) -> None:
+    node.write(1)
+    node.pass_time(2)
+    before = dict(node.bucket.objects)
+    node.write(1, size=stored_log.SEAL_BYTES)
+    node.pass_time(2)
+    node.compact(3)
+    node.bucket.objects = before
+    node.write(1, size=stored_log.SEAL_BYTES)
+    node.pass_time(5)
+
+    assert node.sent(3) == node.journal_entries(3)
+    assert (node.archive.archived, node.archive.failures.error) == (node.applied, None)
+
+
 def test_an_idle_leader_writes_ever_more_rarely_but_never_stops(node: Node) -> None:
     node.write(1)
     written_at = []
