@@ -46,11 +46,13 @@ class LineResult:
 
 @dataclass(slots=True)
 class _Line:
+    """Until it has a result, a line is in one of its batch's `_unsent`, `_sent` and `_to_retry`."""
+
     number: int
     key: object
     body: bytes
     attempts: Attempts
-    deadline: float
+    deadline: float  # on the event loop's clock; it is checked only between two streams
 
 
 @dataclass(slots=True)
@@ -65,12 +67,12 @@ class Batch:
     _sent: deque[_Line] = field(default_factory=deque)  # on the open stream, in order
     _to_retry: list[_Line] = field(default_factory=list)  # to retry on the next stream
     _keys: set[object] = field(default_factory=set)  # of all lines without a result
-    _bytes: int = 0
+    _bytes: int = 0  # of all lines without a result
     _silent_streams: int = 0  # in a row; each doubles the next wait, since a large line may just be slow
-    _exhausted: bool = False
+    _source_ended: bool = False
     _has_responded: bool = False  # a response has proved the endpoints right, so longer waits are worthwhile
     _source_error: Exception | None = None
-    _to_send: asyncio.Event = field(default_factory=asyncio.Event)
+    _to_send: asyncio.Event = field(default_factory=asyncio.Event)  # wakes `_more_to_send`
     _capacity_freed: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def run(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
@@ -97,7 +99,7 @@ class Batch:
                 self._to_send.set()
         except Exception as error:  # noqa: BLE001 (`run` raises it when the lines before it are finished)
             self._source_error = error
-        self._exhausted = True
+        self._source_ended = True
         self._to_send.set()
 
     def _has_capacity(self, operation: Operation) -> bool:
@@ -140,13 +142,14 @@ class Batch:
                     async with response:
                         step = await self._match_responses(response, attempts)
             self._requeue(refused=attempts.last_outcome == "not_applied")
-            if self._numbers.settled > settled_before:
+            if self._numbers.settled > settled_before:  # Progress resets the backoff.
                 attempts = Attempts(write=True, keyed=True, random=self.requests.random)
             match step:
                 case Fail(error):
                     raise error
                 case Again(delay_s):
-                    attempt_timeout_s *= 2 if response is None else 1
+                    if response is None:
+                        attempt_timeout_s *= 2
                     nodes.skip_node(origin)
                     origin = nodes.choose(to_leader=True)
                     await asyncio.sleep(delay_s)
@@ -162,7 +165,7 @@ class Batch:
 
     async def _more_to_send(self) -> bool:
         """Waits for the next line. Returns False if the source has ended and there is nothing to retry."""
-        while not self._unsent and not self._exhausted and not self._to_retry:
+        while not self._unsent and not self._source_ended and not self._to_retry:
             self._to_send.clear()
             await self._to_send.wait()
         return bool(self._unsent or self._to_retry)
@@ -189,14 +192,15 @@ class Batch:
                     return attempts.lost(f"batch on {response.url.origin()}: {text[:200]!r}")
                 retry = self._handle_response(self._sent.popleft(), text) or retry
         except TRANSPORT_ERRORS as error:
-            self._silent_streams += isinstance(error, TimeoutError)
+            if isinstance(error, TimeoutError):
+                self._silent_streams += 1
             return attempts.lost(f"batch on {response.url.origin()}: {str(error) or 'no response'}")
         if self._sent:
             return attempts.lost(f"batch on {response.url.origin()}: it ended early")
         return retry or Accept()
 
     def _awaits_source(self) -> bool:
-        return not (self._sent or self._to_retry or self._exhausted)
+        return not (self._sent or self._to_retry or self._source_ended)
 
     def _handle_response(self, line: _Line, text: bytes) -> Again | None:
         """Finishes the line, or marks it for a retry and returns the backoff."""

@@ -96,12 +96,13 @@ async def _checked_lines(response: aiohttp.ClientResponse) -> AsyncIterator[byte
 def _check_end(line: bytes, count: int, checksum: str) -> None:
     try:
         end = msgspec.json.decode(line)
-        expected = end["count"], end["sha256"]
+        expected_count, expected_checksum = end["count"], end["sha256"]
     except (msgspec.MsgspecError, KeyError, TypeError):
         raise _cut(f"its last line is unreadable: {line[:200]!r}") from None
-    if expected != (count, checksum):
+    if count != expected_count or checksum != expected_checksum:
         raise _cut(
-            f"{count} items of sha256 {checksum} arrived; its last line says {expected[0]} of {expected[1]}"
+            f"{count} items of sha256 {checksum} arrived; "
+            f"its last line says {expected_count} of {expected_checksum}"
         )
 
 

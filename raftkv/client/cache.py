@@ -39,7 +39,7 @@ class Read:
     key: str
     sent_at: float
     known: Value | None
-    invalidated: bool = False
+    invalidated: bool = False  # a write of this client has overlapped it, so its result is not cached
 
 
 class Cache:

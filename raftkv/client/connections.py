@@ -58,7 +58,7 @@ class Connections:
         self._resolver = Resolver()
         self.overdue = 0  # the number of attempts that `Race` keeps open
         self._connect_s: dict[str, float] = {}  # for the nodes whose latest connection has timed out
-        self._sessions: dict[bool, aiohttp.ClientSession] = {}
+        self._sessions: dict[bool, aiohttp.ClientSession] = {}  # by `fresh`; see `session`
         self._pid = 0  # of the process that has opened the sessions
         self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
@@ -83,6 +83,7 @@ class Connections:
             async with asyncio.timeout(timeout_s):
                 response = await self._start(method, url, data, headers, link, fresh=fresh)
                 link.body = response.content
+                # These headers mark a large value, whose body the caller reads at its own pace.
                 if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
                     return Response(response.status, _headers_of(response), b"", response)
                 return await _read_response(response)
@@ -177,7 +178,9 @@ class Connections:
                         "for each loop, or share a SyncClient"
                     )
                 # Without their loop, only the garbage collector can close the previous sockets.
-                self._loop, self._pid, self._sessions = loop, os.getpid(), {}
+                self._loop = loop
+                self._pid = os.getpid()
+                self._sessions = {}
                 self._resolver = Resolver()
         return loop
 
@@ -318,7 +321,8 @@ def _pacing() -> aiohttp.TraceConfig:
         async with turn:
             await asyncio.sleep(0)
 
-    turn, tracing = asyncio.Lock(), aiohttp.TraceConfig()
+    turn = asyncio.Lock()
+    tracing = aiohttp.TraceConfig()
     tracing.on_connection_create_start.append(take_turn)
     return tracing
 

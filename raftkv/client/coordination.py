@@ -82,8 +82,11 @@ class Coordination:
         return integer_of(response.json(), "deleted")
 
     async def _release_lease(self, lease: str, ttl_s: float, *, is_late: bool = False) -> None:
-        """Revokes a lease, so that others need not wait for it to expire. If this task is or gets cancelled,
-        waits for that for CANCELLED_S. If the call `is_late`, since no node responds, it hardly waits."""
+        """Revokes a lease, so that others need not wait for it to expire.
+
+        The wait for the response is limited to CANCELLED_S if this task is or gets cancelled. `is_late`
+        means that the caller has already run out of time, and limits it to RETRY_S.
+        """
 
         async def end() -> None:
             with suppress(Exception):  # the lease, if it exists, will expire anyway
@@ -92,7 +95,12 @@ class Coordination:
         ending_task = asyncio.create_task(end())
         task = asyncio.current_task()
         assert task is not None
-        wait_s = RETRY_S if is_late else CANCELLED_S if task.cancelling() else self._requests.timeout_s
+        if is_late:
+            wait_s = RETRY_S
+        elif task.cancelling():
+            wait_s = CANCELLED_S
+        else:
+            wait_s = self._requests.timeout_s
         try:
             await asyncio.wait((ending_task,), timeout=wait_s)
         except asyncio.CancelledError:
@@ -236,11 +244,11 @@ class Lock:
         self.name = name
         self.token = 0
         self.lease = ""
-        self.lost = False
+        self.lost = False  # `_keep_alive` has given up, and has cancelled the holder
         self._state = _State.IDLE
         self._held_until = 0.0  # the lock is certainly held until then, by `now_s`
         self._keepalive_task: asyncio.Task[None] | None = None
-        self._holder: asyncio.Task[Any] | None = None
+        self._holder: asyncio.Task[Any] | None = None  # the task that runs the block
         self._cancelled = 0  # the holder's `cancelling()` count on entry
 
     @property
@@ -254,25 +262,8 @@ class Lock:
         self._state = _State.WAITING
         self.lease = f"{secrets.randbits(62) + 1:x}"
         self.token, self.lost = 0, False
-        deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
-        # The lease's TTL counts from the request, so a late response leaves less of it.
-        attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
-        late_since = math.inf  # when a grant first arrived after its TTL
         try:
-            while not self.held:
-                sent_at = now_s()
-                try:
-                    response = await self._try_acquire(max(0.0, min(attempt_timeout_s, deadline - sent_at)))
-                except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
-                    if now_s() >= deadline:
-                        raise
-                    continue
-                self._state, self.token = _State.GRANTED, int(response["token"])
-                self._held_until = sent_at + self._ttl_s
-                if not self.held:
-                    late_since = min(late_since, now_s())
-                    give_up_at = max(deadline, late_since + self._client._requests.timeout_s)
-                    self._report_late_grant(now_s() - sent_at, give_up_at)
+            await self._acquire()
         except BaseException as error:
             await self._release(is_late=isinstance(error, Unavailable))
             raise
@@ -281,6 +272,28 @@ class Lock:
         self._cancelled = self._holder.cancelling()
         self._keepalive_task = asyncio.create_task(self._keep_alive())
         return self
+
+    async def _acquire(self) -> None:
+        """Asks for the lock until a grant arrives that has not expired yet."""
+        deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
+        # The lease's TTL counts from the request, so a late response leaves less of it.
+        attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
+        late_since = math.inf  # when a grant first arrived after its TTL
+        while not self.held:
+            sent_at = now_s()
+            try:
+                response = await self._try_acquire(max(0.0, min(attempt_timeout_s, deadline - sent_at)))
+            except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
+                if now_s() >= deadline:
+                    raise
+                continue
+            self.token = int(response["token"])
+            self._state = _State.GRANTED
+            self._held_until = sent_at + self._ttl_s
+            if not self.held:
+                late_since = min(late_since, now_s())
+                give_up_at = max(deadline, late_since + self._client._requests.timeout_s)
+                self._report_late_grant(now_s() - sent_at, give_up_at)
 
     def _report_late_grant(self, took_s: float, give_up_at: float) -> None:
         """One late grant may be due to a pause or an election. On a slow cluster, every one is late."""
@@ -315,12 +328,13 @@ class Lock:
             await self._release()
             return
         self._state = _State.IDLE
+        # As in `asyncio.timeout`, the lock takes back its own cancellation. Any that remains is another's.
         cancelled_by_loss = self.lost and self._holder.uncancel() <= self._cancelled
         if isinstance(error, Exception | None) or (
             cancelled_by_loss and isinstance(error, asyncio.CancelledError)
         ):
             detail = f"the lock {self.name} was lost while it was in use"
-            raise LockLost(Problem(0, "lock_lost", detail, "unknown", False)) from error
+            raise LockLost(Problem(0, "lock_lost", detail, "unknown", retryable=False)) from error
         # Any other exception ends the task or the program. As LockLost it could be swallowed.
 
     async def _release(self, *, is_late: bool = False) -> None:
@@ -332,16 +346,19 @@ class Lock:
             self._state = _State.IDLE
 
     async def _keep_alive(self) -> None:
-        """A renewal is due by when the last one was sent, because a slow response has used up its time."""
-        pause_s = 0.0
+        """Renews the lease until it is lost, and then cancels the holder. The interval counts from when the
+        last renewal was sent, because a slow response has used up part of the TTL."""
+        pause_s = 0.0  # RETRY_S after a renewal that failed
         while (remaining_s := self._held_until - now_s()) > 0:
             due_in_s = remaining_s - self._ttl_s * (1 - 1 / KEEPALIVES_PER_TTL)
             await asyncio.sleep(max(due_in_s, min(pause_s, remaining_s / 2)))
-            sent_at, pause_s = now_s(), RETRY_S
+            sent_at = now_s()
+            pause_s = RETRY_S
             timeout_s = max(0.001, min(self._held_until - sent_at, TIMEOUT_SECONDS_MAX))
             try:
                 await self._client.keep_lease(self.lease, timeout_s=timeout_s)
-                self._held_until, pause_s = sent_at + self._ttl_s, 0.0
+                self._held_until = sent_at + self._ttl_s
+                pause_s = 0.0
             except NotFound:
                 break
             except Exception as error:  # noqa: BLE001 (after any error, the holder must be cancelled in time)

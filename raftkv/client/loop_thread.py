@@ -44,8 +44,9 @@ class LoopThread:
     def __init__(self, client: Client) -> None:
         self.timeout_s = client._requests.timeout_s
         self._client = client
+        # The first call sets the next five fields.
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: threading.Thread | None = None  # stays None under gevent
         self._ident: int | None = None
         self._pid = 0  # the pid that owns the thread; `is_alive` can be wrong after a signal
         self._stop: Callable[[], object] = lambda: None
@@ -92,9 +93,9 @@ class LoopThread:
         if self.is_forked:
             call.close()
             return
-        task, loop, ended = self._begin(call, lambda: False)
+        started, loop, ended = self._begin(call, lambda: False)
         if not (quietly and self._stalled) and _wait_while_running(loop, ended, self.timeout_s):
-            _result_of(task.pop())
+            _result_of(started.pop())
             return
         self._note_stall(loop)
         if not quietly:
@@ -177,7 +178,8 @@ class _Runner:
 
     def start(self) -> threading.Thread | None:
         """Returns once the loop exists. Under gevent it belongs to the thread that creates it."""
-        created, thread = Wakeup(), None
+        created = Wakeup()
+        thread = None
         if threads_are_greenlets():
             start_real_thread(lambda: self._run(created))
         else:
@@ -239,7 +241,7 @@ def _wait_while_running(loop: asyncio.AbstractEventLoop, ended: Wakeup, timeout_
         return True
     allowed_s = STALL_S
     while True:
-        answers: list[None] = []
+        answers: list[None] = []  # gets an element as soon as the loop runs a callback
         with suppress(RuntimeError):  # the loop is closed, and all its calls have ended
             loop.call_soon_threadsafe(answers.append, None)
         if ended.wait(allowed_s):

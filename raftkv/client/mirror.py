@@ -114,7 +114,7 @@ class Mirror:
         self._watch = OpenWatch()
         self._current: Snapshot | None = None
         self._last_contact_at = -math.inf
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None  # runs `_follow`; it stays set after the block
         self._updated = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
 
     @property
@@ -217,8 +217,13 @@ class Mirror:
                 return
 
     def _apply(self, update: Update) -> None:
+        """If no value changes, the new snapshot shares the old one's dict. `updates` relies on that."""
         before = {} if self._current is None else self._current._values
-        values = {} if update.is_listing else dict(before) if update.changes else before
+        values = before
+        if update.is_listing:
+            values = {}
+        elif update.changes:
+            values = dict(before)
         for change in update.changes:
             key = change.key[len(self.prefix) :]
             if change.item is None:
@@ -229,7 +234,8 @@ class Mirror:
                 values[key] = change.value or b""
         unchanged = values is before or values == before
         self._current = Snapshot(update.revision, before if unchanged else values)
-        self._last_contact_at, self._error = now_s(), None
+        self._last_contact_at = now_s()
+        self._error = None
         self._notify()
 
     def _notify(self) -> None:

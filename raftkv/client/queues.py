@@ -25,7 +25,7 @@ import asyncio
 import base64
 import logging
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -187,12 +187,15 @@ class Queue:
         self._backoff_s_max = backoff_s_max
         self._random = Random()
         self._tried_jobs_max = TRIED_JOBS_MAX
-        self._tried_jobs = 1  # follows the recent races, since a rival between two jobs has no claim
+        # How many jobs the next transaction tries at least. It follows the recent races, because the number
+        # of claims misses the rivals that are between two jobs.
+        self._tried_jobs = 1
         self.races_lost = 0
 
     async def put(self, value: bytes | str) -> int:
         """Adds a job to the end, and returns its id."""
-        data, deadline = bytes_of(value), self._client._requests.deadline()
+        data = bytes_of(value)
+        deadline = self._client._requests.deadline()
         number = (await self._client.incr(self._name + "last")).value
         # Unlike a put, a transaction never stores a large value, which `take` could not return.
         timeout_s = max(0.001, deadline - asyncio.get_running_loop().time())
@@ -217,7 +220,8 @@ class Queue:
         while True:
             async with self._in_time(until):
                 lease = await self._client.grant_lease(self._ttl_s)
-            keepalive_task, is_late = asyncio.create_task(self._keep_alive(lease)), False
+            keepalive_task = asyncio.create_task(self._keep_alive(lease))
+            is_late = False
             try:
                 try:
                     async with self._in_time(until):
@@ -245,7 +249,7 @@ class Queue:
         claims = {number: item async for number, item in self._list("taken")}
         attempts = {number: int(item.value or 0) async for number, item in self._list("attempts")}
         errors = {number: item.value async for number, item in self._list("errors")}
-        for folder in ("jobs", "dead") if state is None else ("dead",) if state == "dead" else ("jobs",):
+        for folder in _folders_of(state):
             async for number, item in self._list(folder):
                 job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
                 if state in (None, job_state) and number.isdecimal():
@@ -308,7 +312,8 @@ class Queue:
             probe_task.cancel()
 
     async def _claim(self, lease: str, until: float) -> tuple[Job, _JobKeys]:
-        clock, revision = asyncio.get_running_loop().time, None
+        clock = asyncio.get_running_loop().time
+        revision = None
         while True:
             free, rivals = await self._free_jobs()
             if free:
@@ -321,9 +326,8 @@ class Queue:
             else:
                 # A wait must start from before the listing. A busy queue never needs that revision.
                 if revision is not None:
-                    with suppress(
-                        Compacted, Unavailable
-                    ):  # the next request fails too if the cluster is down
+                    # If the cluster is down, the next request fails too.
+                    with suppress(Compacted, Unavailable):
                         await self._client.changed(
                             self._name, after=revision, timeout_s=min(WAIT_S, remaining_s)
                         )
@@ -341,22 +345,20 @@ class Queue:
                     raise
                 self._tried_jobs_max = count // 2  # the cluster has a low --transaction-operations-max
                 continue
-            succeeded, responses, position = result.succeeded, result.responses, 0
-            while not succeeded and responses:
-                succeeded, responses, position = (
-                    responses[0]["succeeded"],
-                    responses[0]["responses"],
-                    position + 1,
-                )
-            if not succeeded:
+            branch = _successful_branch(result.succeeded, result.responses)
+            if branch is None:
                 self.races_lost += 1
                 free, count = free[count:], TRIED_JOBS_MAX
                 continue
+            position, responses = branch
+            # The number shrinks slowly. After a race, it reaches one job beyond the one that was free.
             self._tried_jobs = max(count - 1, position + 2 if position else 1)
-            keys, (stored, counted, previous, *_) = self._keys(free[position]), responses
+            keys = self._keys(free[position])
+            stored, counted, previous, *_ = responses  # in the order of the operations in `_claiming`
             job = Job(keys.job, stored["value"], counted["value"], result.revision)
             if not self._is_last(job.attempt - 1):
                 return job, keys
+            # The job had used up its attempts before this claim, which therefore doesn't count.
             reason = previous["prev"]["value"] if previous.get("prev") else _ABANDONED
             await self._bury(replace(job, attempt=job.attempt - 1), keys, lease, reason)
             return None
@@ -386,7 +388,7 @@ class Queue:
         job_keys = (keys.job, keys.claim, keys.attempts)
         if not await self._if_claimed(keys, lease, list(map(Delete, job_keys))):
             detail = f"the job {job.key} was given to another worker, or deleted"
-            raise LockLost(Problem(0, "lock_lost", detail, "not_applied", False))
+            raise LockLost(Problem(0, "lock_lost", detail, "not_applied", retryable=False))
 
     async def _fail(self, job: Job, keys: _JobKeys, lease: str, error: str) -> None:
         reason = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
@@ -443,6 +445,23 @@ class Queue:
     def _not_found(self, subject: str) -> NotFound:
         detail = f"the queue {self._name[:-1]} has no {subject}"
         return NotFound(Problem(404, "key_not_found", detail, "not_applied", retryable=False))
+
+
+def _successful_branch(succeeded: bool, responses: Sequence[Json]) -> tuple[int, Sequence[Json]] | None:
+    """Descends into the result of `_claiming`. Returns the position of the job that was claimed and the
+    responses of its branch, or None if no job was free."""
+    position = 0
+    while not succeeded and responses:
+        inner = responses[0]
+        succeeded, responses = inner["succeeded"], inner["responses"]
+        position += 1
+    return (position, responses) if succeeded else None
+
+
+def _folders_of(state: JobState | None) -> tuple[str, ...]:
+    if state is None:
+        return ("jobs", "dead")
+    return ("dead",) if state == "dead" else ("jobs",)
 
 
 def _state_of(claim: Item | None) -> JobState:

@@ -84,8 +84,8 @@ class Requests:
         self._pid, self._client_id = os.getpid(), secrets.token_hex(8)
         self.random = random or Random()
         self.timeout_s = _checked_timeout(timeout_s)
-        self.idempotent = idempotent
-        self._patient = patient
+        self.idempotent = idempotent  # whether writes get an idempotency key automatically
+        self._patient = patient  # whether `read` retries
         self._numbers = KeyNumbers()
         self._number_freed = asyncio.Condition()
         self._loop: asyncio.AbstractEventLoop | None = None  # to which that condition belongs
@@ -206,15 +206,12 @@ class Requests:
         `is_prompt` if it can be repeated, and does not ask the node to wait for something. If it
         `is_urgent`, no attempt waits alone for more than half of the time that is left."""
         loop = asyncio.get_running_loop()
-        attempt_timeout_s = TIMEOUT_SECONDS_MAX  # An attempt that is the only one gets all the time.
-        if attempts.repeatable and attempts.patient:
-            attempt_timeout_s = (
-                ATTEMPT_SECONDS_FIRST + request.wait_s + len(request.body) / SLOW_LINK_BYTES_PER_S
-            )
+        attempt_timeout_s = _first_attempt_timeout_s(attempts, request)
         if is_prompt and only is None and len(self.nodes.endpoints) > 1:
             # A paused node must not use up a short timeout, or the others would never be asked.
             attempt_timeout_s = min(attempt_timeout_s, (deadline - loop.time()) / 2)
         origin = only or self.nodes.choose(to_leader=to_leader)
+        # With less time than this left, a further attempt is unlikely to get its response.
         last_attempt_s = min(ANSWER_SECONDS, (deadline - loop.time()) / 4)
         while True:
             remaining_s = deadline - loop.time()
@@ -275,8 +272,10 @@ class Requests:
         """Starts a streaming GET. Returns the open response and the URL of its node."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
-        loop, deadline = asyncio.get_running_loop(), math.inf if deadline is None else deadline
-        origin, attempt_timeout_s = self.nodes.current, ATTEMPT_SECONDS_FIRST
+        loop = asyncio.get_running_loop()
+        deadline = math.inf if deadline is None else deadline
+        origin = self.nodes.current
+        attempt_timeout_s = ATTEMPT_SECONDS_FIRST
         while True:
             remaining_s = deadline - loop.time()
             if remaining_s <= 0:
@@ -324,6 +323,12 @@ class Requests:
             return response, Accept()
         self._note_leader_hint(response)
         return None, attempts.responded(response)
+
+
+def _first_attempt_timeout_s(attempts: Attempts, request: Request) -> float:
+    if attempts.repeatable and attempts.patient:
+        return ATTEMPT_SECONDS_FIRST + request.wait_s + len(request.body) / SLOW_LINK_BYTES_PER_S
+    return TIMEOUT_SECONDS_MAX  # An attempt that is the only one gets all the time.
 
 
 def _failed(attempts: Attempts, failure: NoResponse) -> Step:

@@ -71,10 +71,10 @@ class Attempts:
         self.repeatable = keyed or not write
         self._random = random
         self.patient = patient
-        self._ambiguous_problem: Problem | None = None
-        self._last: Problem | None = None
-        self._no_leader: Problem | None = None
-        self._retries = 0
+        self._ambiguous_problem: Problem | None = None  # of the latest attempt that may have written
+        self._last: Problem | None = None  # of the latest attempt that failed
+        self._no_leader: Problem | None = None  # the latest response, if it reported that there is no leader
+        self._retries = 0  # the exponent of the backoff
 
     def responded(self, response: Response) -> Step:
         """Returns the next step after a response."""
@@ -125,7 +125,7 @@ class Attempts:
 
     def _retry(self, problem: Problem, delay_s_min: float) -> Step:
         self._last = problem
-        if problem.status:
+        if problem.status:  # It is 0 unless a node has responded.
             self._no_leader = problem if problem.code == "no_leader" else None
         if self._write and problem.outcome == "unknown":
             self._ambiguous_problem = problem

@@ -35,7 +35,7 @@ class Source:
         self._file = file
         self._lock = threading.Lock()  # A failed attempt's read may still be running.
         self._start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
-        self.is_repeatable = True
+        self.is_repeatable = True  # until a pipe is read beyond `head`
         self.head = self._read(STREAMED_BYTES_MIN)
         self.size: int | None = len(self.head)
         if len(self.head) == STREAMED_BYTES_MIN:
@@ -84,12 +84,11 @@ async def upload(
     if idempotency_key is None and requests.idempotent:
         # A numbered key would block this client's later writes until the upload has ended.
         idempotency_key = f"upload-{secrets.token_hex(16)}"
-    headers = {**request.headers, "Expect": "100-continue"}
-    headers |= {} if source.size is None else {"Content-Length": str(source.size)}
-    headers |= {} if idempotency_key is None else {"Idempotency-Key": idempotency_key}
-    request = replace(request, headers=headers)
+    request = _with_upload_headers(request, source.size, idempotency_key)
     attempts = Attempts(write=True, keyed=idempotency_key is not None, random=requests.random)
-    origin, attempt_timeout_s, furthest = requests.nodes.choose(to_leader=True), ATTEMPT_SECONDS_FIRST, 0
+    origin = requests.nodes.choose(to_leader=True)
+    attempt_timeout_s = ATTEMPT_SECONDS_FIRST
+    furthest = 0  # the most bytes that an attempt has sent; only exceeding it extends the deadline
     while source.is_repeatable and (remaining_s := deadline - loop.time()) > 0:
         accept_s = min(attempt_timeout_s, remaining_s)
         attempt = _Attempt(source, attempts, accept_s, stall_s, deadline=deadline, sent_before=furthest)
@@ -101,12 +100,24 @@ async def upload(
         if isinstance(step, Fail):
             raise step.error
         if attempt.sent > furthest:
-            furthest, deadline = attempt.sent, attempt.progressed_at + stall_s
-        attempt_timeout_s *= 2 if response is None else 1
+            furthest = attempt.sent
+            deadline = attempt.progressed_at + stall_s
+        if response is None:
+            attempt_timeout_s *= 2
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
         await asyncio.sleep(min(step.delay_s, max(0.0, deadline - loop.time())))
     raise attempts.out_of_time()
+
+
+def _with_upload_headers(request: Request, size: int | None, idempotency_key: str | None) -> Request:
+    # With `Expect`, a node can refuse the request before a pipe has been consumed.
+    headers = {**request.headers, "Expect": "100-continue"}
+    if size is not None:
+        headers["Content-Length"] = str(size)
+    if idempotency_key is not None:
+        headers["Idempotency-Key"] = idempotency_key
+    return replace(request, headers=headers)
 
 
 class _Attempt:
@@ -128,14 +139,14 @@ class _Attempt:
     ) -> None:
         self._deadline = deadline
         self._sent_before = sent_before
-        self.sent = 0
+        self.sent = 0  # the bytes handed to aiohttp; the node may have received fewer
         self.progressed_at = 0.0
         self._source = source
         self._attempts = attempts
         self._stall_s = stall_s
         self._timeout = asyncio.timeout(accept_s)
         self._digest = hashlib.sha256()
-        self._is_running = True
+        self._is_running = True  # aiohttp reads `_body` in its own task, which may outlive `run`
         self._body_ended = False
         self._file_error: Exception | None = None
 

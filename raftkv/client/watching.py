@@ -214,6 +214,8 @@ class _Position:
 async def _watch(
     requests: Requests, query: Query, position: _Position, *, initial: bool, timeout_s: float | None
 ) -> AsyncGenerator[Change, None]:
+    """Yields the changes from one node after another. All progress is recorded in `position`, so that a new
+    generator can continue where a cancelled one has stopped."""
     listed, cut = position.listed, position.cut
     while True:
         parameters = dict(query) if position.after is None else {**query, "after": position.after}
