@@ -63,10 +63,8 @@ def drill(
     """With `keys`, the scratch directories are encrypted too. Raises RaftkvError or NodeFailed."""
     started_at = time.monotonic()
     disk_keys = DiskKeys(tuple(keys), encrypts=bool(keys))
-    # Clear the settings of any node on this machine: TLS, tokens and the backup store.
-    environment = dict.fromkeys(("RAFTKV_CONFIG", *(setting.environment for setting in SETTINGS)), "")
-    environment["RAFTKV_BACKUP_KEY"] = " ".join(key.hex() for key in keys)
-    base_port, values = find_base_port(nodes), Destination(own_store(directory).as_uri())
+    base_port = find_base_port(nodes)
+    values = Destination(own_store(directory).as_uri())
     with LocalCluster(directory, nodes=nodes, base_port=base_port) as cluster:
         directories = {name: cluster.node_dir(name) for name in cluster.names}
         members = local_members(cluster)
@@ -78,7 +76,7 @@ def drill(
     arguments = ["--encrypt-data-dir"] if keys else []
     arguments += ["--snapshots", values.url] if has_values(recovered.machine) else []
     with LocalCluster(
-        directory, nodes=nodes, base_port=base_port, extra_args=arguments, env=environment
+        directory, nodes=nodes, base_port=base_port, extra_args=arguments, env=_scratch_environment(keys)
     ) as cluster:
         cluster.start_all()
         cluster.wait_ready(timeout_s=READY_SECONDS_MAX)
@@ -95,6 +93,13 @@ def drill(
         f"compared in {compared_at - ready_at:.1f} s"
     )
     return checks
+
+
+def _scratch_environment(keys: Sequence[bytes]) -> dict[str, str]:
+    """Clears the settings of any node on this machine: TLS, tokens and the backup store."""
+    environment = dict.fromkeys(("RAFTKV_CONFIG", *(setting.environment for setting in SETTINGS)), "")
+    environment["RAFTKV_BACKUP_KEY"] = " ".join(key.hex() for key in keys)
+    return environment
 
 
 def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:

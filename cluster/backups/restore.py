@@ -84,7 +84,7 @@ def restore_from(
         with ProgressBar(report) as bar:
             recovered = read_snapshot(path, target, bar.report)
             choose_revisions(recovered, bar.report, revisions)
-            cluster = new_cluster and _id_for_state(new_cluster, recovered)
+            cluster = _id_for_state(new_cluster, recovered) if new_cluster else ""
             return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
     values = values or Destination(url)
     new_store = LazyBucket(values.url, partial(open_bucket, values.url, os.environ, keys.keys))
@@ -120,7 +120,8 @@ def prepare_store(
     new_cluster: str = "",
 ) -> str:
     """Returns the new cluster's id once its store has the values, if there are any. Raises RaftkvError."""
-    cluster, shared = new_cluster or draw_id(), bool(new_cluster)
+    cluster = new_cluster or draw_id()
+    shared = bool(new_cluster)  # Other machines may be restoring members with the same id.
     if has_values(recovered.machine):
         with open_store(source_url, keys) as source, open_store(values.url, keys) as target:
             if shared and not target.has_copied_values(cluster):
@@ -145,6 +146,7 @@ def _read_as_planned(
     membership: Membership,
     bar: ProgressBar,
 ) -> Recovered:
+    """Reads the state that all members must start from. The first machine to store a plan chooses it."""
     plan = restore_plan.read_plan(records, membership, requested)
     if plan is None:
         _refuse_used_id(remote, membership.cluster)

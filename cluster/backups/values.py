@@ -68,7 +68,8 @@ def copy_to_cluster(
     if target.has_copied_values(cluster):
         bar.report(f"values: {target.url} has them already")
         return
-    started_at, sizes = time.monotonic(), live_objects(machine)
+    started_at = time.monotonic()
+    sizes = live_objects(machine)
     bar.report(f"values: copying {sum(sizes.values())} bytes to {target.url}, for cluster {cluster}")
     try:
         if lost := copy_values(machine, old, new, bar.show):

@@ -130,13 +130,18 @@ def option_advice(option: str, arguments: Sequence[str], known: Collection[str])
 
     Click reads `-recurse` as `-r -e -c …` and reports `-r`, so the whole word is looked up in `arguments`.
     """
-    words = [argument.partition("=")[0] for argument in arguments]
-    word = next((word for word in words if word.startswith(option)), None)
-    word = word or next(
-        (word for word in words if re.match(f"-[a-z].*{re.escape(option[1:])}", word)), option
-    )
+    word = _word_with(option, arguments)
     if re.match(r"-[\d.]", word):
         return f"Put -- before an argument that begins with a dash: -- {word}"
     if not word.startswith("--") and f"-{word}" in known:
         return f"Write it with two dashes: -{word}"
     return OPTION_ADVICE.get(word.lstrip("-"))
+
+
+def _word_with(option: str, arguments: Sequence[str]) -> str:
+    """Returns the argument that begins with the option, or else one with a single dash that contains it."""
+    words = [argument.partition("=")[0] for argument in arguments]
+    for word in words:
+        if word.startswith(option):
+            return word
+    return next((word for word in words if re.match(f"-[a-z].*{re.escape(option[1:])}", word)), option)

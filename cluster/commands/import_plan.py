@@ -36,12 +36,14 @@ class Plan:
 
     def __init__(self) -> None:
         self._changes: list[_Change] = []
-        self._planned: dict[str, _Value | None] = {}
+        self._planned: dict[str, _Value | None] = {}  # what earlier records would leave; None is deleted
         self._counts = Counter(created=0, changed=0, unchanged=0)
 
     def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
         """`stored` is the key's current item, or None if it doesn't exist."""
-        key, kind, new = record.key, str(record.operation.get("op", "put")), None
+        key = record.key
+        kind = str(record.operation.get("op", "put"))
+        new = None
         old = self._planned.get(key, _stored_value(stored) if stored else None)
         if kind in ("put", "delete"):
             new = _new_value(record) if kind == "put" else None
@@ -88,7 +90,8 @@ def _value(data: bytes, content_type: str) -> _Value:
 
 def _new_value(record: Record) -> _Value:
     """Raises FormatError."""
-    operation, content_type = record.operation, DEFAULT_CONTENT_TYPE
+    operation = record.operation
+    content_type = DEFAULT_CONTENT_TYPE
     if record.file is not None:
         with record.file.open("rb") as file:
             return _Value(b"", operation["content_type"], hashlib.file_digest(file, "sha256").hexdigest())
@@ -111,9 +114,9 @@ def _fields(value: _Value | None) -> dict[str, Any] | None:
 
 
 def _preview(value: _Value | None) -> str:
-    return (
-        "" if value is None else preview(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
-    )
+    if value is None:
+        return ""
+    return preview(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
 
 
 def _row(change: _Change) -> tuple[str, ...]:

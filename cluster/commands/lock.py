@@ -40,7 +40,7 @@ ttl_option = click.option(
     metavar="DURATION",
     help="If this process dies, others wait this long.",
 )
-_wait = click.option(
+_wait_option = click.option(
     "--wait",
     "wait_s",
     type=Duration(0),
@@ -73,7 +73,7 @@ Examples:
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @ttl_option
-@_wait
+@_wait_option
 @with_client
 def lock(
     name: str,
@@ -102,7 +102,7 @@ Examples:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Only print the value of the current leader.")
 @ttl_option
-@_wait
+@_wait_option
 @with_client
 def elect(
     name: str,
@@ -143,7 +143,7 @@ def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
 
 def _run(held: Lock, command: tuple[str, ...]) -> int:
     environment = {**os.environ, "RAFTKV_LOCK": held.name, "RAFTKV_LOCK_TOKEN": str(held.token)}
-    umask = click.get_current_context().find_object(int)
+    umask = click.get_current_context().find_object(int)  # the user's own, which `cli.py` has replaced
     # In its own process group, the command and its descendants get the same signals. On a terminal it stays
     # in our group, which receives keyboard input.
     own_group = not _has_terminal()

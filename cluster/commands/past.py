@@ -52,6 +52,10 @@ class Keys:
     end: Key | None
     arguments: tuple[str, ...]
 
+    @property
+    def is_single_key(self) -> bool:
+        return len(self.arguments) == 1  # KEY, as opposed to `--prefix PREFIX` or nothing
+
     def view(self, recovered: Recovered) -> TableView:
         return recovered.machine.view(self.start, self.end)
 
@@ -117,7 +121,7 @@ def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
     It needs no running cluster. Without KEY and --prefix, it writes all keys.
     """
     with past_state(url, target) as (recovered, objects):
-        if len(keys.arguments) == 1 and recovered.machine.get(keys.start) is None:
+        if keys.is_single_key and recovered.machine.get(keys.start) is None:
             click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
             sys.exit(EXIT_NOT_FOUND)
         items = (with_value(item, objects) for item in items_of(keys.view(recovered)))
@@ -213,9 +217,9 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
         return _search(history, keys, target, count, deletes)
 
     with opened(url) as store, _bar() as bar:
-        history_changes, end = read_history(store, target.cluster, read, bar.report, bar.show)
-    if end:
-        click.echo(f"no {'older' if history_changes else 'such'} change was found: {end}", err=True)
+        history_changes, why_fewer = read_history(store, target.cluster, read, bar.report, bar.show)
+    if why_fewer:
+        click.echo(f"no {'older' if history_changes else 'such'} change was found: {why_fewer}", err=True)
     if not history_changes:
         sys.exit(EXIT_NOT_FOUND)
     if output == "json":
@@ -234,7 +238,7 @@ def _search(
     changes = Changes(keys.start, keys.end, count, deletes=deletes)
     matches: list[Changed] = []
     parts = history.search(target, changes)
-    next(parts)
+    next(parts)  # Only the newest interval must be readable. Each step fills `changes.found` anew.
     while True:
         matches += reversed(changes.found)
         if len(matches) >= count:

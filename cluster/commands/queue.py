@@ -109,7 +109,7 @@ def work(
 def _run(command: tuple[str, ...], job: Job) -> None:
     variables = {"RAFTKV_JOB_ID": str(job.id), "RAFTKV_JOB_ATTEMPT": str(job.attempt)}
     variables |= {"RAFTKV_JOB_LOCK": job.name, "RAFTKV_JOB_TOKEN": str(job.token)}
-    umask = click.get_current_context().find_object(int)
+    umask = click.get_current_context().find_object(int)  # the user's own, which `cli.py` has replaced
     try:
         code = subprocess.run(
             command, input=job.value, env=os.environ | variables, umask=-1 if umask is None else umask

@@ -93,11 +93,9 @@ def next_step(members: Sequence[dict[str, Any]], desired: Sequence[Member]) -> S
         return Waiting(learners)
     if any(member["role"] == "leader" for member in surplus):
         ready = [member["name"] for member in staying if member["reachable"]]
-        return (
-            TransferringLeadership(ready[0])
-            if ready
-            else Waiting(tuple(member["name"] for member in staying))
-        )
+        if ready:
+            return TransferringLeadership(ready[0])
+        return Waiting(tuple(member["name"] for member in staying))
     return Removing(surplus[0]["name"])
 
 
@@ -219,6 +217,8 @@ def _confirm_removals(client: SyncClient, desired: Sequence[Member], *, yes: boo
 
 
 class Reconciliation:
+    """Executes `next_step` until the members match, and retries for at most `within_s`."""
+
     def __init__(
         self,
         client: SyncClient,

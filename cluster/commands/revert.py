@@ -120,7 +120,8 @@ async def _compare(
     connect: Callable[[], Client], keys: Keys, restored: Machine, plan: Plan
 ) -> tuple[Plan, str]:
     """Compares the backup with the cluster, page by page. Returns the plan and the cluster's id."""
-    start, page = keys.start, list[Item]()
+    start = keys.start  # All keys before it have been compared.
+    page: list[Item] = []
     with Progress("compare", "keys") as progress:
         async with connect() as client:
             cluster = str((await client.status())["cluster_id"])
@@ -130,7 +131,9 @@ async def _compare(
                 if len(page) == PAGE_ITEMS:
                     page_end = page[-1].key + b"\0"
                     plan.add(page, items_of(restored.view(start, page_end)))
-                    start, page, count = page_end, [], count + PAGE_ITEMS
+                    start = page_end
+                    page = []
+                    count += PAGE_ITEMS
                     progress.show(count)
     plan.add(page, items_of(restored.view(start, keys.end)))
     return plan, cluster
@@ -225,7 +228,8 @@ def _print_plan(plan: Plan) -> None:
 
 @dataclass
 class _Revert:
-    """`left_alone` counts the keys that were skipped because they changed after the plan was made."""
+    """`left_alone` counts the keys that were skipped because they changed after the plan was made.
+    `refused` counts those that the cluster rejected, or whose value the store has lost."""
 
     plan: Plan
     written: int = 0

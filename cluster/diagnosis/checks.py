@@ -153,8 +153,10 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     timed = [node for node in nodes if "time" in node.status]
     if not timed:
         return Check("clocks", "ok", "no node reports its time")
-    first, last = (extreme(timed, key=lambda node: node.offset_s) for extreme in (min, max))
-    skew, uncertainty = last.offset_s - first.offset_s, (first.latency_s + last.latency_s) / 2
+    first = min(timed, key=lambda node: node.offset_s)
+    last = max(timed, key=lambda node: node.offset_s)
+    skew = last.offset_s - first.offset_s
+    uncertainty = (first.latency_s + last.latency_s) / 2
     detail = f"at most {skew * 1000:.0f} ms apart, ± {uncertainty * 1000:.0f}"
     if skew - uncertainty > CLOCK_S_MAX:
         advice = "Run NTP: logs, backups and certificates need it"

@@ -77,9 +77,8 @@ def mounted(directory: Path, mounts: Path) -> tuple[str, str]:
     for line in lines:
         _, mount_point, kind, *_ = line.split(" ")
         mount_point = mount_point.replace("\\040", " ")
-        if directory.is_relative_to(mount_point) and len(mount_point) >= len(
-            longest
-        ):  # A later mount hides one.
+        # Of two mounts at the same point, the later one hides the earlier.
+        if directory.is_relative_to(mount_point) and len(mount_point) >= len(longest):
             best_kind, longest = kind, mount_point
     return best_kind, longest
 

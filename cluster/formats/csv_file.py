@@ -38,9 +38,9 @@ _SAFE_INTEGER = re.compile(r"0|[1-9][0-9]{0,10}")
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    line: int
+    line: int  # It counts from 1.
     delimiter: str
-    columns: list[str]
+    columns: list[str]  # They are in lower case, with "_" for spaces and hyphens, and may be empty.
     key_column: str
     padded: bool  # The file has a space after each delimiter.
 
@@ -131,11 +131,13 @@ def write(entries: Sequence[Entry], delimiter: str = ",") -> str:
 
 def _row(entry: Entry) -> list[str]:
     key, value = key_bytes(entry.key), entry.value
-    encoding = "base64-key" if _is_binary(key) else "base64" if _is_binary(value) else ""
-    if encoding:
+    encoding = ""
+    if _is_binary(key):
+        encoding = "base64-key"
+        key, value = base64.b64encode(key), base64.b64encode(value)
+    elif _is_binary(value):
+        encoding = "base64"
         value = base64.b64encode(value)
-    if encoding == "base64-key":
-        key = base64.b64encode(key)
     return [key.decode(), value.decode(), entry.content_type, encoding]
 
 

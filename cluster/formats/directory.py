@@ -34,6 +34,8 @@ _UNSAFE = re.compile("[\x00-\x1f\x7f/\\\\\ud800-\udfff]")
 
 
 class _Original(msgspec.Struct):
+    """What the manifest records about one file."""
+
     key: str
     content_type: str = DEFAULT_CONTENT_TYPE
 
@@ -65,6 +67,7 @@ def _read_manifest(path: Path) -> dict[str, _Original]:
 
 
 def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) -> Iterator[Path]:
+    """Follows symbolic links within `root`. `ancestors` has the real paths so far, to detect a cycle."""
     for path in sorted(folder.iterdir()):
         name = str(path.relative_to(root))
         if _is_metadata(path.name):
@@ -118,7 +121,7 @@ def _paths(keys: Sequence[str]) -> list[str]:
     """Returns a distinct relative path for each key. Folders get their names first, then files."""
     used: set[str] = set()
     suffixes = Counter[str]()
-    folders: dict[tuple[str, ...], str] = {(): ""}
+    folders: dict[tuple[str, ...], str] = {(): ""}  # the path of each folder, by its segments
 
     def allocate(parent: str, segment: str) -> str:
         path = preferred = parent + _safe_name(segment)
@@ -133,10 +136,9 @@ def _paths(keys: Sequence[str]) -> list[str]:
     ]
     for segments in split:
         for depth in range(1, len(segments)):
-            if segments[:depth] not in folders:
-                folders[segments[:depth]] = (
-                    allocate(folders[segments[: depth - 1]], segments[depth - 1]) + "/"
-                )
+            folder = segments[:depth]
+            if folder not in folders:
+                folders[folder] = allocate(folders[folder[:-1]], folder[-1]) + "/"
     return [allocate(folders[segments[:-1]], segments[-1]) for segments in split]
 
 

@@ -89,8 +89,10 @@ def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
             )
         )
     quoted = _DOUBLE_QUOTED.match(written)
-    escapes = set(_ESCAPE.findall(quoted[1])) if quoted else set()
-    if not quoted or escapes.isdisjoint("abfnrtv\\"):
+    if not quoted:
+        return
+    escapes = set(_ESCAPE.findall(quoted[1]))
+    if escapes.isdisjoint("abfnrtv\\"):
         return
     advice = (
         f"{subject} has backslashes that may be escapes or text; use single quotes for text, or pass "
@@ -120,7 +122,8 @@ def _read_assignments(text: str, pattern: re.Pattern[str], value: Callable[[str]
             raise _not_an_assignment(line)
         if found.re is pattern:
             yield put(f"line {line}", found["name"], value(found["value"]))
-        position, line = found.end(), line + found[0].count("\n")
+        position = found.end()
+        line += found[0].count("\n")
 
 
 def _node_value(written: str) -> str:

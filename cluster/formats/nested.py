@@ -30,9 +30,8 @@ def flatten(tree: dict[str, Tree], parents: tuple[str, ...] = ()) -> Iterator[Re
         if isinstance(child, dict) and child:
             yield from flatten(child, names)
         else:
-            yield put(f"key {key!r}", key, *encode(child, _slashes_within(names)))._replace(
-                type_is_inferred=True
-            )
+            value, content_type = encode(child, _slashes_within(names))
+            yield put(f"key {key!r}", key, value, content_type)._replace(type_is_inferred=True)
 
 
 def _slashes_within(names: tuple[str, ...]) -> list[int]:
@@ -67,6 +66,7 @@ def nest(entries: Iterable[Entry]) -> dict[str, Tree]:
 
 
 def _names(entry: Entry) -> list[str]:
+    """Splits the key at its slashes, except those that `_slashes_within` has recorded as part of a name."""
     within = parameter(entry, "slashes")
     first, *rest = entry.key.split("/")
     names = [first]

@@ -257,6 +257,13 @@ def _parse_unnamed(text: str, first_line: str, choices: _Choices, warn: Warn) ->
         causes = "".join(f"; {error}" for error in errors)
         advice = "if it is Java's, pass --format properties" if java else "name the format with --format"
         raise FormatError(f"its format is not recognized{causes}; {advice}")
+    return _choose_reading(readings, java, warn)
+
+
+def _choose_reading(
+    readings: dict[str, _Reading], java: _Reading | None, warn: Warn
+) -> tuple[str, list[Record]]:
+    """Prefers the readings without a doubt, which must agree. If only Java's differs, that is a warning."""
     best = {format: reading for format, reading in readings.items() if not reading.is_doubtful} or readings
     format, reading = next(iter(best.items()))
     options = " or ".join(f"--format {each}" for each in ([*best, "properties"] if java else best))

@@ -27,6 +27,7 @@ _UNSUPPORTED = {
     b"\x28\xb5\x2f\xfd": "compressed with zstd; pipe it through zstdcat",
     b"\xfd7zX": "compressed with xz; pipe it through xzcat",
 }
+_GZIP_WBITS = 16 + zlib.MAX_WBITS  # Adding 16 makes zlib expect gzip's header and trailer.
 _TAR_MAGIC = slice(257, 263)
 
 
@@ -90,12 +91,12 @@ def _peek(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
 
 def _gunzip(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """Like gzip, it accepts several members in a row."""
-    member = zlib.decompressobj(wbits=31)
+    member = zlib.decompressobj(wbits=_GZIP_WBITS)
     try:
         for chunk in chunks:
             while chunk:
                 if member.eof:
-                    member = zlib.decompressobj(wbits=31)
+                    member = zlib.decompressobj(wbits=_GZIP_WBITS)
                 yield member.decompress(chunk, CHUNK_BYTES)
                 chunk = member.unused_data if member.eof else member.unconsumed_tail
     except zlib.error as error:

@@ -88,7 +88,8 @@ class Supervisor:
         return 0
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self._interrupts += number == signal.SIGINT  # only SIGINT counts: `timeout` sends others twice
+        if number == signal.SIGINT:  # only SIGINT counts: `timeout` sends others twice
+            self._interrupts += 1
         self._stop.set()
         if self._interrupts > 1:  # don't wait here: the interrupted code may hold the child's lock
             for pid in filter(None, map(self._cluster.pid, self._cluster.names)):

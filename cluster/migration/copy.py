@@ -89,9 +89,8 @@ class Copy:
         revision = await self._etcd.revision(self._start, self._end)
         keys = changed = 0
         async for page in self._etcd.pages(self._start, self._end, revision):
-            await self._grant(
-                page.pairs
-            )  # Keys that an earlier run has copied need their leases renewed too.
+            # Keys that an earlier run has copied need their leases renewed too.
+            await self._grant(page.pairs)
             different = await self._differences(page)
             await self._write(different)
             keys += len(page.pairs)
@@ -147,14 +146,7 @@ class Copy:
     async def _write(self, pairs: Sequence[Pair]) -> None:
         """Writes the pairs in order. Raises ClientError."""
         ended = await self._grant(pairs)
-        operations = [
-            {"op": "delete", "key": key_text(pair.key)}
-            # etcd has already deleted the keys of an expired lease, and its watch will report that.
-            if pair.value is None or pair.lease in ended
-            else {"op": "put", "key": key_text(pair.key), "value": pair.value}
-            | ({"lease": f"{pair.lease:x}"} if pair.lease else {})
-            for pair in pairs
-        ]
+        operations = [_operation(pair, ended) for pair in pairs]
 
         def check(result: LineResult) -> None:
             if isinstance(result.error, NotFound) and (lease := pairs[result.number - 1].lease):
@@ -217,6 +209,14 @@ class Copy:
     def _lose(self, lease: int) -> None:
         self._leases.pop(lease, None)
         self._has_lost_keys = True
+
+
+def _operation(pair: Pair, ended_leases: set[int]) -> dict[str, Any]:
+    # etcd has already deleted the keys of an expired lease, and its watch will report that.
+    if pair.value is None or pair.lease in ended_leases:
+        return {"op": "delete", "key": key_text(pair.key)}
+    lease = {"lease": f"{pair.lease:x}"} if pair.lease else {}
+    return {"op": "put", "key": key_text(pair.key), "value": pair.value, **lease}
 
 
 async def _first(*awaitables: Awaitable[Any]) -> Any:

@@ -65,11 +65,11 @@ class Etcd:
         self, endpoints: Sequence[str], *, tls: ssl.SSLContext | None, user: str | None, timeout_s: float
     ) -> None:
         self._endpoints = cycle(endpoints)
-        self._count = len(endpoints)
+        self._endpoint_count = len(endpoints)
         self._endpoint = next(self._endpoints)
         self._user = user
         self._timeout_s = timeout_s
-        self._headers: dict[str, str] = {}
+        self._headers: dict[str, str] = {}  # has the token while the user is signed in, and is else empty
         self._known: tuple[str, int] | None = None  # the cluster's id, and its newest revision
         connector = aiohttp.TCPConnector(ssl=tls or system_context())
         self._session = aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20)
@@ -150,18 +150,13 @@ class Etcd:
             if loop.time() >= deadline:
                 raise EtcdFailed(f"no response from etcd in {self._timeout_s:g} s: {reason}")
             self.next_endpoint()
-            if failures % self._count == 0:
+            if failures % self._endpoint_count == 0:
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _call_once(self, path: str, request: Json, remaining_s: float) -> Json:
-        attempt_s = max(0.1, remaining_s / self._count)
+        attempt_s = max(0.1, remaining_s / self._endpoint_count)
         if self._user and not self._headers:
-            name, _, password = self._user.partition(":")
-            credentials = {"name": name, "password": password}
-            async with self._send("/v3/auth/authenticate", credentials, timeout_s=attempt_s) as response:
-                if response.status != 200:
-                    raise await self._refusal(response)
-                self._headers["Authorization"] = (await response.json())["token"]
+            await self._sign_in(self._user, attempt_s)
         token = self._headers.get("Authorization")
         async with self._send(path, request, timeout_s=attempt_s) as response:
             if response.status == 200:
@@ -173,6 +168,14 @@ class Etcd:
             if response.status >= 500 and b"remote error: tls" not in await response.read():
                 raise aiohttp.ClientError(f"status {response.status}")
             raise await self._refusal(response)
+
+    async def _sign_in(self, user: str, timeout_s: float) -> None:
+        name, _, password = user.partition(":")
+        credentials = {"name": name, "password": password}
+        async with self._send("/v3/auth/authenticate", credentials, timeout_s=timeout_s) as response:
+            if response.status != 200:
+                raise await self._refusal(response)
+            self._headers["Authorization"] = (await response.json())["token"]
 
     def _send(self, path: str, request: Json, *, timeout_s: float | None) -> Any:
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=self._timeout_s)

@@ -105,6 +105,9 @@ class _MemberUrls(NamedTuple):
 
 
 class _Translator:
+    """Each public method is a step. `cluster` finds the address that `peer_port` needs, and `rest` must come
+    last, because it reports what no other step has taken."""
+
     def __init__(self, etcd: EtcdSettings) -> None:
         self.result = Translation()
         self._etcd = {name: value for name, value in etcd.items() if value}  # not yet taken by any step
@@ -169,9 +172,8 @@ class _Translator:
         }
 
     def client_port(self) -> None:
-        urls = self._listen_urls("listen-client-urls", CLIENT_URL) + self._listen_urls(
-            "listen-client-http-urls"
-        )
+        urls = self._listen_urls("listen-client-urls", CLIENT_URL)
+        urls += self._listen_urls("listen-client-http-urls")
         cert, key, ca = self._take("cert-file"), self._take("key-file"), self._take("trusted-ca-file")
         names_users = self._take("client-cert-auth").lower() not in _OFF
         if secure := [url for url in urls if url.scheme == "https"]:
