@@ -183,6 +183,16 @@ def _check_consistency(config: Config) -> None:
             f"--name {config.name} is not among the members ({', '.join(names)}); add --member "
             f"{config.name}=..., or correct the name"
         )
+    _check_timeouts(config)
+    _check_storage(config)
+    _check_authentication(config)
+    _check_audit(config)
+    _check_limits_consistency(config.limits)
+    _check_tls_consistency(config)
+    _check_listeners(config)
+
+
+def _check_timeouts(config: Config) -> None:
     if config.election_timeout_ms_min <= 2 * config.heartbeat_ms:
         raise ConfigError(
             f"--election-timeout-ms-min ({config.election_timeout_ms_min}) must be more than twice "
@@ -195,6 +205,9 @@ def _check_consistency(config: Config) -> None:
             f"--election-timeout-ms-min ({config.election_timeout_ms_min}), because randomized timeouts "
             f"resolve split votes. Example: --election-timeout-ms-max {2 * config.election_timeout_ms_min}"
         )
+
+
+def _check_storage(config: Config) -> None:
     if config.encrypt_data_dir and not config.backup_keys:
         raise ConfigError(
             "--encrypt-data-dir needs a key: set --backup-key-file or RAFTKV_BACKUP_KEY. Create one with "
@@ -209,6 +222,9 @@ def _check_consistency(config: Config) -> None:
             "--drill-interval needs --snapshots, and an --archive-interval above 0: a drill restores "
             "the newest state from the store's snapshots and log"
         )
+
+
+def _check_authentication(config: Config) -> None:
     if config.issuer and config.auth != "tokens":
         raise ConfigError("--issuer needs --auth tokens: without it, clients are not authenticated")
     if config.replace_lost and config.auth == "tokens" and HASHED_TOKEN.match(config.bootstrap_token or ""):
@@ -216,16 +232,15 @@ def _check_consistency(config: Config) -> None:
             "--replace-lost needs an administrator's token, but the bootstrap token is only a hash. Give the "
             "token itself, or replace lost members with `raftkv init --replace`"
         )
-    _check_audit(config)
-    _check_limits_consistency(config.limits)
-    _check_tls_consistency(config)
+
+
+def _check_listeners(config: Config) -> None:
     listeners = [("--api", config.api), ("--raft", config.raft), ("--ops-listen", config.ops_listen)]
     listeners += (("--extra-api", address) for address in config.extra_api)
     for (flag, address), (other_flag, other) in combinations(listeners, 2):
         if address is not None and address == other:
-            raise ConfigError(
-                f"{flag} and {other_flag} are both {address[0]}:{address[1]}; give each its own port"
-            )
+            host, port = address
+            raise ConfigError(f"{flag} and {other_flag} are both {host}:{port}; give each its own port")
 
 
 def _check_audit(config: Config) -> None:
@@ -278,6 +293,7 @@ def _check_limits_consistency(limits: Limits) -> None:
             f"--timeout-seconds ({limits.timeout_seconds}) must not exceed --timeout-seconds-max "
             f"({limits.timeout_seconds_max})"
         )
+    # Base64 takes 4 bytes for every 3, and a JSON escape up to 6 for one. The rest is for the other fields.
     line_bytes = limits.value_bytes_max * 4 // 3 + 6 * limits.key_bytes_max + 1024
     if limits.batch_line_bytes_max < line_bytes:
         raise ConfigError(

@@ -102,6 +102,7 @@ def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tup
 
 
 def read_secret_source(path: Path | None, environment: Mapping[str, str]) -> tuple[bytes, str, list[str]]:
+    """Returns the unparsed secrets, the name of their file or variable, and warnings. Raises ConfigError."""
     if path is not None:
         raw, warnings = _read_private("--secret-file", "secret", path)
         return raw, str(path), warnings
