@@ -66,13 +66,15 @@ class Part:
 
 
 class Budget:
-    """A shared resource with capacity `maximum`, of which `taken` is in use."""
+    """A shared resource of `capacity` units, of which `taken` are in use."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self.taken = 0
+        # Both have exactly the callers that hold something. `_held` is the total size of each one's parts,
+        # and adds up to `taken`.
         self._held: dict[str, int] = {}
-        self._parts: dict[str, dict[Part, None]] = {}  # by caller, oldest first
+        self._parts: dict[str, dict[Part, None]] = {}  # ordered sets; eviction begins at the front
 
     def take(self, caller: str, holder: Holder, size: int = 1) -> Part | None:
         """Allocates `size` units. Returns None if there is no room."""

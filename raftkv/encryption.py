@@ -34,6 +34,7 @@ FORMAT: Final = 1
 MAGIC: Final = b"rkv-enc"
 FILE_HEADER: Final = struct.Struct("<7sB8s16sQ")
 
+_KEY_ID: Final = slice(8, 16)  # in `FILE_HEADER`, after the magic and the format
 _NONCE: Final = struct.Struct("<IQ")
 
 
@@ -115,7 +116,7 @@ def encrypt_file(key: bytes, name: str, data: bytes) -> bytes:
 
 
 def key_id_of_file(header: bytes) -> bytes:
-    return header[8:16]
+    return header[_KEY_ID]
 
 
 class FileContent:
@@ -123,7 +124,7 @@ class FileContent:
 
     def __init__(self, key: bytes, header: bytes, name: str) -> None:
         self._cipher = Cipher(key, header + name.encode())
-        size: int = FILE_HEADER.unpack(header)[-1]
+        _magic, _format, _key_id, _salt, size = FILE_HEADER.unpack(header)
         self.pieces = pieces_in(size)
 
     def decrypt(self, first: int, last: int, stored: bytes | memoryview) -> bytes:

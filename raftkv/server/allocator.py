@@ -24,6 +24,8 @@ _libc = ctypes.CDLL(None)
 
 
 class _Mallinfo2(ctypes.Structure):
+    """glibc's `struct mallinfo2`. Only `fordblks`, the bytes in free blocks, is read."""
+
     _fields_ = (("before", ctypes.c_size_t * 8), ("fordblks", ctypes.c_size_t), ("keepcost", ctypes.c_size_t))
 
 

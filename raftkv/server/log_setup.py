@@ -71,8 +71,9 @@ class _AccessLines:
     """A fast path for the most frequent event. It produces the same lines as the formatters."""
 
     def __init__(self, log_format: str, node: str) -> None:
-        self._node = node if log_format == "json" else None
-        self._second, self._timestamp = 0, ""
+        self._node = node
+        self._is_json = log_format == "json"
+        self._second, self._timestamp = 0, ""  # The time is formatted only once per second.
 
     def __call__(
         self,
@@ -95,7 +96,7 @@ class _AccessLines:
             f'data_access who={who} what="{what}" writes={written} reads={read} '
             f"status={status} revision={revision} request_id={request_id}"
         )
-        if self._node is None:
+        if not self._is_json:
             line = f"{timestamp} INFO raftkv.audit {line}"
         else:
             line = _as_json(

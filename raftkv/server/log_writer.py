@@ -62,10 +62,11 @@ class LogWriter:
     def __init__(self, descriptor: int, queued_bytes_max: int = QUEUED_BYTES_MAX) -> None:
         self._descriptor = descriptor
         self._queued_bytes_max = queued_bytes_max
+        # An event is a marker from `drain`. The thread sets it once it has handled the lines before it.
         self._queue: queue.SimpleQueue[bytes | threading.Event] = queue.SimpleQueue()
         self._lock = threading.RLock()  # reentrant, because a finalizer may log during `write`
-        self._queued_bytes = 0
-        self._dropped = 0
+        self._queued_bytes = 0  # including the line that is being written
+        self._dropped = 0  # lines lost since the last warning, which waits until the queue is empty
         threading.Thread(target=self._run, name="raftkv-log", daemon=True).start()
 
     def write(self, text: str, /) -> None:

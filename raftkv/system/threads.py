@@ -86,8 +86,8 @@ class DaemonExecutor(Executor):
         self._threads_max = threads_max
         self._name = name
         self._jobs: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
-        self._running = 0
-        self._changed = threading.Condition()
+        self._running = 0  # the number of workers; at least one while `_jobs` is not empty
+        self._changed = threading.Condition()  # guards both, and is notified when a worker ends
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -105,7 +105,8 @@ class DaemonExecutor(Executor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         with self._changed:
             while cancel_futures and self._jobs:
-                self._jobs.popleft()[0].cancel()
+                future, _ = self._jobs.popleft()
+                future.cancel()
             if wait:
                 self._changed.wait_for(lambda: not self._running)
 

@@ -43,8 +43,8 @@ class Changes:
     def __init__(self, paths: Sequence[Path], *, read: bool = True) -> None:
         """Set `read` if the caller reads the files next. Otherwise they start out as changed."""
         self._paths = paths
-        self._seen = self._stamps()
-        self._read: object = self._seen if read else None
+        self._seen = self._stamps()  # as of the last check
+        self._read: object = self._seen if read else None  # the stamps as of the last read, if any
 
     def due(self, *, at_once: bool) -> bool:
         """Returns whether the files should be read now, and if so marks them as read."""
@@ -116,7 +116,8 @@ class Watcher:
         self._poll_seconds = poll_seconds
         self._loop: asyncio.AbstractEventLoop
         self._wake = threading.Event()
-        self._force = self._stopping = False
+        self._force = False  # whether the next check reads the files even if they look unchanged
+        self._stopping = False
         # A daemon thread, so that a hanging file system can't keep the process from ending.
         self._thread = threading.Thread(target=self._run, name="raftkv-files", daemon=True)
 
