@@ -273,6 +273,7 @@ class Move:
         """Records the move in the new store. Returns None if both URLs lead to the same place. Blocks."""
         cluster, target = membership.cluster, self._stores.own
         before, version = load_move(target, cluster)
+        self._job.step()  # A deposed leader must not reopen a move that its successor has finished.
         inherited = () if old is None else load_move(old, cluster)[0].needed
         previous = tuple(
             each for each in dict.fromkeys((recorded, *inherited, *membership.leaving)) if each != identity

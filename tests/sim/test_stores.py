@@ -34,6 +34,7 @@ REGRESSION_SEEDS = {
     "a replaced store gets the journal's moments without their retired objects": 300170,
     "a mirror becomes the store, and loses an object of its own pin": 311579,
     "the new store is lost with the record of the move, and an upload is in the old one": 320721,
+    "a paused leader wakes up after its successor has finished the move": 2962,
 }
 
 
