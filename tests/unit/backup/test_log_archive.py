@@ -525,6 +525,23 @@ def test_a_rolled_back_leader_stays_out_after_its_log_has_passed_the_stored_one(
     assert node.sent() == node.journal_entries()
 
 
+def test_a_deposed_leader_that_was_behind_the_store_is_not_taken_for_rolled_back(node: Node) -> None:
+    node.write(2)
+    deposed = Node("n2", node.bucket)
+    deposed.journal, deposed.applied = list(node.journal), node.applied
+    node.term = 2
+    node.write(3)
+    node.pass_time(2)
+    deposed.pass_time(0.1)
+    assert deposed.archive.divergence is not None
+
+    deposed.term, deposed.journal, deposed.applied = None, list(node.journal), node.applied
+    deposed.compact(node.applied)  # No entry is left whose comparison could correct a wrong verdict.
+    deposed.pass_time(5)
+
+    assert (deposed.archive.divergence, deposed.archive.is_confirmed) == (None, True)
+
+
 def test_a_range_that_was_sealed_just_after_a_rollback_of_the_store_is_replaced(node: Node) -> None:
     node.write(1)
     node.pass_time(2)

@@ -163,3 +163,5 @@ def test_the_journal_leaves_space_for_a_small_snapshot_from_the_leader() -> None
     with pytest.raises(OSError, match="No space"):
         segment.preallocate(disk.free_bytes())
     assert segment.preallocate(disk.free_bytes() - rescue_bytes())
+    # The tiny segment that records the rescue's snapshot may use that space.
+    assert DiskWithReserve(disk, lambda size_bytes: False).create("tiny").preallocate(rescue_bytes() // 16)
