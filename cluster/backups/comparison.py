@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
-from raftkv.client.responses import key_bytes, key_text
+from raftkv.client.encoding import key_bytes, key_text
 from raftkv.kv import record
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView

@@ -23,7 +23,7 @@ from raftkv.backup.move_record import load_move, save_move
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target, choose_cluster, clusters_in
 from raftkv.backup.store import BackupStore
-from raftkv.client.responses import key_text
+from raftkv.client.encoding import key_text
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.values.objects import Objects
 

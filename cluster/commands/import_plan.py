@@ -12,7 +12,7 @@ import click
 
 from cluster.commands.output import PREVIEW_CHARACTERS, preview, print_json, print_table
 from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64
-from raftkv.client.responses import bytes_of, fields_of_key, fields_of_value, json_bytes
+from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 

@@ -35,7 +35,7 @@ from cluster.commands.output import (
 from cluster.commands.transfers import copy_value, upload_progress
 from cluster.commands.value import VALUE, bytes_of, file_of
 from raftkv.client import ClientError, HeldLock, Item, SyncClient
-from raftkv.client.responses import fields_of_key, key_text, to_json
+from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
 

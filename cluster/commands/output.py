@@ -15,7 +15,8 @@ import click
 import msgspec
 
 from raftkv.client.compat import Compat
-from raftkv.client.responses import Item, fields_of_value, key_bytes
+from raftkv.client.encoding import fields_of_value, key_bytes
+from raftkv.client.responses import Item
 
 STDOUT = Path("-")
 PREVIEW_CHARACTERS = 60

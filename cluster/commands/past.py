@@ -35,7 +35,7 @@ from cluster.commands.store import cluster_option, moment, opened, store_option,
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.recovery import History, Recovered, Reporter, Target, read_history
-from raftkv.client.responses import key_bytes, key_text
+from raftkv.client.encoding import key_bytes, key_text
 from raftkv.kv.machine import prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView

@@ -20,8 +20,8 @@ from cluster.commands.group import Group
 from cluster.commands.lock import Running, exit_on_signal, handled, ttl_option
 from cluster.commands.output import escaped, preview, print_json, print_table
 from raftkv.client import Job, LockLost, SyncClient
+from raftkv.client.encoding import fields_of_value
 from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState, default_attempts_max
-from raftkv.client.responses import fields_of_value
 
 _ID = click.IntRange(1)
 

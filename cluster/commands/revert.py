@@ -41,7 +41,7 @@ from cluster.commands.progress import Progress
 from cluster.commands.store import store_option, target_options
 from raftkv.backup.recovery import Target
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
-from raftkv.client.responses import key_text
+from raftkv.client.encoding import key_text
 from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key

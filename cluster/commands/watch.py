@@ -21,7 +21,7 @@ from cluster.commands.output import (
     value_fields,
 )
 from raftkv.client import Change, SyncClient
-from raftkv.client.responses import fields_of_key
+from raftkv.client.encoding import fields_of_key
 
 
 @click.command(

@@ -19,7 +19,7 @@ from itertools import islice
 
 from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, decode_base64, put
 from cluster.formats.streams import DOCUMENT_BYTES_MAX
-from raftkv.client.responses import key_bytes, key_text
+from raftkv.client.encoding import key_bytes, key_text
 
 HEADER_LINES_MAX = 20  # How far down the header row may be.
 

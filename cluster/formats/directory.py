@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.formats.records import FILE_BYTES_MAX, Entry, FormatError, Record, Warn, put
-from raftkv.client.responses import key_bytes, key_text
+from raftkv.client.encoding import key_bytes, key_text
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.system.text_files import read_text
 

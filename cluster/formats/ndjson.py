@@ -18,7 +18,7 @@ import msgspec
 
 from cluster.formats import other_stores
 from cluster.formats.records import Damaged, FormatError, Record, Warn, decode_base64
-from raftkv.client.responses import fields_of_key, key_bytes, key_of, key_text
+from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 
 END_PREFIX = b'{"_end"'
 LARGE_FIELD = b',"sha256":"'  # It cannot occur inside a JSON string, where quotes are escaped.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.formats.records import FormatError, Record, decode_base64, put
-from raftkv.client.responses import key_text
+from raftkv.client.encoding import key_text
 
 _ETCD_RECORD = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
 

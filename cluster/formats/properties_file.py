@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 import javaproperties
 
 from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, put, select_documents
-from raftkv.client.responses import key_bytes
+from raftkv.client.encoding import key_bytes
 
 _DOCUMENT_STARTS = ("#---", "!---")
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
-from raftkv.client.responses import key_bytes, key_of
+from raftkv.client.encoding import key_bytes, key_of
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 Warn = Callable[[str], None]

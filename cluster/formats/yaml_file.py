@@ -16,7 +16,7 @@ from cluster.formats.json_file import read_records
 from cluster.formats.nested import flatten, nest
 from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, decode_base64, select_documents
 from cluster.formats.value_types import Tree, Unquoted
-from raftkv.client.responses import key_bytes, key_text
+from raftkv.client.encoding import key_bytes, key_text
 
 # How much aliases may add to a file, where a node counts as its text plus NODE_BYTES ("billion laughs").
 ALIAS_BYTES_MAX = 32 << 20

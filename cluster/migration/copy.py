@@ -20,7 +20,7 @@ import aiohttp
 
 from cluster.migration.etcd import Compacted, Etcd, Page, Pair
 from raftkv.client import Client, LineResult, NotFound
-from raftkv.client.responses import key_bytes, key_text
+from raftkv.client.encoding import key_bytes, key_text
 
 RENEWALS_PER_TTL: Final = 4
 LEASE_POLL_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s

@@ -34,7 +34,9 @@ The request path (start with `requests.py` to follow a `put`):
     nodes.py           chooses the next node                                    PURE
     connections.py     manages connections, and tracks whether a failed request was sent
     cache.py           caches values and tracks their age                       PURE
-    responses.py       defines results and errors                               PURE
+    responses.py       turns a response into a result or an error               PURE
+    errors.py          defines the errors                                       PURE
+    encoding.py        converts keys and values to and from JSON                PURE
     environment.py     finds the endpoints, the token and the certificates
     compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
 """
@@ -43,14 +45,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
-from raftkv.client.responses import (
-    Appended,
+from raftkv.client.errors import (
     BadRequest,
     ClientError,
     Compacted,
-    Deleted,
-    Incremented,
-    Item,
     LockHeld,
     LockLost,
     NotARaftkv,
@@ -60,11 +58,9 @@ from raftkv.client.responses import (
     Problem,
     QueueEmpty,
     StreamCut,
-    TransactionResult,
     Unavailable,
-    Value,
-    Written,
 )
+from raftkv.client.responses import Appended, Deleted, Incremented, Item, TransactionResult, Value, Written
 from raftkv.net.tls.contexts import client_context as tls_context
 
 if TYPE_CHECKING:

@@ -22,18 +22,18 @@ from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
 
-from raftkv.client.requests import TIMEOUT_SECONDS_MAX, Query, Request, Requests, json_request
-from raftkv.client.responses import (
-    Json,
+from raftkv.client.encoding import Json, key_of
+from raftkv.client.errors import (
+    NO_STATUS,
     LockHeld,
     LockLost,
     NotFound,
     Problem,
     Unavailable,
-    integer_of,
-    key_of,
     transient,
 )
+from raftkv.client.requests import TIMEOUT_SECONDS_MAX, Query, Request, Requests, json_request
+from raftkv.client.responses import integer_of
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.client")
@@ -334,7 +334,7 @@ class Lock:
             cancelled_by_loss and isinstance(error, asyncio.CancelledError)
         ):
             detail = f"the lock {self.name} was lost while it was in use"
-            raise LockLost(Problem(0, "lock_lost", detail, "unknown", retryable=False)) from error
+            raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "unknown", retryable=False)) from error
         # Any other exception ends the task or the program. As LockLost it could be swallowed.
 
     async def _release(self, *, is_late: bool = False) -> None:

@@ -14,24 +14,19 @@ from typing import IO, Any, Final, TypeVar, cast
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.downloads import ValueReader
+from raftkv.client.encoding import Json, bytes_of, fields_of_key, fields_of_keys, json_bytes
+from raftkv.client.errors import NotFound, not_a_raftkv
 from raftkv.client.requests import Query, Request, Requests
 from raftkv.client.responses import (
     Appended,
     Deleted,
     Incremented,
     Item,
-    Json,
-    NotFound,
     Response,
     Value,
     Written,
-    bytes_of,
-    fields_of_key,
-    fields_of_keys,
     integer_of,
     item_of,
-    json_bytes,
-    not_a_raftkv,
     revision_of,
     store_revision_of,
 )

@@ -14,7 +14,14 @@ from typing import Any, Final, TypeVar
 
 from raftkv.client.asynchronous import Client
 from raftkv.client.connections import CLOSED
-from raftkv.client.responses import ClientError, OutcomeUnknown, Problem, Unavailable, transient
+from raftkv.client.errors import (
+    NO_STATUS,
+    ClientError,
+    OutcomeUnknown,
+    Problem,
+    Unavailable,
+    transient,
+)
 from raftkv.system.threads import FORKED, Wakeup, start_real_thread, threads_are_greenlets
 
 # The garbage collector may close a client in a thread that holds a lock, such as a logging lock. Without a
@@ -254,5 +261,5 @@ def _wait_while_running(loop: asyncio.AbstractEventLoop, ended: Wakeup, timeout_
 def stalled(*, may_have_written: bool) -> ClientError:
     detail = "the client's thread is blocked, for example by a callback; move slow work to another thread"
     if may_have_written:
-        return OutcomeUnknown(Problem(0, "deadline", detail, "unknown", retryable=True))
+        return OutcomeUnknown(Problem(NO_STATUS, "deadline", detail, "unknown", retryable=True))
     return Unavailable(transient("deadline", detail))

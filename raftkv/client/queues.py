@@ -33,24 +33,24 @@ from typing import Any, Final, Literal
 
 from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination
-from raftkv.client.keys import Keys
-from raftkv.client.requests import ANSWER_SECONDS
-from raftkv.client.responses import (
+from raftkv.client.encoding import Json, bytes_of, fields_of_key
+from raftkv.client.errors import (
+    NO_STATUS,
     BadRequest,
     ClientError,
     Compacted,
-    Item,
-    Json,
     LockLost,
     NotFound,
     OutcomeUnknown,
     Problem,
     QueueEmpty,
     Unavailable,
-    bytes_of,
-    fields_of_key,
+    deadline_exceeded,
     transient,
 )
+from raftkv.client.keys import Keys
+from raftkv.client.requests import ANSWER_SECONDS
+from raftkv.client.responses import Item
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested
 from raftkv.client.watching import Watching
 
@@ -306,7 +306,7 @@ class Queue:
                 yield
         except TimeoutError:
             if timeout.expired():
-                raise Unavailable(transient("deadline", "no response before the deadline")) from None
+                raise deadline_exceeded() from None
             raise
         finally:
             probe_task.cancel()
@@ -388,7 +388,7 @@ class Queue:
         job_keys = (keys.job, keys.claim, keys.attempts)
         if not await self._if_claimed(keys, lease, list(map(Delete, job_keys))):
             detail = f"the job {job.key} was given to another worker, or deleted"
-            raise LockLost(Problem(0, "lock_lost", detail, "not_applied", retryable=False))
+            raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False))
 
     async def _fail(self, job: Job, keys: _JobKeys, lease: str, error: str) -> None:
         reason = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")

@@ -30,9 +30,10 @@ from yarl import URL
 
 from raftkv.client.cache import Cache
 from raftkv.client.connections import Connections, NoResponse
+from raftkv.client.encoding import Json
 from raftkv.client.nodes import Nodes
 from raftkv.client.race import Race
-from raftkv.client.responses import Json, Response
+from raftkv.client.responses import Response
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step, origin_of
 
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes

@@ -18,17 +18,17 @@ from dataclasses import dataclass, replace
 from random import Random
 from urllib.parse import urlsplit
 
-from raftkv.client.responses import (
+from raftkv.client.errors import (
+    NO_STATUS,
     ClientError,
     OutcomeUnknown,
     Problem,
-    Response,
     Unavailable,
-    error_of,
+    deadline_exceeded,
     not_a_raftkv,
-    problem_of,
     transient,
 )
+from raftkv.client.responses import Response, error_of, problem_of
 from raftkv.errors import Outcome
 
 log = logging.getLogger("raftkv.client")
@@ -101,7 +101,7 @@ class Attempts:
     def lost(self, detail: str) -> Step:
         """Handles a request that may have been sent, but got no complete response."""
         outcome: Outcome = "unknown" if self._write else "not_applied"
-        return self._retry(Problem(0, "connection_lost", detail, outcome, retryable=True), 0)
+        return self._retry(Problem(NO_STATUS, "connection_lost", detail, outcome, retryable=True), 0)
 
     @property
     def in_doubt(self) -> bool:
@@ -121,7 +121,7 @@ class Attempts:
         if last is not None and last.code == "unreachable" and no_leader is not None:
             # Without a quorum most nodes are down, but only one that responded can name the cause.
             return Unavailable(replace(no_leader, detail=f"{no_leader.detail} (last attempt: {last.detail})"))
-        return Unavailable(last or transient("deadline", "no response before the deadline"))
+        return deadline_exceeded() if last is None else Unavailable(last)
 
     def _retry(self, problem: Problem, delay_s_min: float) -> Step:
         self._last = problem

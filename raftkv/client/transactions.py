@@ -7,8 +7,9 @@ from dataclasses import dataclass, fields
 from typing import Final, Literal
 
 from raftkv.client.coordination import Fence, fence
+from raftkv.client.encoding import Json, from_json, to_json
 from raftkv.client.requests import Requests, json_request
-from raftkv.client.responses import Json, TransactionResult, from_json, integer_of, to_json
+from raftkv.client.responses import TransactionResult, integer_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,9 @@ from functools import partial
 from typing import IO, Final
 
 from raftkv.client.connections import Connections, NoResponse
+from raftkv.client.errors import NO_STATUS, OutcomeUnknown, Problem
 from raftkv.client.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
-from raftkv.client.responses import OutcomeUnknown, Problem, Response
+from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail, Step
 from raftkv.system.threads import in_thread
 
@@ -197,4 +198,4 @@ class _Attempt:
         stored = response.json().get("sha256", sent)
         if stored != sent:
             detail = f"the value was altered in transit: SHA-256 {sent} was sent, but {stored} was stored"
-            raise OutcomeUnknown(Problem(0, "digest_mismatch", detail, "unknown", retryable=False))
+            raise OutcomeUnknown(Problem(NO_STATUS, "digest_mismatch", detail, "unknown", retryable=False))

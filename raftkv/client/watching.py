@@ -14,19 +14,10 @@ import msgspec
 
 from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.coordination import WAIT_S
+from raftkv.client.encoding import fields_of_key, fields_of_keys, key_of
+from raftkv.client.errors import Compacted, Problem, deadline_exceeded
 from raftkv.client.requests import ANSWER_SECONDS, Query, Requests
-from raftkv.client.responses import (
-    Compacted,
-    Item,
-    Problem,
-    Unavailable,
-    fields_of_key,
-    fields_of_keys,
-    integer_of,
-    item_of,
-    key_of,
-    transient,
-)
+from raftkv.client.responses import Item, integer_of, item_of
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 _NDJSON: Final = "application/x-ndjson"
@@ -167,7 +158,7 @@ class Watching:
             since = min(since, self._silence.since)
         self._silence = _Silence(since, until)
         if until - since >= self._requests.timeout_s or not self._requests.has_reached_a_node:
-            raise Unavailable(transient("deadline", "no response before the deadline")) from None
+            raise deadline_exceeded() from None
 
     async def revision(self) -> int:
         """Returns the revision of the store. It includes every write that was acknowledged before the call.

@@ -36,7 +36,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client import Append, Change, Client, Compare, Put
-from raftkv.client.responses import fields_of_key
+from raftkv.client.encoding import fields_of_key
 
 _ENTRY: Final = re.compile(r"log/(\d{12})/(.+)")
 _IN_SEGMENT: Final = re.compile(r"log/(\d{12})([/+].+)?")

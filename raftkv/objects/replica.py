@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from raftkv.client import BadRequest, Client, ClientError, SyncClient
 from raftkv.client.compat import Compat
-from raftkv.client.responses import Unavailable, transient
+from raftkv.client.errors import Unavailable, transient
 from raftkv.client.watching import Update, follow
 from raftkv.objects.checkpoints import Capture
 from raftkv.objects.codec import Codec

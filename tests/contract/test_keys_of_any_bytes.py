@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.client import Append, Compare, Delete, Get, LineResult, Put, SyncClient
-from raftkv.client.responses import key_bytes
+from raftkv.client.encoding import key_bytes
 from tests.seeds import seeds
 
 FRAGMENTS = (

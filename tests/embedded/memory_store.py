@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from raftkv.client import Append, Change, Client, Compare, Item, Put, TransactionResult, Value
-from raftkv.client.responses import bytes_of
+from raftkv.client.encoding import bytes_of
 from raftkv.client.watching import Update
 
 

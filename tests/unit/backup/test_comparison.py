@@ -14,7 +14,7 @@ from cluster.backups.comparison import Plan, differences, items_of, operations
 from raftkv.backup import stored_log
 from raftkv.backup.changes import Changes
 from raftkv.backup.recovery import History, Target, read_history
-from raftkv.client.responses import to_json
+from raftkv.client.encoding import to_json
 from raftkv.config.limits import Limits
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine, prefix_end

@@ -7,14 +7,8 @@ from random import Random
 
 import pytest
 
-from raftkv.client.responses import (
-    BadRequest,
-    NotFound,
-    OutcomeUnknown,
-    PreconditionFailed,
-    Response,
-    Unavailable,
-)
+from raftkv.client.errors import BadRequest, NotFound, OutcomeUnknown, PreconditionFailed, Unavailable
+from raftkv.client.responses import Response
 from raftkv.client.retry import (
     IN_FLIGHT_MAX,
     SPAN_MAX,

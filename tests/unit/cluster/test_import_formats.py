@@ -24,7 +24,7 @@ from cluster.formats import (
     yaml_file,
 )
 from cluster.formats.records import Damaged, Doubt, Entry, FormatError
-from raftkv.client.responses import bytes_of, key_text
+from raftkv.client.encoding import bytes_of, key_text
 from tests.unit.system.test_text_files import saved
 
 __all__ = ["saved"]
