@@ -13,6 +13,7 @@ so no two calls would ever be the same.
 
 from __future__ import annotations
 
+import dis
 import linecache
 import os
 from collections.abc import Iterable, Iterator
@@ -51,7 +52,7 @@ class Definition(NamedTuple):
 
     module: str
     name: str  # with the enclosing classes and functions
-    words: frozenset[str]  # the globals and attributes that it uses, since two programs may share both names
+    words: frozenset[str]  # see `_words_of`; two programs may share both names
     twin: int | _Position  # which one it is, of the module's functions with this name and these words
 
 
@@ -92,17 +93,51 @@ def _name(qualname: str) -> str:
 
 
 def _words_of(code: CodeType) -> frozenset[str]:
-    """Leaves out constants and special names, which differ between versions of Python."""
-    words = {word for word in code.co_names if not word.startswith("__")}
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType) and inner.co_name in _COMPREHENSIONS:
-            words |= _words_of(inner)
+    """Returns the globals and attributes that a function uses, and for a lambda also its literals.
+
+    The lambdas of a table often differ only in a literal. If their order had to tell them apart, a new row
+    would rename all the later ones. Special names are left out, since they differ between versions of Python.
+    """
+    parts = list(_with_comprehensions(code))
+    words = {word for part in parts for word in part.co_names if not word.startswith("__")}
+    if code.co_name == "<lambda>":
+        words.update(literal for part in parts for literal in _literals_of(part))
     return frozenset(words)
 
 
+def _with_comprehensions(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType) and inner.co_name in _COMPREHENSIONS:
+            yield from _with_comprehensions(inner)
+
+
+def _literals_of(code: CodeType) -> Iterator[str]:
+    """Reads the instructions, because `co_consts` may have unused values, and in 3.14 lacks small numbers."""
+    for step in dis.get_instructions(code):
+        if step.opname == "LOAD_SMALL_INT":
+            yield from _scalars_in(step.arg)
+        elif step.opcode in dis.hasconst and step.arg is not None:
+            yield from _scalars_in(code.co_consts[step.arg])
+
+
+def _scalars_in(constant: object) -> Iterator[str]:
+    """Yields the strings and numbers in a constant. Each version of Python groups them in its own way."""
+    if isinstance(constant, slice):
+        constant = (constant.start, constant.stop, constant.step)
+    if isinstance(constant, tuple | frozenset):
+        for item in constant:
+            yield from _scalars_in(item)
+    elif type(constant) in (str, bytes, int, float):
+        yield ascii(constant)
+
+
 def _twin_of(code: CodeType) -> int | _Position:
-    """Counts the twins before this function. Python drops a module's code once it has run, so that takes the
-    source. Code without a file, as that of `python -c`, is identified by its position instead."""
+    """Counts this function's *twins*, which have its name and its words, that come before it in its file.
+
+    Python drops a module's code once it has run, so this compiles the source again. Code without a file, as
+    that of `python -c`, is identified by its position instead.
+    """
     file, position = code.co_filename, _position_of(code)
     if file.startswith("<"):
         return position

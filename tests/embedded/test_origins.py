@@ -12,6 +12,7 @@ from raftkv.objects.origins import Origins
 
 HOOK = "def hook(): return call('mail')"
 TWINS = "hook = [lambda: call(), lambda: call()][{}]"
+RULES = "hook = [{}lambda: call(10), lambda: call(20)][-1]"
 
 
 def origin_of(source: str, file: Path | str, imported_as: str | None = None) -> str:
@@ -33,11 +34,22 @@ def origin_of(source: str, file: Path | str, imported_as: str | None = None) -> 
         (HOOK, f"# a comment\n{HOOK}", True),
         (HOOK, 'def hook():\n  "Sends mail."\n  return call("mail")', True),
         (TWINS.format(1), "new = lambda: print()\n" + TWINS.format(1), True),
+        (RULES.format(""), RULES.format("lambda: call(5), "), True),
+        ("hook = lambda: call('mail')", "hook = lambda: call('text')", False),
         (TWINS.format(0), TWINS.format(1), False),
         (HOOK, HOOK.replace("'mail'", "print"), False),
         (f"{HOOK}\n{HOOK}", f"{HOOK}\nif not call:\n  {HOOK}", False),
     ],
-    ids=["moved", "documented", "after a new lambda", "twins", "another program", "defined twice"],
+    ids=[
+        "moved",
+        "documented",
+        "after a new lambda",
+        "after a new rule",
+        "another literal",
+        "twins",
+        "another program",
+        "defined twice",
+    ],
 )
 def test_functions_in_files_of_one_name(tmp_path: Path, one: str, other: str, is_same: bool) -> None:
     assert (origin_of(one, tmp_path / "1/app.py") == origin_of(other, tmp_path / "2/app.py")) is is_same
@@ -59,6 +71,11 @@ def test_a_module_is_the_same_whether_it_is_run_or_imported(tmp_path: Path) -> N
 def test_a_function_stays_the_same_when_its_file_is_replaced(tmp_path: Path, replacement: str) -> None:
     (tmp_path / "app.py").write_text(replacement)
     assert origin_of(f"\n{HOOK}", str(tmp_path / "app.py")) == origin_of(HOOK, tmp_path / "new/app.py")
+
+
+def test_a_rule_in_a_table_stays_the_same_when_its_file_is_replaced(tmp_path: Path) -> None:
+    file, source = tmp_path / "app.py", RULES.format("")
+    assert origin_of(f"\n{source}", file) == origin_of(source, str(file))
 
 
 def test_a_comprehension_is_part_of_its_function(tmp_path: Path) -> None:
