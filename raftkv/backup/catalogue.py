@@ -12,6 +12,7 @@ snapshot from after it (`Catalogue.damaged_index`).
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from itertools import chain
@@ -32,6 +33,7 @@ from raftkv.snapshot.codec import (
 
 T = TypeVar("T")
 
+_TOO_NEW: Final = re.compile(r"the manifest (has|is of) format 6, this release reads")
 OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
 
 
@@ -316,7 +318,15 @@ def decode(data: bytes) -> Catalogue:
         for run in upload.runs
     ):
         raise SnapshotDamaged("it shares chunks that a snapshot doesn't have")
-    return catalogue
+    return _without_false_damage(catalogue)
+
+
+def _without_false_damage(catalogue: Catalogue) -> Catalogue:
+    """The commands of earlier releases record a snapshot as damaged if its format is too new for them."""
+    sound = [upload for upload in catalogue.uploads if _TOO_NEW.search(upload.damage)]
+    if not sound:
+        return catalogue
+    return catalogue.with_uploads(*(replace(upload, damage="") for upload in sound))
 
 
 def checked(data: bytes, kind: type[T]) -> T:
