@@ -26,7 +26,7 @@ class Compat(Enum):
     UNTYPED_VALUES = "0.2", "`kv import` gives scalars no content type, and exports have only strings."
     NDJSON_EXPORT = "0.2", "`kv export --file` writes NDJSON by default, whatever the file's name."
     HEALTHY_NEAR_QUOTA = "0.2", "`/health` succeeds just below the quota."
-    LIVE_RESULTS = "0.2", "A replicated call returns the method's result itself, not a copy."
+    LIVE_RESULTS = "0.2", "A replicated call returns its result itself: no copy, and in a method no future."
 
     def __init__(self, last_release: str, description: str) -> None:
         self.last_release = last_release

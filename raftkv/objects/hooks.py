@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 
+from raftkv.client.compat import Compat
 from raftkv.objects.log import Entry
 
 log = logging.getLogger("raftkv.objects")
@@ -22,13 +23,13 @@ class HookRule:
     log, which keeps an upgraded program's results, and agrees with its older processes.
 
     Neither the code nor an empty log shows whether a program was written for release 0.2.0, which had no
-    hooks. So this class warns where such a program would get other results.
+    hooks. Only `RAFTKV_COMPAT` does. Without it, this class warns where such a program gets other results.
     """
 
     def __init__(self, prefix: str, chosen: bool | None) -> None:
         self._prefix = prefix
         self._chosen = chosen
-        self._log_has_hooks = True
+        self._log_has_hooks = not Compat.LIVE_RESULTS.enabled()  # until an entry says otherwise
         self._log_has_calls_of_hooks = False
         self._warned: set[str] = set()  # of these events
 

@@ -115,8 +115,9 @@ class Replica:
 
         With `hooks=False`, every call that a replicated method makes is part of it, however it is reached.
         With True, the calls of change hooks go through the log. The default is the choice that the log
-        remembers, and True for a new log. Without hooks, an attribute that is set before `super().__init__()`
-        stays local if it can't be saved, or if processes start with different values in it.
+        remembers. For a new log it is True, unless `RAFTKV_COMPAT` is set. Without hooks, an attribute that
+        is set before `super().__init__()` stays local if it can't be saved, or if processes start with
+        different values in it.
         """
         if not prefix.strip("/"):
             raise ValueError("prefix must not be empty")

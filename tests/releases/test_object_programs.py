@@ -42,8 +42,8 @@ THEMES = {
     ),
     "0.3.0": ("wrong arguments", "hooks", "hooks that look alike", "early state", "local resources"),
 }
-# Only stored objects show that a program is one of 0.2.0. See "Nested calls and hooks" in docs/embedded.md.
-NEEDS_AN_OPTION = ("results of indirect calls", "without stored objects")
+# Nothing else shows that such a program is one of 0.2.0. See "From 0.2.0" in docs/upgrading.md.
+NEEDS_COMPAT = ("results of indirect calls", "without stored objects")
 
 
 @pytest.fixture(scope="module")
@@ -53,13 +53,18 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @pytest.fixture(scope="module")
-def host_of(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Build], Host]]:
+def host_of(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Host]]:
     @cache
-    def start(build: Build) -> Host:
+    def start(build: Build, compat: str = "") -> Host:
         command = build.python(
             "-m", "tests.releases.object_host", node.url, str(tmp_path_factory.mktemp("programs"))
         )
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        process = subprocess.Popen(
+            ["env", f"RAFTKV_COMPAT={compat}", *command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
         stack.enter_context(process)
 
         def ask(*words: object) -> object:
@@ -106,7 +111,7 @@ def test_an_upgrade_changes_no_result(node: Node, host_of, version: str, theme: 
         expected = run(program, secrets.token_hex(), old, new, NO_UPGRADE)
         assert all(command == "call" for command, _, result in expected if isinstance(result, dict))
         for upgrade, upgraded in UPGRADES.items():
-            if (theme, upgrade) != NEEDS_AN_OPTION:
-                prefix, case = secrets.token_hex(), f"seed {seed}, {upgrade}"
-                assert run(program, prefix, old, new, upgraded) == expected, case
-                assert list(node.client.list(f"{prefix}/checkpoints/")), f"{case}: there is no checkpoint"
+            today = host_of(TODAY, release.compat) if (theme, upgrade) == NEEDS_COMPAT else new
+            prefix, case = secrets.token_hex(), f"seed {seed}, {upgrade}"
+            assert run(program, prefix, old, today, upgraded) == expected, case
+            assert list(node.client.list(f"{prefix}/checkpoints/")), f"{case}: there is no checkpoint"
