@@ -283,9 +283,12 @@ class Consumers:
         return self._sender.connected or None
 
     def _getFuncName(self, method: tuple[int, str]) -> str:
-        raise TypeError(
+        error = TypeError(
             f"{method[1]} was not called through its object, or was looked up before the Replica had started"
         )
+        if self._is_applying():  # The caller may be in another process, where nothing fails.
+            log.warning("call_failed method=%s reason=%r", method[1], error)
+        raise error
 
     def _intercepting(self, name: str, kind: type) -> type:
         """Returns a subclass whose MRO has overrides in front of each class with replicated methods. One set

@@ -209,3 +209,12 @@ async def test_a_program_of_0_2_0_starts_a_log_without_hooks_but_follows_an_exis
     async with Replica(store, "app", {"it": (board := Board())}):
         board.hooks.append(lambda news: board.note(news))
         assert await board.announce("news") == results
+
+
+async def test_a_hook_that_was_looked_up_too_early_is_reported_where_it_fails(store, caplog) -> None:
+    one, two = Board(), Board()
+    two.hooks.append(two.note)
+    async with Replica(store, "app", {"it": one}), Replica(store, "app", {"it": two}) as second:
+        await one.announce(1)
+        await second.refresh()
+    assert "call_failed method=note" in caplog.text
