@@ -71,5 +71,9 @@ def open_page(browser: Browser) -> Iterator[OpenPage]:
 
     yield open_console
     for context in contexts:
+        # The console polls, so a route's handler may still be running. Closing would discard its
+        # response, and Playwright would raise the error from its next call, which is in the next test.
+        for page in context.pages:
+            page.unroute_all(behavior="ignoreErrors")
         context.close()
     assert errors == []
