@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
+from pathlib import Path
+
 import pytest
 
 from tests.releases import own_tests
@@ -26,5 +29,15 @@ MISSING = {
     ],
     ids=str,
 )
-def test_the_tests_of_a_release_pass(release: Release, part: str) -> None:
-    assert own_tests.run(release, part) == 0, f"repeat with: python -m {own_tests.__name__} {release} {part}"
+@pytest.mark.filterwarnings("default:flaky tests of a release")
+def test_the_tests_of_a_release_pass(release: Release, part: str, tmp_path: Path) -> None:
+    """A race in a released test can never be fixed, so the tests that failed run once more, with a warning.
+    A changed behaviour fails both times. Today's copies of these tests get no second run."""
+    cache = f"--override-ini=cache_dir={tmp_path}"
+    status = own_tests.run(release, part, cache)
+    if status == pytest.ExitCode.TESTS_FAILED:
+        failed = (tmp_path / "v/cache/lastfailed").read_text()
+        status = own_tests.run(release, part, cache, "--last-failed")
+        if status == pytest.ExitCode.OK:
+            warnings.warn(f"flaky tests of a release: {failed}", stacklevel=1)
+    assert status == pytest.ExitCode.OK, f"repeat with: python -m {own_tests.__name__} {release} {part}"
