@@ -16,6 +16,7 @@ requested point, or it fails and names the points that it can restore.** Absence
     stored_log.py    the committed log between snapshots; `ranges.py` has its format
     older/           the first release's format, which clusters at level 1 still write
     backup.py        runs all of this on the leader, through `snapshot_shipper.py` and `log_shipper.py`
+    log_shipper.py   sends the log; also `position.py`, `leader_clocks.py` and `history_check.py`
     recovery.py      restores a past state; also `replay.py`, `stored_tokens.py` and `download.py`
     restorable.py    decides which objects of values the backups still need
     mirror.py        copies the backups into a second store, reading through `any_copy.py`

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from raftkv.backup.log_shipper import LogShipper, Position
+from raftkv.backup.log_shipper import LogShipper
 from raftkv.backup.older.format_1_log import CompatibleLog
+from raftkv.backup.position import Position
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.retention import Retention
 from raftkv.backup.snapshot_shipper import ArchivePolicy, ShipperInput, SnapshotShipper

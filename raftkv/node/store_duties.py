@@ -12,7 +12,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.log_shipper import WAITING_BYTES_MAX, Position
+from raftkv.backup.log_shipper import WAITING_BYTES_MAX
+from raftkv.backup.position import Position
 from raftkv.backup.store import BackupStore
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL

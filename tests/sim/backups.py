@@ -21,6 +21,7 @@ from unittest import mock
 import msgspec
 
 from raftkv.backup import (
+    leader_clocks,
     log_shipper,
     publishing,
     snapshot_shipper,
@@ -30,8 +31,8 @@ from raftkv.backup import (
 )
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Register
-from raftkv.backup.log_shipper import Position
 from raftkv.backup.moments import NotRestorable, Span
+from raftkv.backup.position import Position
 from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import History, Recovered, Target, recover
 from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
@@ -71,7 +72,7 @@ WINDOW_S = 8.0
 DURATION_S = 14.0
 RESTORES = 8  # per run
 # The clock skew from log time that goes unrecorded, plus rounding error.
-TOLERANCE_MS = log_shipper.CLOCK_STEP_MS + 10
+TOLERANCE_MS = leader_clocks.CLOCK_STEP_MS + 10
 
 T = TypeVar("T")
 
@@ -234,7 +235,7 @@ class BackupProcess(NodeProcess):
             engine.compaction.request(lambda _: None)
         log = self.backup._log_shipper
         assert log is not None
-        if leading and log._checked_term == engine.core.term:
+        if leading and log._stage is not log_shipper._Stage.UNREAD:
             self._world.had_gap |= self.backup._snapshot_shipper.open_gap
             if not self.backup._snapshot_shipper.open_gap:
                 self._world.claimed = max(self._world.claimed, log.archived)

@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.log_shipper import Position
+from raftkv.backup.position import Position
 from raftkv.backup.retention import Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore

@@ -264,7 +264,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "archive-waits-after-an-election",
         "a new leader archives the log only after its follower poll interval",
-        (Edit(log_shipper.LogShipper, "_note", 'self._due_at = float("-inf")', "pass"),),
+        (Edit(log_shipper.LogShipper, "_change_term", "self._due_at = LONG_AGO", "pass"),),
         exposed_by=scenario("disaster"),
     ),
     Mutant(

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.backup.backup import Backup
 from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.log_shipper import Position
+from raftkv.backup.position import Position
 from raftkv.backup.recovery import Target, recover
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore

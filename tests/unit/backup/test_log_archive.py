@@ -11,7 +11,8 @@ import pytest
 
 from raftkv.backup import log_shipper, stored_log
 from raftkv.backup.bucket import Register
-from raftkv.backup.log_shipper import FOLLOWER_POLL_S, STALL_TIMEOUT_S, LogShipper, Position
+from raftkv.backup.log_shipper import FOLLOWER_POLL_S, STALL_TIMEOUT_S, LogShipper
+from raftkv.backup.position import Position
 from raftkv.backup.ranges import Entry
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.backup.backup import EVERYTHING, Backup
 from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
-from raftkv.backup.log_shipper import Position
+from raftkv.backup.position import Position
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Stores
