@@ -3,7 +3,7 @@
 import http from 'k6/http';
 import { check } from 'k6';
 import { Counter } from 'k6/metrics';
-import { clear, expected, get, named, prepare, put, seconds, urls } from './cluster.js';
+import { clear, expected, get, named, prepare, put, seconds, under, urls } from './cluster.js';
 
 const PREFIX = 'loadtest/cas/';
 const KEY = `${PREFIX}counter`;
@@ -18,7 +18,7 @@ export const options = {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
     cas_won: ['count>0'],
-    'http_req_duration{name:PUT}': ['p(99)<500'],
+    'http_req_duration{name:PUT}': [under('p(99)', 500)],
   },
 };
 

@@ -63,3 +63,8 @@ export function clear(prefix) {
     }
   }
 }
+
+// Returns a threshold for a latency. The limits suit a LAN and idle machines, so LATENCY_FACTOR can raise them all.
+export function under(statistic, limitMs) {
+  return `${statistic}<${limitMs * Number(__ENV.LATENCY_FACTOR || 1)}`;
+}

@@ -4,7 +4,7 @@
 import http from 'k6/http';
 import { check, sleep } from 'k6';
 import { Counter, Trend } from 'k6/metrics';
-import { clear, named, prepare, seconds, urls } from './cluster.js';
+import { clear, named, prepare, seconds, under, urls } from './cluster.js';
 
 const PREFIX = 'loadtest/failover/';
 const TRIES_MAX = 100;
@@ -19,7 +19,7 @@ export const options = {
   thresholds: {
     checks: ['rate==1'],
     // The maximum is the outage that the kill caused. An election takes 2 s.
-    increment_until_done: ['max<10000', 'med<500'],
+    increment_until_done: [under('max', 10000), under('med', 500)],
   },
 };
 

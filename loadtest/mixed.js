@@ -1,6 +1,6 @@
 // 90% reads and 10% writes through any node, from 20 users without think time.
 import { check } from 'k6';
-import { VALUE, clear, get, prepare, put, seconds } from './cluster.js';
+import { VALUE, clear, get, prepare, put, seconds, under } from './cluster.js';
 
 const PREFIX = 'loadtest/mixed/';
 const KEYS = 200;
@@ -11,9 +11,9 @@ export const options = {
   thresholds: {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
-    'http_req_duration{name:PUT}': ['p(99)<500'],
-    'http_req_duration{name:GET}': ['p(99)<300'],
-    'http_req_duration{name:GET stale}': ['p(99)<200'],
+    'http_req_duration{name:PUT}': [under('p(99)', 500)],
+    'http_req_duration{name:GET}': [under('p(99)', 300)],
+    'http_req_duration{name:GET stale}': [under('p(99)', 200)],
   },
 };
 

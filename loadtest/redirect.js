@@ -1,7 +1,7 @@
 // Writes through any node request a redirect to the leader, and follow it.
 import { check } from 'k6';
 import http from 'k6/http';
-import { VALUE, clear, prepare, put, seconds } from './cluster.js';
+import { VALUE, clear, prepare, put, seconds, under } from './cluster.js';
 
 const PREFIX = 'loadtest/redirect/';
 const KEYS = 200;
@@ -9,7 +9,11 @@ const KEYS = 200;
 export const options = {
   vus: 10,
   duration: `${seconds}s`,
-  thresholds: { checks: ['rate==1'], http_req_failed: ['rate==0'], 'http_req_duration{name:PUT}': ['p(99)<500'] },
+  thresholds: {
+    checks: ['rate==1'],
+    http_req_failed: ['rate==0'],
+    'http_req_duration{name:PUT}': [under('p(99)', 500)],
+  },
 };
 
 const following = {

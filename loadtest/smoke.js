@@ -1,14 +1,18 @@
 // One user sends each kind of request through any node, to check that the basics work.
 import http from 'k6/http';
 import { check } from 'k6';
-import { VALUE, anyNode, clear, expected, get, named, prepare, put, seconds } from './cluster.js';
+import { VALUE, anyNode, clear, expected, get, named, prepare, put, seconds, under } from './cluster.js';
 
 const PREFIX = 'loadtest/smoke/';
 
 export const options = {
   vus: 1,
   duration: `${seconds}s`,
-  thresholds: { checks: ['rate==1'], http_req_failed: ['rate==0'], 'http_req_duration{name:PUT}': ['p(95)<500'] },
+  thresholds: {
+    checks: ['rate==1'],
+    http_req_failed: ['rate==0'],
+    'http_req_duration{name:PUT}': [under('p(95)', 500)],
+  },
 };
 
 export function setup() {

@@ -1,7 +1,7 @@
 // A steady, moderate load for DURATION: at least 10 minutes, preferably hours. Look for growth in the HTML
 // report's latencies, and in the nodes' memory, which the runner prints at the end.
 import { check } from 'k6';
-import { VALUE, clear, get, prepare, put, seconds } from './cluster.js';
+import { VALUE, clear, get, prepare, put, seconds, under } from './cluster.js';
 
 const PREFIX = 'loadtest/soak/';
 const KEYS = 1000;
@@ -21,8 +21,8 @@ export const options = {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
     dropped_iterations: ['count<1'],
-    'http_req_duration{name:PUT}': ['p(99)<500'],
-    'http_req_duration{name:GET}': ['p(99)<500'],
+    'http_req_duration{name:PUT}': [under('p(99)', 500)],
+    'http_req_duration{name:GET}': [under('p(99)', 500)],
   },
 };
 

@@ -2,7 +2,7 @@
 // Retry-After, nothing else may fail, and latency must recover after the spike.
 import { check } from 'k6';
 import { Counter } from 'k6/metrics';
-import { VALUE, clear, expected, prepare, put, seconds } from './cluster.js';
+import { VALUE, clear, expected, prepare, put, seconds, under } from './cluster.js';
 
 const PREFIX = 'loadtest/spike/';
 const KEYS = 100;
@@ -29,9 +29,9 @@ export const options = {
   thresholds: {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
-    'http_req_duration{scenario:calm}': ['p(95)<300'],
-    'http_req_duration{scenario:spike}': ['p(95)<5000'],
-    'http_req_duration{scenario:after}': ['p(95)<300'],
+    'http_req_duration{scenario:calm}': [under('p(95)', 300)],
+    'http_req_duration{scenario:spike}': [under('p(95)', 5000)],
+    'http_req_duration{scenario:after}': [under('p(95)', 300)],
   },
 };
 
