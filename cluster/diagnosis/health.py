@@ -1,8 +1,7 @@
 """Derives a cluster's health from the status of its nodes. PURE.
 
 `raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `assess_health`,
-so they can't contradict each other. Reachability and failure tolerance come from the nodes
-(`raft/quorum.py`).
+so they can't contradict each other.
 
 - healthy: every member serves linearizable reads, all peer links are up, and no alarm is raised.
 - degraded: the cluster works, but is not healthy.
@@ -11,7 +10,7 @@ so they can't contradict each other. Reachability and failure tolerance come fro
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
@@ -24,39 +23,73 @@ EXIT_CODES: dict[State, int] = {"healthy": 0, "degraded": 1, "down": 2}
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """`reachable` of the `voters` respond, and `failures_tolerated` more of them may fail."""
+    """The verdict on a cluster. If no node responded, the fields after `problems` keep their defaults."""
 
     state: State
-    summary: str
+    summary: str  # one line
     problems: tuple[str, ...]
-    leader: str | None
-    term: int
-    voters: int
-    quorum: int
-    reachable: int
-    failures_tolerated: int
+    leader: str | None = None
+    term: int = 0
+    voters: int = 0
+    quorum: int = 0  # how many voters must respond
+    reachable: int = 0  # how many do
+    failures_tolerated: int = 0  # how many more may fail; never negative
 
 
 def assess_health(nodes: Sequence[Node]) -> Health:
-    best = best_informed(nodes)
-    status = {} if best is None else best.status
-    leader, term = status.get("leader"), int(status.get("term", 0))
-    quorum = status.get("quorum", {"voters": [], "quorum": 0, "reachable": 0, "tolerance": 0})
-    voters, reachable, tolerated = len(quorum["voters"]), quorum["reachable"], max(0, quorum["tolerance"])
     problems = tuple(_problems(nodes))
-    state: State = "down"
-    if best is None and any(node.access_denied for node in nodes):
-        summary = "nothing is known: the nodes require a token with permission for this; give --token-file"
-    elif best is None:
-        summary = f"none of {len(nodes)} nodes can be reached"
-    elif not any(node.serves for node in nodes):
-        summary = best.why_not_ready
-    else:
+    best = best_informed(nodes)
+    if best is None:
+        return Health("down", _why_nothing_is_known(nodes), problems)
+    leader, term = best.status.get("leader"), int(best.status["term"])
+    quorum = reported_quorum(best)
+    voters, reachable = len(quorum["voters"]), _responding_voters(best, nodes)
+    tolerated = max(0, reachable - quorum["quorum"])
+    state: State
+    if any(node.serves for node in nodes):
         state = "degraded" if problems else "healthy"
         led = f"{leader} leads in term {term}" if leader else "no leader"
         tolerance = f"{tolerated} more may fail" if tolerated else "none may fail"
         summary = f"{reachable} of {voters} voters respond, {led}, {tolerance}"
-    return Health(state, summary, problems, leader, term, voters, quorum["quorum"], reachable, tolerated)
+    else:
+        state, summary = "down", best.why_not_ready
+    return Health(
+        state,
+        summary,
+        problems,
+        leader=leader,
+        term=term,
+        voters=voters,
+        quorum=quorum["quorum"],
+        reachable=reachable,
+        failures_tolerated=tolerated,
+    )
+
+
+def _why_nothing_is_known(nodes: Sequence[Node]) -> str:
+    if any(node.access_denied for node in nodes):
+        return "nothing is known: the nodes require a token with permission for this; give --token-file"
+    return f"none of {len(nodes)} nodes can be reached"
+
+
+def _responding_voters(best: Node, nodes: Sequence[Node]) -> int:
+    """Counts the voters that respond both to the leader and to the survey.
+
+    The cluster still counts a member that has just died, until its silence has lasted a while. Operators
+    restart nodes by this number, so it errs on the low side: a voter that only this machine can't reach is
+    not counted either.
+    """
+    quorum = reported_quorum(best)
+    silent = {node.name for node in nodes if not node.responded}
+    if best.status["role"] == "leader":  # A follower's broken link to another follower costs no vote.
+        silent |= {peer["name"] for peer in best.status["peers"] if not peer["reachable"]}
+    return min(int(quorum["reachable"]), len(set(quorum["voters"]) - silent))
+
+
+def reported_quorum(node: Node | None) -> Mapping[str, Any]:
+    """Returns the `Quorum` of `raft/quorum.py` from a node's status, or an empty one if there is none."""
+    status = {} if node is None else node.status
+    return status.get("quorum") or {"voters": [], "quorum": 0, "reachable": 0, "tolerance": 0}
 
 
 def best_informed(nodes: Sequence[Node]) -> Node | None:
@@ -133,8 +166,7 @@ def _problems_of(node: Node, down: set[str]) -> Iterator[str]:
 
 def document(health: Health, nodes: Sequence[Node]) -> dict[str, Any]:
     """Returns the JSON output. `ready` counts the voters that serve clients."""
-    best = best_informed(nodes)
-    voters = () if best is None else best.status.get("quorum", {}).get("voters", ())
+    voters = reported_quorum(best_informed(nodes))["voters"]
     return {
         **asdict(health),
         "ready": len({node.name for node in nodes if node.serves and node.name in voters}),
