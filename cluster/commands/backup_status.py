@@ -8,13 +8,8 @@ from typing import Any
 
 import click
 
-from cluster.commands.connection import (
-    client_settings,
-    connection_options,
-    exit_on_error,
-    output_option,
-)
-from cluster.commands.output import print_json, print_table
+from cluster.commands.connection import client_settings, connection_options, exit_on_error
+from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.store import opened, store_option
 from raftkv.backup.moments import Moment, text_of
 from raftkv.backup.move_record import load_move

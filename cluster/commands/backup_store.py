@@ -9,11 +9,8 @@ import sys
 import click
 from msgspec.structs import replace
 
-from cluster.commands.connection import (
-    EXIT_OTHER,
-    confirm,
-    yes_option,
-)
+from cluster.commands.confirmation import confirm, is_unattended, yes_option
+from cluster.commands.exit_codes import EXIT_OTHER
 from cluster.commands.output import escaped
 from cluster.commands.store import cluster_option, opened, published, store_option
 from raftkv.backup.bucket import RECORD
@@ -100,7 +97,7 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
             click.echo(f"lost: {escaped(key_text(key))}")
         if loss.key_count > len(loss.keys):
             click.echo(f"and {loss.key_count - len(loss.keys)} more")
-        if not yes and not sys.stdin.isatty():  # There is no other way to see the list.
+        if is_unattended(yes=yes):  # A script may have run this only to see the list.
             raise click.UsageError("nothing was given up, since there is no terminal to ask on: add --yes")
         confirm(f"Give up the values of these {loss.key_count} keys?", yes=yes)
         accepted = tuple(sorted({*move.accepted, *loss.objects}))

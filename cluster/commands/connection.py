@@ -1,4 +1,12 @@
-"""The options, client and exit codes shared by all commands that connect to a cluster."""
+"""Connects a command to a cluster, and turns a failed request into a message and an exit code.
+
+Most commands need only `@with_client`. One that builds its own client, such as an asynchronous one, combines
+the three parts itself: `@connection_options`, `client_settings` and `exit_on_error`.
+
+The options depend on each other. `--context` names a stored cluster, which supplies the variables that the
+other options default to. The TLS files decide whether an endpoint without a scheme gets https. So the
+callbacks leave their results in click's `ctx.meta`, where later options and `client_settings` find them.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +23,14 @@ from typing import Any, NoReturn, TypeVar
 import click
 
 from cluster.commands.duration import Duration
+from cluster.commands.exit_codes import (
+    EXIT_NOT_FOUND,
+    EXIT_OTHER,
+    EXIT_PRECONDITION,
+    EXIT_UNAVAILABLE,
+    EXIT_UNKNOWN,
+    EXIT_USAGE,
+)
 from cluster.commands.output import escaped
 from raftkv.client import (
     BadRequest,
@@ -33,11 +49,6 @@ from raftkv.client import (
 from raftkv.client.environment import DEFAULT_HOSTS, in_context, token_of
 from raftkv.errors import ConfigError
 
-EXIT_OTHER, EXIT_USAGE, EXIT_NOT_FOUND, EXIT_PRECONDITION, EXIT_UNAVAILABLE, EXIT_UNKNOWN = 1, 2, 3, 4, 5, 6
-EXIT_CODES_HELP = (
-    "Exit codes: 0 done, 2 refused or wrong usage, 3 not found, 4 precondition failed, 5 unavailable "
-    "(nothing was written), 6 outcome unknown (it may have been written), 1 anything else."
-)
 _EXIT_CODES: dict[type[ClientError], int] = {
     BadRequest: EXIT_USAGE,
     NotFound: EXIT_NOT_FOUND,
@@ -80,13 +91,11 @@ RETRY_REPORT_GAP_S = 5.0  # after a gap this long, the quiet period starts again
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
-# --- options -----------------------------------------------------------------------------------------------
-
 # The keys under which click's context holds the security options for `client_settings`.
 _VARIABLES = "raftkv.variables"  # the environment, with the chosen context applied
 _ENDPOINTS = "raftkv.endpoints"  # the value of `--endpoints`, or ""
-_FILES = "raftkv.files"
-_TOKEN = "raftkv.token"
+_TLS_FILES = "raftkv.files"  # the paths that were given, by option name
+_TOKEN_FILE = "raftkv.token"  # a path, or None
 
 
 class _Setting(click.Option):
@@ -97,8 +106,8 @@ class _Setting(click.Option):
         return ctx.meta.get(_VARIABLES, os.environ).get(self.envvar) or None
 
 
-class _Context(click.Option):
-    """Records the value of `--endpoints` before the callback runs."""
+class _ContextOption(click.Option):
+    """`--context`. Its callback needs the raw value of `--endpoints`, which click processes only later."""
 
     def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
@@ -162,7 +171,7 @@ def security_options(command: _Command) -> _Command:
         )(command)
     return click.option(  # the first eager option, because the others read its variables
         "--context",
-        cls=_Context,
+        cls=_ContextOption,
         envvar="RAFTKV_CONTEXT",
         show_envvar=True,
         callback=_apply_context,
@@ -171,25 +180,6 @@ def security_options(command: _Command) -> _Command:
         metavar="NAME",
         help="Cluster to use, from `raftkv context list`.",
     )(command)
-
-
-output_option = click.option(
-    "-o",
-    "--output",
-    type=click.Choice(["table", "json"]),
-    default="table",
-    show_default=True,
-    help="Output format. Piped tables have tabs between columns.",
-)
-
-
-yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
-
-
-def confirm(question: str, *, yes: bool) -> None:
-    """Prompts only on a terminal, because a script can't reply. Exits if the user declines."""
-    if not yes and sys.stdin.isatty():
-        click.confirm(question, abort=True, err=True)
 
 
 def _apply_context(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
@@ -207,21 +197,18 @@ def _endpoints(ctx: click.Context, option: click.Parameter, value: str | None) -
     if value is None:
         return None
     try:
-        return parse_endpoints(value, "https" if ctx.meta.get(_FILES) else "http")
+        return parse_endpoints(value, "https" if ctx.meta.get(_TLS_FILES) else "http")
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
 
 def _store_tls_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
     if value is not None:
-        ctx.meta.setdefault(_FILES, {})[option.name] = value
+        ctx.meta.setdefault(_TLS_FILES, {})[option.name] = value
 
 
 def _store_token_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
-    ctx.meta[_TOKEN] = value
-
-
-# --- the client --------------------------------------------------------------------------------------------
+    ctx.meta[_TOKEN_FILE] = value
 
 
 def with_client(command: Callable[..., None]) -> Callable[..., None]:
@@ -240,10 +227,12 @@ def client_settings() -> dict[str, Any]:
     """Returns a client's `tls` and `token` from the running command's options. Raises UsageError."""
     ctx = click.get_current_context(silent=True)
     meta = {} if ctx is None else ctx.meta
-    files: dict[str, Path] = meta.get(_FILES, {})
+    files: dict[str, Path] = meta.get(_TLS_FILES, {})
     try:
         variables: Mapping[str, str] = meta.get(_VARIABLES, os.environ)
-        token = token_of(variables, meta.get(_TOKEN))  # never from the command line, which others can read
+        token = token_of(
+            variables, meta.get(_TOKEN_FILE)
+        )  # never from the command line, which others can read
         settings: dict[str, Any] = {} if token is None else {"token": token}
         if files:
             tls = tls_context(files.get("ca_file"), files.get("cert_file"), files.get("key_file"))
@@ -251,9 +240,6 @@ def client_settings() -> dict[str, Any]:
     except (ConfigError, ValueError) as error:
         raise click.UsageError(str(error)) from None
     return settings
-
-
-# --- errors ------------------------------------------------------------------------------------------------
 
 
 @contextmanager
@@ -269,6 +255,7 @@ def exit_on_error() -> Iterator[None]:
             f"{error.object!r} is not UTF-8. Only keys and values can be any bytes"
         ) from None
     except BrokenPipeError:  # the reader of our stdout has closed it, as `head` does
+        # Python flushes stdout at exit, which would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(EXIT_OTHER)
 
@@ -276,7 +263,7 @@ def exit_on_error() -> Iterator[None]:
 @contextmanager
 def report_retries() -> Iterator[None]:
     """Reports on stderr why requests are being retried."""
-    log, retries = logging.getLogger("raftkv.client"), _Retries()
+    log, retries = logging.getLogger("raftkv.client"), _RetryReporter()
     log.addHandler(retries)
     log.setLevel(logging.DEBUG)
     try:
@@ -285,26 +272,30 @@ def report_retries() -> Iterator[None]:
         log.removeHandler(retries)
 
 
-class _Retries(logging.Handler):
+class _RetryReporter(logging.Handler):
     """Reports the client's retries once they persist, and then every few seconds."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._last_at = self._report_at = float("-inf")
-        self._advised = False
+        self._last_retry_at = float("-inf")
+        self._report_at = float("-inf")  # Retries before this time are not reported.
+        self._has_advised = False  # Only the first report comes with advice.
 
     def emit(self, record: logging.LogRecord) -> None:
+        """The client logs each retry with two arguments: the error's code and its reason."""
         now = time.monotonic()
-        if now > self._last_at + RETRY_REPORT_GAP_S:
+        is_new_outage = now > self._last_retry_at + RETRY_REPORT_GAP_S
+        if is_new_outage:
             self._report_at = now + QUIET_RETRIES_S
-        self._last_at = now
-        if now >= self._report_at and isinstance(record.args, tuple):
-            self._report_at = now + RETRY_REPORT_GAP_S
-            reason = "{}: {}".format(*record.args)
-            click.echo(escaped(f"raftkv: still trying: {reason}"), err=True)
-            if not self._advised:
-                self._advised = True
-                advise(reason)
+        self._last_retry_at = now
+        if now < self._report_at or not isinstance(record.args, tuple):
+            return
+        self._report_at = now + RETRY_REPORT_GAP_S
+        reason = "{}: {}".format(*record.args)
+        click.echo(escaped(f"raftkv: still trying: {reason}"), err=True)
+        if not self._has_advised:
+            self._has_advised = True
+            advise(reason)
 
 
 def fail(error: ClientError) -> NoReturn:

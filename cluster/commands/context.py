@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from cluster.commands.connection import EXIT_NOT_FOUND, output_option
+from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.group import Group
-from cluster.commands.output import print_json, print_table
+from cluster.commands.output import output_option, print_json, print_table
 from raftkv.client.environment import Contexts, contexts_file, parse_endpoints, stored_contexts
 
 

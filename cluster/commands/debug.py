@@ -10,7 +10,8 @@ from pathlib import Path
 
 import click
 
-from cluster.commands.connection import EXIT_UNAVAILABLE, client_settings, connection_options
+from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.group import Group
 from cluster.diagnosis import bundle as contents
 from cluster.private_files import write_private

@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-from cluster.commands.connection import client_settings, endpoints_option, output_option, security_options
-from cluster.commands.output import print_json
+from cluster.commands.connection import client_settings, endpoints_option, security_options
+from cluster.commands.output import output_option, print_json
 from cluster.commands.store import backup_key_option, backup_keys
 from cluster.diagnosis.check import Check
 from cluster.diagnosis.checks import node_checks

@@ -7,14 +7,9 @@ import sys
 
 import click
 
-from cluster.commands.connection import (
-    EXIT_UNAVAILABLE,
-    advise,
-    client_settings,
-    connection_options,
-    output_option,
-)
-from cluster.commands.output import print_json, print_table
+from cluster.commands.connection import advise, client_settings, connection_options
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE
+from cluster.commands.output import output_option, print_json, print_table
 from cluster.diagnosis.health import EXIT_CODES, Health, assess_health, document
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import Client

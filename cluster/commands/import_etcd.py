@@ -11,7 +11,9 @@ from pathlib import Path
 
 import click
 
-from cluster.commands.connection import EXIT_UNAVAILABLE, client_settings, confirm, exit_on_error
+from cluster.commands.confirmation import confirm, is_unattended
+from cluster.commands.connection import client_settings, exit_on_error
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.output import print_json
 from cluster.migration.copy import Aligned, Copy
 from cluster.migration.etcd import Etcd, EtcdFailed
@@ -74,7 +76,7 @@ async def _copy(
 
 def _confirm_replace(key: str, *, yes: bool) -> None:
     """Unlike other prompts, this one stops a script too: a wrong address would delete every key there."""
-    if not yes and not sys.stdin.isatty():
+    if is_unattended(yes=yes):
         raise click.UsageError(
             f"raftkv has keys already, such as {key!r}: those that etcd lacks would be deleted. Pass --yes "
             "to delete them"

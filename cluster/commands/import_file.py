@@ -19,14 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cluster.commands.connection import (
-    EXIT_OTHER,
-    EXIT_UNKNOWN,
-    EXIT_USAGE,
-    describe,
-    exit_code_of,
-    report_retries,
-)
+from cluster.commands.connection import describe, exit_code_of, report_retries
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.import_plan import Plan
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress

@@ -16,8 +16,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from cluster.commands.connection import EXIT_NOT_FOUND, confirm, exit_on_error, yes_option
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import exit_on_error
 from cluster.commands.context import store_context, stored_context
+from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.deployment.directory import PLAN_FILE, WHEELS, ClusterDirectory
 from cluster.deployment.hosts import Admission, Hosts
 from cluster.deployment.plan import Plan, parse_host

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from cluster.commands.connection import output_option
+from cluster.commands.output import output_option
 from cluster.commands.store import backup_key_option, backup_keys
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError

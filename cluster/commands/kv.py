@@ -10,20 +10,16 @@ from typing import Any, BinaryIO
 import click
 import msgspec
 
-from cluster.commands.connection import (
-    EXIT_CODES_HELP,
-    EXIT_PRECONDITION,
-    confirm,
-    output_option,
-    with_client,
-    yes_option,
-)
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
 from cluster.commands.duration import Duration
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_PRECONDITION
 from cluster.commands.group import Group
 from cluster.commands.output import (
     STDOUT,
-    Target,
+    OutputFile,
     large_value,
+    output_option,
     preview,
     print_bytes,
     print_done,
@@ -151,7 +147,7 @@ def get(
     else:
         with client.open(key, stale=stale, min_revision=min_revision, revision=revision) as value:
             if path not in (None, STDOUT) or not sys.stdout.isatty():
-                with Target(path) as target:
+                with OutputFile(path) as target:
                     copy_value(value, target.write)
                     target.commit()
             elif value.sha256 is None:

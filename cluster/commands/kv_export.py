@@ -14,8 +14,9 @@ from typing import NoReturn
 import click
 import msgspec
 
-from cluster.commands.connection import EXIT_USAGE, with_client
-from cluster.commands.output import STDOUT, Target, escaped
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_USAGE
+from cluster.commands.output import STDOUT, OutputFile, escaped
 from cluster.commands.progress import Progress
 from cluster.commands.transfers import copy_item
 from cluster.formats import EXPORT_FORMATS, format_of_name, ndjson
@@ -167,7 +168,7 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
 @contextmanager
 def _output(path: Path | None) -> Iterator[Callable[[bytes], None]]:
     """Yields a function that writes to the file, through gzip if its name says so."""
-    with Target(path) as target:
+    with OutputFile(path) as target:
         if Path(_name(path)).suffix == ".gz":
             gzip = zlib.compressobj(wbits=31)
             yield lambda data: target.write(gzip.compress(data))

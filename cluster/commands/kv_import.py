@@ -12,18 +12,13 @@ from typing import BinaryIO
 import click
 
 from cluster.commands import import_etcd
-from cluster.commands.connection import (
-    EXIT_USAGE,
-    client_settings,
-    connection_options,
-    output_option,
-)
+from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.exit_codes import EXIT_USAGE
 from cluster.commands.import_file import FileImport
 from cluster.commands.import_plan import Plan
+from cluster.commands.output import output_option
 from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
-from raftkv.client import (
-    Client,
-)
+from raftkv.client import Client
 
 
 def _document(ctx: click.Context, option: click.Parameter, value: str | None) -> str | None:

@@ -4,18 +4,11 @@ from __future__ import annotations
 
 import click
 
-from cluster.commands.connection import (
-    confirm,
-    output_option,
-    with_client,
-    yes_option,
-)
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
 from cluster.commands.duration import Duration
 from cluster.commands.group import Group
-from cluster.commands.output import (
-    print_json,
-    print_table,
-)
+from cluster.commands.output import output_option, print_json, print_table
 from raftkv.client import SyncClient
 
 

@@ -1,4 +1,9 @@
-"""`raftkv lock` and `raftkv elect`: run a command while holding a lock."""
+"""`raftkv lock` and `raftkv elect`: run a command while holding a lock.
+
+The command must not outlive the lock. This process therefore stays as its parent, polls the lock, and stops
+the command if the lock is lost. In turn, the lock must outlive the command: a signal to this process is
+passed on, and the lock is released only once the command has exited.
+"""
 
 from __future__ import annotations
 
@@ -7,39 +12,32 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
 
 import click
 
-from cluster.commands.connection import (
-    EXIT_CODES_HELP,
-    EXIT_NOT_FOUND,
-    EXIT_UNKNOWN,
-    with_client,
-)
+from cluster.commands.connection import with_client
 from cluster.commands.duration import Duration
-from cluster.commands.output import (
-    print_text,
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND, EXIT_UNKNOWN
+from cluster.commands.output import print_text
+from cluster.commands.user_command import (
+    RunsUserCommand,
+    exit_code_for_signal,
+    exit_on_signal,
+    handling_signals,
+    original_umask,
+    ttl_option,
 )
 from raftkv.client import Lock, LockLost, SyncClient
 
-POLL_INTERVAL_S = 0.1
-KILL_AFTER_S = 5.0
+POLL_INTERVAL_S = 0.1  # how late a lost lock may be noticed
+KILL_AFTER_S = 5.0  # between SIGTERM and SIGKILL
 TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
-ttl_option = click.option(
-    "--ttl",
-    "ttl_s",
-    type=Duration(0.5, 86_400),
-    default=10.0,
-    show_default=True,
-    metavar="DURATION",
-    help="If this process dies, others wait this long.",
-)
 _wait_option = click.option(
     "--wait",
     "wait_s",
@@ -49,19 +47,8 @@ _wait_option = click.option(
 )
 
 
-class Running(click.Command):
-    """Treats all words after `--` as the COMMAND. Otherwise click would use the first of them for an omitted
-    optional argument."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        at = args.index("--") if "--" in args else len(args)
-        rest = super().parse_args(ctx, args[:at])
-        ctx.params["command"] += tuple(args[at + 1 :])
-        return rest
-
-
 @click.command(
-    cls=Running,
+    cls=RunsUserCommand,
     context_settings={"ignore_unknown_options": True},
     epilog=f"""\b
 Examples:
@@ -90,7 +77,7 @@ def lock(
 
 
 @click.command(
-    cls=Running,
+    cls=RunsUserCommand,
     context_settings={"ignore_unknown_options": True},
     epilog="""\b
 Examples:
@@ -128,7 +115,7 @@ def elect(
 def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
     """Runs the command under the lock and returns its exit code, or EXIT_UNKNOWN if the lock was lost."""
     try:
-        with handled(exit_on_signal, signal.SIGTERM, signal.SIGHUP), block as held:
+        with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), block as held:
             if command:
                 return _run(held, command)
             click.echo(f"{held.name} is held with token {held.token}; Ctrl-C releases it")
@@ -142,8 +129,8 @@ def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
 
 
 def _run(held: Lock, command: tuple[str, ...]) -> int:
+    """Returns the command's exit code, or EXIT_UNKNOWN after stopping it because the lock was lost."""
     environment = {**os.environ, "RAFTKV_LOCK": held.name, "RAFTKV_LOCK_TOKEN": str(held.token)}
-    umask = click.get_current_context().find_object(int)  # the user's own, which `cli.py` has replaced
     # In its own process group, the command and its descendants get the same signals. On a terminal it stays
     # in our group, which receives keyboard input.
     own_group = not _has_terminal()
@@ -151,7 +138,7 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
         child = subprocess.Popen(
             command,
             env=environment,
-            umask=-1 if umask is None else umask,
+            umask=original_umask(),
             process_group=0 if own_group else None,
         )
     except OSError as error:
@@ -159,14 +146,15 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
     send_signal = partial(_signal_group, child.pid) if own_group else child.send_signal
 
     def forward(number: int, _: FrameType | None) -> None:
-        if number != signal.SIGINT or own_group or not _has_terminal():
+        sent_by_terminal = number == signal.SIGINT and not own_group and _has_terminal()
+        if not sent_by_terminal:  # The terminal signals the whole group, including the command.
             send_signal(number)
 
-    with handled(forward, *TERMINATION_SIGNALS):  # keep waiting until the child exits
+    with handling_signals(forward, *TERMINATION_SIGNALS):  # keep waiting until the child exits
         while held.held:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(POLL_INTERVAL_S)
-                return code if code >= 0 else 128 - code  # as a shell reports a signal
+                return code if code >= 0 else exit_code_for_signal(-code)
         _stop(child, own_group=own_group)
     return EXIT_UNKNOWN
 
@@ -206,31 +194,14 @@ def _group_exists(group: int) -> bool:
 def _end_job(child: subprocess.Popen[bytes]) -> None:
     """Terminates the shell job: the command, its descendants and the rest of the pipeline. If a script
     started us, the job is the script's, and only the command is terminated."""
-    if os.getpgrp() == os.getpid():
+    leads_the_job = os.getpgrp() == os.getpid()
+    if leads_the_job:
+        # This process is in the group too, and must survive to wait for the command.
         before = signal.signal(signal.SIGTERM, signal.SIG_IGN)
         os.killpg(0, signal.SIGTERM)
         signal.signal(signal.SIGTERM, before)
     else:
         child.terminate()
-
-
-@contextmanager
-def handled(handler: Callable[[int, FrameType | None], None], *numbers: signal.Signals) -> Iterator[None]:
-    """Installs the handler for the block, except for signals that are ignored, as with nohup."""
-    before = {signum: signal.getsignal(signum) for signum in numbers}
-    installed = [signum for signum in numbers if before[signum] != signal.SIG_IGN]
-    for signum in installed:
-        signal.signal(signum, handler)
-    try:
-        yield
-    finally:
-        for signum in installed:
-            signal.signal(signum, before[signum])
-
-
-def exit_on_signal(number: int, _: FrameType | None) -> None:
-    """Raises SystemExit, so that locks are released instead of being left to expire."""
-    sys.exit(128 + number)
 
 
 def _has_terminal() -> bool:

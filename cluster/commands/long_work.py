@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from cluster.backups.progress import ProgressBar
-from cluster.commands.connection import EXIT_UNAVAILABLE
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 
 # A node reports no progress while it reads a snapshot back, and one of an earlier release never does.
 STALL_S: Final = 600.0

@@ -9,18 +9,12 @@ from typing import Any
 
 import click
 
-from cluster.commands.connection import (
-    EXIT_CODES_HELP,
-    EXIT_NOT_FOUND,
-    confirm,
-    connection_options,
-    output_option,
-    with_client,
-    yes_option,
-)
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import connection_options, with_client
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND
 from cluster.commands.group import Group
 from cluster.commands.health import exit_with, survey_cluster
-from cluster.commands.output import print_json, print_table
+from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.reconcile import reconcile
 from cluster.diagnosis.health import assess_health, best_informed, reported_quorum
 from cluster.diagnosis.survey import NODE_SECONDS

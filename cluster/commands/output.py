@@ -1,5 +1,9 @@
-"""Output formatting. On a terminal, control characters in keys and values are escaped so that it doesn't
-interpret them. A pipe gets them unchanged, unless they would be mistaken for a column or row separator."""
+"""Prints results as text, tables or JSON.
+
+Keys and values can hold any bytes. On a terminal, their control characters are escaped, so that stored data
+can't move the cursor or forge a line. A pipe gets the bytes unchanged, unless a reader would mistake them for
+the separator of a column or a row.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,19 @@ STDOUT = Path("-")
 PREVIEW_CHARACTERS = 60
 # This includes bidirectional controls, and the surrogates for key bytes that are not UTF-8.
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069\udc80-\udcff]")
+# A separator, or a beginning that would make an unquoted cell look like a quoted one.
 _NEEDS_QUOTES = re.compile(r"[\t\n\r]|\A\$'")
-_SHORT = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
+_SHORT_ESCAPES = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
+
+
+output_option = click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["table", "json"]),
+    default="table",
+    show_default=True,
+    help="Output format. Piped tables have tabs between columns.",
+)
 
 
 def escaped(text: str, keep: str = "") -> str:
@@ -31,7 +46,7 @@ def escaped(text: str, keep: str = "") -> str:
 
     def escape(match: re.Match[str]) -> str:
         character = match[0]
-        return character if character in keep else _SHORT.get(character, f"\\u{ord(character):04x}")
+        return character if character in keep else _SHORT_ESCAPES.get(character, f"\\u{ord(character):04x}")
 
     return _CONTROLS.sub(escape, text)
 
@@ -71,7 +86,8 @@ def _unambiguous(cell: str) -> str:
     """Quotes a cell that contains a separator as the shell's `$'a\\tb'`. Other cells keep their bytes."""
     if not _NEEDS_QUOTES.search(cell) or Compat.UNQUOTED_ROWS.enabled():
         return cell
-    return "$'" + re.sub(r"[\\'\t\n\r]", lambda match: _SHORT.get(match[0], "\\" + match[0]), cell) + "'"
+    inside = re.sub(r"[\\'\t\n\r]", lambda match: _SHORT_ESCAPES.get(match[0], "\\" + match[0]), cell)
+    return f"$'{inside}'"
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
@@ -91,6 +107,7 @@ def preview(value: bytes | None) -> str:
     """Returns a value for a table cell: the start of its text, or its size if it is binary."""
     if value is None:
         return ""
+    # A character has up to four bytes in UTF-8. Bytes that are not UTF-8 become U+FFFD.
     text = value[: 4 * PREVIEW_CHARACTERS].decode(errors="replace")
     if "\ufffd" in text[:PREVIEW_CHARACTERS]:
         return f"<{len(value)} bytes>"
@@ -111,6 +128,7 @@ def value_fields(item: Item) -> dict[str, Any]:
 
 
 def size(value: float) -> str:
+    """Formats a number of bytes, as in "512 B", "1.5 KiB" or "12 MiB"."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if value < 1024:
             return f"{value:.0f} {unit}" if value >= 10 or unit == "B" else f"{value:.1f} {unit}"
@@ -118,12 +136,17 @@ def size(value: float) -> str:
     return f"{value:.1f} TiB"
 
 
-class Target:
-    """Writes to stdout, or to a file that gets its name only once it is complete."""
+class OutputFile:
+    """Writes to stdout if `path` is None or `-`, and otherwise replaces a file atomically.
+
+    The data goes to PATH.partial, which `commit` renames. Leaving the block without a commit deletes that
+    file, so PATH keeps its old content.
+    """
 
     def __init__(self, path: Path | None) -> None:
-        self._path = path = None if path == STDOUT else path
-        self._partial = path.with_name(path.name + ".partial") if path else None
+        # Both are None for stdout.
+        self._path = None if path == STDOUT else path
+        self._partial = None if self._path is None else self._path.with_name(self._path.name + ".partial")
         self._file: BinaryIO = sys.stdout.buffer
 
     def __enter__(self) -> Self:
@@ -136,6 +159,7 @@ class Target:
 
     def write(self, data: bytes) -> None:
         if self._path is None and sys.stdout.isatty():
+            # CSV ends its lines with CRLF, which should not show as an escape.
             data = escaped(data.decode(), keep="\n\t").replace("\\r\n", "\n").encode()
         self._file.write(data)
 

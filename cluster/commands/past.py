@@ -17,20 +17,12 @@ from typing import Any
 
 import click
 
-from cluster.backups.comparison import (
-    Difference,
-    differences,
-    items_of,
-)
+from cluster.backups.comparison import Difference, differences, items_of
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import with_value
-from cluster.commands.connection import (
-    EXIT_NOT_FOUND,
-    EXIT_OTHER,
-    output_option,
-)
+from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
 from cluster.commands.kv_export import save
-from cluster.commands.output import escaped, preview, print_json, print_table, print_text
+from cluster.commands.output import escaped, output_option, preview, print_json, print_table, print_text
 from cluster.commands.store import cluster_option, moment, opened, store_option, target_options
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import NotRestorable, text_of

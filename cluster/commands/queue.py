@@ -14,11 +14,18 @@ from typing import Any, get_args
 import click
 from click.core import ParameterSource
 
-from cluster.commands.connection import confirm, output_option, with_client, yes_option
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
 from cluster.commands.duration import Duration
 from cluster.commands.group import Group
-from cluster.commands.lock import Running, exit_on_signal, handled, ttl_option
-from cluster.commands.output import escaped, preview, print_json, print_table
+from cluster.commands.output import escaped, output_option, preview, print_json, print_table
+from cluster.commands.user_command import (
+    RunsUserCommand,
+    exit_on_signal,
+    handling_signals,
+    original_umask,
+    ttl_option,
+)
 from raftkv.client import Job, LockLost, SyncClient
 from raftkv.client.encoding import fields_of_value
 from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState, default_attempts_max
@@ -51,7 +58,7 @@ def put(name: str, value: str, client: SyncClient) -> None:
     client.queue(name).put(sys.stdin.buffer.read() if value == "-" else os.fsencode(value))
 
 
-@queue.command(cls=Running, epilog="Example: raftkv queue work mail --attempts 5 -- ./send.sh")
+@queue.command(cls=RunsUserCommand, epilog="Example: raftkv queue work mail --attempts 5 -- ./send.sh")
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option(
@@ -89,15 +96,14 @@ def work(
         raise click.UsageError("give a COMMAND after --")
     if which(command[0]) is None:  # otherwise every job would use up its attempts
         raise click.UsageError(f"{command[0]}: no such command")
-    is_default = click.get_current_context().get_parameter_source("attempts") is ParameterSource.DEFAULT
     jobs = client.queue(
         name,
         ttl_s=ttl_s,
-        attempts_max=default_attempts_max() if is_default else attempts or None,
+        attempts_max=_attempts_max(attempts),
         backoff_s=backoff_s,
         backoff_s_max=max(backoff_s, BACKOFF_S_MAX),
     )
-    with handled(exit_on_signal, signal.SIGTERM, signal.SIGHUP), suppress(KeyboardInterrupt):
+    with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), suppress(KeyboardInterrupt):
         for _ in itertools.count() if count is None else range(count):
             try:
                 with jobs.take() as job:
@@ -106,13 +112,20 @@ def work(
                 click.echo(escaped(f"raftkv: attempt {job.attempt} at {job.key} failed: {error}"), err=True)
 
 
+def _attempts_max(attempts: int) -> int | None:
+    """Returns the limit for `--attempts`, or None to retry forever. RAFTKV_COMPAT can change the default."""
+    if click.get_current_context().get_parameter_source("attempts") is ParameterSource.DEFAULT:
+        return default_attempts_max()
+    return None if attempts == 0 else attempts
+
+
 def _run(command: tuple[str, ...], job: Job) -> None:
+    """Raises CommandFailed unless the command succeeds. That makes `take` count a failed attempt."""
     variables = {"RAFTKV_JOB_ID": str(job.id), "RAFTKV_JOB_ATTEMPT": str(job.attempt)}
     variables |= {"RAFTKV_JOB_LOCK": job.name, "RAFTKV_JOB_TOKEN": str(job.token)}
-    umask = click.get_current_context().find_object(int)  # the user's own, which `cli.py` has replaced
     try:
         code = subprocess.run(
-            command, input=job.value, env=os.environ | variables, umask=-1 if umask is None else umask
+            command, input=job.value, env=os.environ | variables, umask=original_umask()
         ).returncode
     except OSError as error:
         raise click.UsageError(f"{command[0]}: {error.strerror}") from None

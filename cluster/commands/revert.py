@@ -16,26 +16,12 @@ from typing import Final
 
 import click
 
-from cluster.backups.comparison import (
-    PAGE_ITEMS,
-    Plan,
-    items_of,
-    operations,
-    stored,
-)
+from cluster.backups.comparison import PAGE_ITEMS, Plan, items_of, operations, stored
 from cluster.backups.values import with_value
-from cluster.commands.connection import (
-    EXIT_PRECONDITION,
-    EXIT_USAGE,
-    client_settings,
-    confirm,
-    connection_options,
-    describe,
-    exit_on_error,
-    output_option,
-    yes_option,
-)
-from cluster.commands.output import escaped, print_done
+from cluster.commands.confirmation import confirm, is_unattended, yes_option
+from cluster.commands.connection import client_settings, connection_options, describe, exit_on_error
+from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
+from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.past import Keys, keys_options, past_state
 from cluster.commands.progress import Progress
 from cluster.commands.store import store_option, target_options
@@ -111,7 +97,7 @@ def revert(
 def _confirm_other_cluster(backup_cluster: str, live_cluster: str, *, yes: bool) -> None:
     """Stops a script that has the wrong address, since `confirm` prompts only on a terminal."""
     message = f"the backup belongs to another cluster, {backup_cluster}: this is {live_cluster}"
-    if not yes and not sys.stdin.isatty():
+    if is_unattended(yes=yes):
         raise click.UsageError(f"{message}. Pass --yes to write it anyway")
     click.echo(message, err=True)
 

@@ -7,9 +7,11 @@ from typing import Any, TypeVar
 
 import click
 
-from cluster.commands.connection import EXIT_CODES_HELP, confirm, output_option, with_client, yes_option
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
-from cluster.commands.output import print_json, print_table
+from cluster.commands.output import output_option, print_json, print_table
 from raftkv.client import SyncClient
 
 EVERY_KEY = "(every key)"

@@ -15,18 +15,14 @@ import click
 from cluster.backups.drill import drill
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import state_with_values
-from cluster.commands.connection import EXIT_OTHER, confirm, output_option, with_client, yes_option
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_OTHER
 from cluster.commands.group import Group
 from cluster.commands.long_work import showing_progress
-from cluster.commands.output import print_json, print_table
+from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.snapshot_sources import Snapshots, with_snapshots
-from cluster.commands.store import (
-    backup_keys,
-    exit_on_refusal,
-    opened,
-    store_option,
-    target_options,
-)
+from cluster.commands.store import backup_keys, exit_on_refusal, opened, store_option, target_options
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
 from raftkv.backup.download import save_download

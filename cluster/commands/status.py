@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from cluster.commands.connection import connection_options, output_option
+from cluster.commands.connection import connection_options
 from cluster.commands.health import exit_with, survey_cluster
-from cluster.commands.output import print_json, print_table, size
+from cluster.commands.output import output_option, print_json, print_table, size
 from cluster.diagnosis.health import assess_health
 from cluster.diagnosis.survey import NODE_SECONDS, Node
 

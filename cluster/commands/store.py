@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import click
 
 from cluster.backups.restore import open_store
-from cluster.commands.connection import (
+from cluster.commands.exit_codes import (
     EXIT_NOT_FOUND,
     EXIT_OTHER,
     EXIT_PRECONDITION,

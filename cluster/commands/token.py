@@ -9,16 +9,11 @@ from typing import Any, BinaryIO
 
 import click
 
-from cluster.commands.connection import (
-    EXIT_CODES_HELP,
-    EXIT_OTHER,
-    confirm,
-    output_option,
-    with_client,
-    yes_option,
-)
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_OTHER
 from cluster.commands.group import Group
-from cluster.commands.output import STDOUT, print_json, print_table
+from cluster.commands.output import STDOUT, output_option, print_json, print_table
 from cluster.commands.role import format_grants, grant_options, grants_of
 from cluster.private_files import create_private
 from raftkv.access.secret import new_token

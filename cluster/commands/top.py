@@ -12,9 +12,9 @@ import click
 from rich.console import Console
 from rich.live import Live
 
-from cluster.commands.connection import client_settings, connection_options, output_option
+from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.duration import Duration
-from cluster.commands.output import print_json
+from cluster.commands.output import output_option, print_json
 from cluster.commands.top_screen import render
 from cluster.diagnosis.activity import Watch
 from cluster.diagnosis.survey import NODE_SECONDS

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import click
 
-from cluster.commands.connection import confirm, output_option, with_client, yes_option
-from cluster.commands.output import print_done
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.output import output_option, print_done
 from raftkv.client import SyncClient
 
 

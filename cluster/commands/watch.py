@@ -9,17 +9,8 @@ from typing import Any
 
 import click
 
-from cluster.commands.connection import (
-    output_option,
-    with_client,
-)
-from cluster.commands.output import (
-    large_value,
-    preview,
-    print_json,
-    print_row,
-    value_fields,
-)
+from cluster.commands.connection import with_client
+from cluster.commands.output import large_value, output_option, preview, print_json, print_row, value_fields
 from raftkv.client import Change, SyncClient
 from raftkv.client.encoding import fields_of_key
 

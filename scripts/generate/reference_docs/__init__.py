@@ -18,7 +18,7 @@ from typing import Any
 import click
 
 from cluster.cli import cli
-from cluster.commands.connection import EXIT_CODES_HELP
+from cluster.commands.exit_codes import EXIT_CODES_HELP
 from raftkv.api.routes import EVERYWHERE
 from raftkv.api.telemetry.alarms import ALARMS
 from raftkv.config.settings import SETTING_BY_NAME, SETTINGS

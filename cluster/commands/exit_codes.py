@@ -1,0 +1,13 @@
+"""The exit codes that most commands share. Scripts depend on them, so a code never changes its meaning."""
+
+EXIT_OTHER = 1
+EXIT_USAGE = 2  # Click uses it for wrong usage. A request that the cluster refuses gets it too.
+EXIT_NOT_FOUND = 3
+EXIT_PRECONDITION = 4
+EXIT_UNAVAILABLE = 5  # Nothing was written, so the command can be repeated.
+EXIT_UNKNOWN = 6  # A write may have been applied.
+
+EXIT_CODES_HELP = (
+    "Exit codes: 0 done, 2 refused or wrong usage, 3 not found, 4 precondition failed, 5 unavailable "
+    "(nothing was written), 6 outcome unknown (it may have been written), 1 anything else."
+)
