@@ -59,6 +59,7 @@ _SECTIONS = {
         "completion": ("completion", "Print a script that completes commands on Tab."),
     },
 }
+# Earlier names that still work, but that the help no longer lists.
 _MOVED = {"restore": ("restore", "Now `raftkv backup restore`.")}
 _COMMANDS = {name: entry for section in (*_SECTIONS.values(), _MOVED) for name, entry in section.items()}
 
@@ -70,11 +71,13 @@ _ARGUMENTS = "raftkv.arguments"  # the key under which click's context holds the
 
 
 class _Commands(Group):
+    """The top-level group. It imports a command's module only when that command is asked for."""
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
 
     def load(self, name: str) -> click.Command | None:
-        if name not in _COMMANDS:
+        if name not in _COMMANDS:  # `raftkv get` is short for `raftkv kv get`.
             keys = self.load("kv")
             assert isinstance(keys, Group)
             return keys.get_command(click.Context(keys), name)
@@ -166,7 +169,7 @@ def cli() -> None:
 
     `raftkv get hello` is short for `raftkv kv get hello`. Options may come before or after the command.
     """
-    # A node logs these warnings itself, and a probe must start fast.
+    # A probe must start fast, so it skips both checks. A node logs unknown variables itself.
     command = click.get_current_context().invoked_subcommand
     if command != "probe" and "RAFTKV_COMPAT" in os.environ:
         _check_compat()
@@ -178,6 +181,7 @@ def cli() -> None:
 
 
 def _check_compat() -> None:
+    """Rejects an invalid RAFTKV_COMPAT now, instead of in the middle of a command."""
     from raftkv.client import compat
 
     try:

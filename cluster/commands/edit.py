@@ -1,4 +1,8 @@
-"""`raftkv kv edit` and `raftkv kv diff`."""
+"""`raftkv kv edit` and `raftkv kv diff`.
+
+An edit holds no lock while the editor is open. The value goes into a temporary file, the draft, and is
+written back on the condition that the key still has the revision that was read.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,9 @@ def edit(key: str, client: SyncClient) -> None:
     saved, it is kept in a file.
     """
     (response,) = client.txn([], [{"get": {"key": key}}]).responses  # `get` would not return the lease
+    # A missing key starts empty. As a condition, revision 0 means that the key must still be missing.
     stored = response or {"value": b"", "mod_revision": 0, "content_type": None}
-    if "value" not in stored:
+    if "value" not in stored:  # A transaction returns only the size and digest of a large value.
         raise _too_large(key)
     old: bytes = stored["value"]
     try:

@@ -11,21 +11,29 @@ import click
 
 from cluster.commands import guesses
 
-# The options that many commands share, and whether each takes a value.
-GLOBAL_OPTIONS = {
-    **dict.fromkeys(("--context", "--endpoints", "--timeout", "--token-file", "--output", "-o"), True),
-    **dict.fromkeys(("--ca-file", "--cert-file", "--key-file"), True),
-    **dict.fromkeys(("--yes", "-y"), False),
-}
+# The options that many commands share. They may also come before the command's name.
+_SHARED_OPTIONS = (
+    "--context",
+    "--endpoints",
+    "--timeout",
+    "--token-file",
+    "--ca-file",
+    "--cert-file",
+    "--key-file",
+    "--output",
+    "-o",
+)
+_SHARED_SWITCHES = ("--yes", "-y")  # These take no value.
 SUMMARY_CHARACTERS_MAX = 120  # Click would cut a summary at the end of its first line.
 
 
 class Group(click.Group):
-    """`sections` names the commands under each heading of the help. Any others come last.
+    """Takes the arguments of `click.Group`, and these:
 
-    `moved` names the commands that now belong to another group. They keep working here, but are not listed.
-
-    `lazy` has the commands that are imported only when they are needed, each as `module:function`.
+    - `short_names` maps aliases to commands, such as "ls" to "list".
+    - `sections` names the commands under each heading of the help. Any others come last.
+    - `moved` names the commands that now belong to another group. They keep working here, but are not listed.
+    - `lazy` has the commands that are imported only when they are needed, each as `module:function`.
     """
 
     def __init__(
@@ -49,11 +57,12 @@ class Group(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = self.load(self._short_names.get(cmd_name, cmd_name))
         if command is not None and cmd_name in self._moved:
-            command = copy.copy(command)
+            command = copy.copy(command)  # Its new group has the same object, and must still list it.
             command.hidden = True
         return command
 
     def load(self, name: str) -> click.Command | None:
+        """Returns the command with this full name, and imports it if necessary."""
         if name in self._lazy and name not in self.commands:
             self.add_command(pkgutil.resolve_name(self._lazy[name]))
         return self.commands.get(name)
@@ -67,22 +76,24 @@ class Group(click.Group):
         """`--endpoints URL get KEY` becomes `get --endpoints URL KEY`, since the command has the option."""
         options, remaining = _split_options(args)
         if remaining and not remaining[0].startswith("-"):
-            remaining[1:1] = options
+            name, *arguments = remaining
+            remaining = [name, *options, *arguments]
         return super().parse_args(ctx, remaining)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        """For a name that is no command, runs its synonym or raises UsageError with advice (`guesses.py`)."""
         name = args[0]
         if name.startswith("-") or self.get_command(ctx, name) is not None:
             return super().resolve_command(ctx, args)
         group = _words(ctx)
         options, rest = _split_options(args[1:])
-        # Of `endpoint status`, neither word is a command of ours.
-        for length in (1, 0):
-            typed = " ".join((*group, name, *rest[:length]))
+        # A guess may include the next word, as `endpoint status` does. The longer match wins.
+        for extra_words in (1, 0):
+            typed = " ".join((*group, name, *rest[:extra_words]))
             if typed in guesses.SYNONYMS:
-                return name, _find(ctx, guesses.SYNONYMS[typed]), [*options, *rest[length:]]
+                return name, _find(ctx, guesses.SYNONYMS[typed]), [*options, *rest[extra_words:]]
             if typed in guesses.ADVICE and not ctx.resilient_parsing:
                 raise click.UsageError(f"No such command {name!r}. {guesses.ADVICE[typed]}", ctx)
         if ctx.resilient_parsing:  # Shell completion must not fail.
@@ -112,8 +123,12 @@ class Group(click.Group):
 def _split_options(args: Sequence[str]) -> tuple[list[str], list[str]]:
     """Returns the shared options at the start, and the rest."""
     at = 0
-    while at < len(args) and (flag := args[at].partition("=")[0]) in GLOBAL_OPTIONS:
-        at += 2 if GLOBAL_OPTIONS[flag] and args[at] == flag else 1
+    while at < len(args):
+        flag, equals, _ = args[at].partition("=")
+        if flag not in (*_SHARED_OPTIONS, *_SHARED_SWITCHES):
+            break
+        value_follows = flag in _SHARED_OPTIONS and not equals
+        at += 2 if value_follows else 1
     return list(args[:at]), list(args[at:])
 
 
@@ -123,6 +138,7 @@ def _words(ctx: click.Context) -> tuple[str, ...]:
 
 
 def _find(ctx: click.Context, words: str) -> click.Command | None:
+    """Returns the command that these words name after `raftkv`, such as "kv del"."""
     command: click.Command | None = ctx.find_root().command
     for word in words.split():
         assert isinstance(command, click.Group)

@@ -1,4 +1,4 @@
-"""What people type who know etcdctl or Consul, and what raftkv makes of it.
+"""Answers guesses: the commands and options that users of etcdctl or Consul try, and that raftkv lacks.
 
 A guess runs our command only if that takes the same arguments and has the same meaning. Any other guess is
 answered with the command to use, since running something merely similar could delete or overwrite data.
@@ -10,6 +10,7 @@ import re
 from collections.abc import Collection, Sequence
 from difflib import get_close_matches
 
+# The command that runs, by the words that were typed after `raftkv`.
 SYNONYMS = {
     "delete": "kv del",
     "kv delete": "kv del",
@@ -42,6 +43,7 @@ _ALARMS = "`raftkv status` shows the alarms. Each one clears when its cause is g
 _RENEW = "`raftkv init --renew` renews the certificates of a cluster that `raftkv init` has set up."
 _COMPACTS = "Nodes discard old history and free its space by themselves."
 
+# What the error says, by the words that were typed. Nothing runs.
 ADVICE = {
     "help": "Use `raftkv --help`, or `raftkv COMMAND --help`.",
     "version": "Use `raftkv --version`. `raftkv status -o json` has the versions of the nodes.",
@@ -131,7 +133,7 @@ def option_advice(option: str, arguments: Sequence[str], known: Collection[str])
     Click reads `-recurse` as `-r -e -c …` and reports `-r`, so the whole word is looked up in `arguments`.
     """
     word = _word_with(option, arguments)
-    if re.match(r"-[\d.]", word):
+    if re.match(r"-[\d.]", word):  # a negative number
         return f"Put -- before an argument that begins with a dash: -- {word}"
     if not word.startswith("--") and f"-{word}" in known:
         return f"Write it with two dashes: -{word}"

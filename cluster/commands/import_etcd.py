@@ -32,14 +32,24 @@ def copy(
     yes: bool,
     as_json: bool,
 ) -> None:
+    """Copies the keys with `prefix` from the etcd at `source` to the raftkv at `endpoints`."""
     tls = _tls()
     try:
         addresses = parse_endpoints(source, "https" if tls else "http")
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--from-etcd") from None
+
+    async def connect_and_copy() -> Aligned:
+        etcd = Etcd(addresses, tls=tls, user=os.environ.get("ETCDCTL_USER"), timeout_s=timeout_s)
+        try:
+            async with Client(endpoints, timeout_s=timeout_s, **client_settings()) as client:
+                return await _copy(etcd, client, prefix, once=once, yes=yes)
+        finally:
+            await etcd.close()
+
     with exit_on_error():
         try:
-            aligned = asyncio.run(_copy(addresses, tls, prefix, endpoints, timeout_s, once, yes))
+            aligned = asyncio.run(connect_and_copy())
         except EtcdFailed as error:
             click.echo(f"raftkv: {error}. Copied keys are kept; you can run this again", err=True)
             sys.exit(EXIT_UNAVAILABLE)
@@ -49,29 +59,17 @@ def copy(
         click.echo(f"raftkv has the same keys as etcd had at its revision {aligned.revision}: {aligned.keys}")
 
 
-async def _copy(
-    addresses: tuple[str, ...],
-    tls: ssl.SSLContext | None,
-    prefix: str,
-    endpoints: tuple[str, ...],
-    timeout_s: float,
-    once: bool,
-    yes: bool,
-) -> Aligned:
-    etcd = Etcd(addresses, tls=tls, user=os.environ.get("ETCDCTL_USER"), timeout_s=timeout_s)
-    try:
-        async with Client(endpoints, timeout_s=timeout_s, **client_settings()) as client:
-            async for item in client.list(prefix, limit=1, keys_only=True):
-                _confirm_replace(item.key, yes=yes)
-            start = os.fsencode(prefix)
-            mirror = Copy(etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True))
-            if not once:
-                loop = asyncio.get_running_loop()
-                for number in (signal.SIGINT, signal.SIGTERM):
-                    loop.add_signal_handler(number, mirror.stop)
-            return await mirror.run(once=once)
-    finally:
-        await etcd.close()
+async def _copy(etcd: Etcd, client: Client, prefix: str, *, once: bool, yes: bool) -> Aligned:
+    async for item in client.list(prefix, limit=1, keys_only=True):
+        _confirm_replace(item.key, yes=yes)
+    start = os.fsencode(prefix)
+    mirror = Copy(etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True))
+    if not once:
+        # A signal is the normal way to finish, so it must not interrupt the last comparison.
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, mirror.stop)
+    return await mirror.run(once=once)
 
 
 def _confirm_replace(key: str, *, yes: bool) -> None:
@@ -86,13 +84,15 @@ def _confirm_replace(key: str, *, yes: bool) -> None:
 
 def _tls() -> ssl.SSLContext | None:
     """Builds a TLS context from etcdctl's environment variables."""
-    ca, certificate, key = (
-        Path(value) if (value := os.environ.get(name)) else None
-        for name in ("ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY")
-    )
+    ca, certificate, key = map(_path_in, ("ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"))
     if not (ca or certificate):
         return None
     try:
         return tls_context(ca, certificate, key)
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
+
+
+def _path_in(variable: str) -> Path | None:
+    value = os.environ.get(variable)
+    return Path(value) if value else None

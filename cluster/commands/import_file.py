@@ -1,8 +1,11 @@
-"""Writes the records of a file to a cluster, for `raftkv kv import`.
+"""Writes the records of a file to a cluster, for `raftkv kv import`. There are three modes.
 
-A partial import streams them as one batch, and reports those that the cluster rejects. Otherwise a rehearsal
-first shows that the cluster accepts every key. The file is then written as one transaction if it fits into
-one, and else as a batch. After a failure, the message says how much may have been written.
+- A partial import streams the records as one batch, and reports those that the cluster rejects.
+- A complete import begins with a rehearsal, which writes nothing but shows that the cluster accepts every
+  key. The file is then written as one transaction if it fits into one, and otherwise as a batch.
+- A dry run only reads each key, and collects the differences in a `Plan`.
+
+A batch is not atomic, so after a failure the message says how much may have been written.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ from raftkv.config.limits import LIMIT_BY_NAME
 if TYPE_CHECKING:
     from cluster.formats.source import Source
 
-INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum  # a longer file that is rejected ends the import
+# No cluster accepts a longer value without a store. If such a file is rejected, even a partial import ends.
+INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
@@ -74,9 +78,9 @@ class FileImport:
     def __init__(self, prefix: str, plan: Plan | None, *, partial: bool | None, strict: bool) -> None:
         self.counts = Counts()
         self._prefix = prefix
-        self._plan = plan
+        self._plan = plan  # None unless this is a dry run.
         self._partial = partial  # If None, `_send` decides once the format is known.
-        self._strict = strict
+        self._strict = strict  # Whether a `Doubt` is an error instead of a warning.
         self._in_flight: dict[int, Record] = {}  # The batch's lines without a result, by number.
         self._progress = Progress("import")
         self._started_at = time.monotonic()
@@ -92,8 +96,10 @@ class FileImport:
                 if source.description:
                     self._progress.report(escaped(f"raftkv: reading {shown} as {source.description}"))
                 asyncio.run(self._send(source, connect))
+        except Damaged as error:
+            reason, code = str(error), EXIT_OTHER
         except FormatError as error:
-            reason, code = str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+            reason, code = str(error), EXIT_USAGE
         except ClientError as error:
             reason, code = describe(error), exit_code_of(error)
         except _Stopped as error:
@@ -111,8 +117,9 @@ class FileImport:
         if self._plan is not None:
             return f"the dry run failed: {reason}"
         counts = self.counts
-        if not (streamed or counts.written or self._in_flight):
-            if counts.sent:
+        may_be_half_done = streamed or counts.written or self._in_flight
+        if not may_be_half_done:
+            if counts.sent:  # The transaction's outcome is unknown.
                 return (
                     f"the import failed: {reason}. Either all keys were written or none; importing again is "
                     "safe"
@@ -142,7 +149,7 @@ class FileImport:
         """
         if not source.repeatable:
             raise FormatError("--no-partial needs a file, because a pipe of NDJSON can't be read twice")
-        locations: dict[int, str] = {}
+        locations: dict[int, str] = {}  # where in the file each unanswered put is, by its line in the batch
 
         async def puts() -> AsyncIterator[dict[str, Any]]:
             numbers = count(1)
@@ -228,6 +235,7 @@ class FileImport:
             self.counts.written += 1
 
     def _on_result(self, result: LineResult) -> None:
+        """Counts one line of the batch. A line that stops the import stays in flight: it may be written."""
         record, error = self._in_flight[result.number], result.error
         if self._plan is not None and (error is None or isinstance(error, NotFound)):
             self._plan.add(record, None if error else result.answer)
@@ -241,6 +249,7 @@ class FileImport:
         self._progress.show(result.number)
 
     def warn(self, warning: str) -> None:
+        """Receives the warnings of the file's reader. With `--strict`, raises FormatError for a `Doubt`."""
         if self._strict and isinstance(warning, Doubt):
             raise FormatError(warning)
         self.counts.warnings += 1

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Mapping
-from itertools import takewhile
 from typing import Any, NamedTuple
 
 import click
@@ -14,6 +13,8 @@ from cluster.commands.output import PREVIEW_CHARACTERS, preview, print_json, pri
 from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64
 from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes
 from raftkv.model import DEFAULT_CONTENT_TYPE
+
+_CONTEXT_CHARACTERS = PREVIEW_CHARACTERS // 3  # shown before the first difference
 
 
 class _Value(NamedTuple):
@@ -25,14 +26,17 @@ class _Value(NamedTuple):
 
 
 class _Change(NamedTuple):
-    kind: str
+    kind: str  # "created", "changed", "deleted", or the name of another operation, such as "incr"
     key: str
-    old: _Value | None
+    old: _Value | None  # None if the key does not exist
     new: _Value | None
 
 
 class Plan:
-    """Operations other than put and delete are listed by name, and conditions are not evaluated."""
+    """Collects the effect of each record, in the order of the file.
+
+    Operations other than put and delete are only listed by name, and conditions are not evaluated.
+    """
 
     def __init__(self) -> None:
         self._changes: list[_Change] = []
@@ -127,8 +131,12 @@ def _row(change: _Change) -> tuple[str, ...]:
     if old.data == new.data:
         return kind, key, f"<{old.content_type}>", f"<{new.content_type}>"
     before, after = as_text(old.data) or "", as_text(new.data) or ""
-    common_length = sum(1 for _ in takewhile(bool, map(str.__eq__, before, after)))
-    start = common_length - PREVIEW_CHARACTERS // 3
-    if start < PREVIEW_CHARACTERS // 3:
+    start = _common_length(before, after) - _CONTEXT_CHARACTERS
+    if start < _CONTEXT_CHARACTERS:  # The usual preview reaches the difference.
         return kind, key, preview(old.data), preview(new.data)
     return kind, key, *(preview(f"…{text[start:]}".encode()) for text in (before, after))
+
+
+def _common_length(one: str, other: str) -> int:
+    shorter = min(len(one), len(other))
+    return next((at for at in range(shorter) if one[at] != other[at]), shorter)

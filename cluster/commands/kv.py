@@ -1,4 +1,8 @@
-"""`raftkv kv …`: keys and values from the command line."""
+"""`raftkv kv …`: reads and writes keys.
+
+Scripts run these commands in loops, so they must start fast. Those that need parsers or an editor are in
+modules of their own, which the group imports on demand.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ from cluster.commands.output import (
 )
 from cluster.commands.transfers import copy_value, upload_progress
 from cluster.commands.value import VALUE, bytes_of, file_of
-from raftkv.client import ClientError, HeldLock, Item, SyncClient
+from raftkv.client import ClientError, HeldLock, Item, SyncClient, ValueFile
 from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
@@ -65,7 +69,8 @@ def kv() -> None:
     """Read and write keys. You can leave out `kv`: `raftkv get hello`."""
 
 
-def _held(ctx: click.Context, option: click.Parameter, name: str | None) -> HeldLock | None:
+def _held_lock(ctx: click.Context, option: click.Parameter, name: str | None) -> HeldLock | None:
+    """Pairs the name of `--lock` with the fencing token that an enclosing `raftkv lock` has provided."""
     if name is None:
         return None
     token = os.environ.get("RAFTKV_LOCK_TOKEN", "")
@@ -79,7 +84,7 @@ def _held(ctx: click.Context, option: click.Parameter, name: str | None) -> Held
 
 _LOCK = click.option(
     "--lock",
-    callback=_held,
+    callback=_held_lock,
     metavar="NAME",
     help="Only while this lock is held with the token in RAFTKV_LOCK_TOKEN. See `raftkv lock`.",
 )
@@ -143,23 +148,29 @@ def get(
         _print_prefix(client, prefix or "", stale=stale, output=output)
     elif output == "json":
         item = client.get_item(key, stale=stale, min_revision=min_revision, revision=revision)
-        print_json(_envelope(item))
+        print_json(_item_json(item))
     else:
         with client.open(key, stale=stale, min_revision=min_revision, revision=revision) as value:
-            if path not in (None, STDOUT) or not sys.stdout.isatty():
-                with OutputFile(path) as target:
-                    copy_value(value, target.write)
-                    target.commit()
-            elif value.sha256 is None:
-                print_bytes(value.read())
-            else:
-                raise click.UsageError(f"the value has {value.size} bytes; pass --file, or redirect stdout")
+            _write_value(value, path)
+
+
+def _write_value(value: ValueFile, path: Path | None) -> None:
+    """Streams the value into a file or a pipe. A terminal gets escaped text, and no large value."""
+    to_terminal = path in (None, STDOUT) and sys.stdout.isatty()
+    if not to_terminal:
+        with OutputFile(path) as file:
+            copy_value(value, file.write)
+            file.commit()
+    elif value.sha256 is None:  # Only a large value has a digest.
+        print_bytes(value.read())
+    else:
+        raise click.UsageError(f"the value has {value.size} bytes; pass --file, or redirect stdout")
 
 
 def _print_prefix(client: SyncClient, prefix: str, *, stale: bool, output: str) -> None:
     for item in client.list(prefix, stale=stale):
         if output == "json":
-            print_json(_envelope(item))
+            print_json(_item_json(item))
         else:
             print_row((item.key, large_value(item) if item.is_large else key_text(item.value or b"")))
 
@@ -202,8 +213,9 @@ def put(
 
     A file or pipe above 1 MiB is streamed, and needs nodes with --values-in-store.
     """
-    if if_absent + if_exists + (if_revision is not None) > 1:
+    if [if_absent, if_exists, if_revision is not None].count(True) > 1:
         raise click.UsageError("give only one of --if-revision, --if-absent and --if-exists")
+    checks_existence = if_exists or if_absent
     try:
         with upload_progress(value) as source:
             done = client.put(
@@ -211,7 +223,7 @@ def put(
                 source,
                 content_type=content_type,
                 if_revision=if_revision,
-                if_exists=True if if_exists else False if if_absent else None,
+                if_exists=if_exists if checks_existence else None,
                 ttl_s=ttl_s,
                 lease=lease,
                 lock=lock,
@@ -271,7 +283,7 @@ def delete(
     client: SyncClient,
 ) -> None:
     """Delete KEY, or every key with a prefix. Deleting a key that does not exist succeeds: 0 are deleted."""
-    if (key is not None) + (prefix is not None) + everything != 1:
+    if [key is not None, prefix is not None, everything].count(True) != 1:
         raise click.UsageError("give one of KEY, --prefix and --all")
     if prefix == "":
         raise click.UsageError("an empty --prefix is every key: use --all")
@@ -283,16 +295,23 @@ def delete(
         return
     scope = "every key" if everything else f"every key that begins with {prefix!r}"
     confirm(f"Delete {scope} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
-    count, more, revision = 0, True, 0
-    while more:
+    _delete_prefix(client, prefix or "", lock, output)
+
+
+def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, output: str) -> None:
+    """One request deletes only so many keys, so this is not atomic. A failure says how far it got."""
+    count = 0
+    while True:
         try:
-            done = client.delete_prefix(prefix or "", all=everything, lock=lock)
+            done = client.delete_prefix(prefix, all=prefix == "", lock=lock)
         except (ClientError, KeyboardInterrupt):
             if count:
                 click.echo(f"raftkv: {count} keys were deleted before that", err=True)
             raise
-        count, more, revision = count + done.deleted, done.more, done.revision
-    print_done(output, revision=revision, deleted=count)
+        count += done.deleted
+        if not done.more:
+            break
+    print_done(output, revision=done.revision, deleted=count)
 
 
 @kv.command(name="list", epilog="Example: raftkv kv list app/ --limit 20")
@@ -327,7 +346,7 @@ def list_(
     )
     if output == "json":
         for item in items:
-            print_json(_envelope(item))
+            print_json(_item_json(item))
         return
     columns = ["key", "revision", "version", *(() if keys_only else ("bytes", "value"))]
     print_table(columns, map(_row, items))
@@ -366,12 +385,13 @@ def cas(
     client: SyncClient,
 ) -> None:
     """Compare and swap: set KEY to VALUE only if it is as expected. Exit code 4 if it is not."""
-    if (expected is not None) + (revision is not None) + absent != 1:
+    if [expected is not None, revision is not None, absent].count(True) != 1:
         raise click.UsageError("give one of --expected, --revision and --absent")
     if expected is None:
         done = client.put(key, value, if_revision=0 if absent else revision, lock=lock)
         print_done(output, revision=done.revision)
         return
+    # A put can depend only on a revision, so comparing the value takes a transaction.
     compare = {"key": key, "target": "value", "op": "==", "value": expected}
     result = client.txn([compare], [{"put": {"key": key, "value": value}}], lock=lock)
     if not result.succeeded:
@@ -426,7 +446,7 @@ def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
 
     Exit code 4 if a comparison failed and there is no `failure` branch.
     """
-    body = _transaction(document.read())
+    body = _parse_transaction(document.read())
     parts = (body.get(part, []) for part in ("compare", "success", "failure"))
     try:
         result = client.txn(*parts, lock=lock)
@@ -438,7 +458,7 @@ def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
         sys.exit(EXIT_PRECONDITION)
 
 
-def _transaction(data: bytes) -> dict[str, Any]:
+def _parse_transaction(data: bytes) -> dict[str, Any]:
     try:
         body = msgspec.json.decode(strip_json_comments(decode_text(data)))
     except (msgspec.MsgspecError, NotText, RecursionError) as error:
@@ -452,10 +472,7 @@ def _transaction(data: bytes) -> dict[str, Any]:
     return body
 
 
-# --- output --------------------------------------------------------------------------------------------
-
-
-def _envelope(item: Item) -> dict[str, object]:
+def _item_json(item: Item) -> dict[str, object]:
     return {
         **fields_of_key(item.key),
         **value_fields(item),

@@ -1,4 +1,8 @@
-"""`raftkv kv export`. The formats are in `cluster/formats/`."""
+"""`raftkv kv export`. The formats are in `cluster/formats/`.
+
+NDJSON is what the cluster sends, so its lines are passed on as they arrive. For any other format, all keys
+are first collected in memory. A key that the format can't hold is therefore found before any output.
+"""
 
 from __future__ import annotations
 
@@ -97,13 +101,16 @@ def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> 
         )
 
 
-def _name(path: Path | None) -> str:
-    """Returns the name that chooses the format, the delimiter and the compression. It may be empty."""
+def _format_hint(path: Path | None) -> str:
+    """Returns the file name whose suffixes choose the format, the delimiter and the compression.
+
+    It is empty for stdout, and if RAFTKV_COMPAT asks for plain NDJSON under any name.
+    """
     return "" if path is None or Compat.NDJSON_EXPORT.enabled() else path.name.lower()
 
 
 def _format_of(path: Path | None) -> str:
-    named = format_of_name(_name(path)) or "ndjson"
+    named = format_of_name(_format_hint(path)) or "ndjson"
     if named == "json":
         # NDJSON often has this suffix, and scripts that save `backup.json` would lose its metadata.
         click.echo("raftkv: writing NDJSON; pass --format json for one nested document", err=True)
@@ -115,7 +122,11 @@ def _format_of(path: Path | None) -> str:
 
 
 def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, accepts_large: bool) -> list[Entry]:
-    """Omits claims, since an import couldn't recognize them in a format that has no leases."""
+    """Reads all keys with the prefix. Raises FormatError for a large value, unless `accepts_large`.
+
+    Claims on locks and jobs are omitted. These formats have no leases, so an import couldn't recognize a
+    claim, and would restore it as a key that never expires.
+    """
     entries = []
     claims = 0
     with Progress("export", "keys") as progress:
@@ -145,9 +156,10 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
         except OSError as error:
             raise click.ClickException(f"--file {path}: {error.strerror}") from error
         return
-    if format in ("json", "yaml") and Compat.UNTYPED_VALUES.enabled():
+    has_types = format in ("json", "yaml")
+    if has_types and Compat.UNTYPED_VALUES.enabled():
         entries = [replace(entry, content_type=DEFAULT_CONTENT_TYPE) for entry in entries]
-    tabs = ".tsv" in _name(path)
+    tabs = ".tsv" in _format_hint(path)
     writers: dict[str, Callable[[Sequence[Entry]], str]] = {
         "json": json_file.write,
         "yaml": yaml_file.write,
@@ -158,7 +170,8 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
     text = writers[format](entries)
     with _output(path) as write:
         write(text.encode())
-    if format in ("json", "yaml") and (keys := written_as_text(entries, format)):
+    keys = written_as_text(entries, format) if has_types else []
+    if keys:
         click.echo(
             escaped(f"raftkv: {len(keys)} values of JSON or YAML are exported as text, such as {keys[0]!r}"),
             err=True,
@@ -169,8 +182,8 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
 def _output(path: Path | None) -> Iterator[Callable[[bytes], None]]:
     """Yields a function that writes to the file, through gzip if its name says so."""
     with OutputFile(path) as target:
-        if Path(_name(path)).suffix == ".gz":
-            gzip = zlib.compressobj(wbits=31)
+        if Path(_format_hint(path)).suffix == ".gz":
+            gzip = zlib.compressobj(wbits=16 + zlib.MAX_WBITS)  # Adding 16 selects gzip's framing.
             yield lambda data: target.write(gzip.compress(data))
             target.write(gzip.flush())
         else:

@@ -116,10 +116,13 @@ def import_(
             lambda: Client(endpoints, timeout_s=timeout_s, **settings),
         )
     job.report(as_json=as_json, failed=code != 0)
-    sys.exit(code or (EXIT_USAGE if job.counts.refused else 0))
+    if code == 0 and job.counts.refused:  # A partial import ran to its end, but without some keys.
+        code = EXIT_USAGE
+    sys.exit(code)
 
 
 def _opened(file: str) -> contextlib.AbstractContextManager[Path | BinaryIO]:
+    """Opens a file or stdin. A directory stays a path."""
     if file == "-":
         return contextlib.nullcontext(sys.stdin.buffer)
     try:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import click
 
 from cluster.commands.confirmation import confirm, yes_option
@@ -60,13 +63,10 @@ def list_(id: str | None, output: str, client: SyncClient) -> None:
         for entry in leases:
             print_json(entry)
         return
-    rows = [
-        (
-            lease["id"],
-            f"{lease['ttl_ms'] / 1000:g}",
-            f"{lease['expires_in_ms'] / 1000:.1f}",
-            " ".join(lease.get("keys", [str(lease["keys_total"])])),
-        )
-        for lease in leases
-    ]
-    print_table(("id", "seconds", "left", "keys"), rows)
+    print_table(("id", "seconds", "left", "keys"), map(_row, leases))
+
+
+def _row(entry: Mapping[str, Any]) -> tuple[str, ...]:
+    """A single lease comes with its keys, and one in a list only with their number."""
+    keys = " ".join(entry["keys"]) if "keys" in entry else str(entry["keys_total"])
+    return entry["id"], f"{entry['ttl_ms'] / 1000:g}", f"{entry['expires_in_ms'] / 1000:.1f}", keys

@@ -8,7 +8,8 @@ from typing import Self
 
 import click
 
-PLAIN_PROGRESS_SECONDS = 5.0
+REDRAW_SECONDS = 0.2
+PLAIN_PROGRESS_SECONDS = 5.0  # between two lines in a log
 
 
 class Progress:
@@ -18,7 +19,7 @@ class Progress:
         self._label = label
         self._unit = unit
         self._started_at = self._drawn_at = time.monotonic()
-        self._live = sys.stderr.isatty()
+        self._on_terminal = sys.stderr.isatty()
 
     def __enter__(self) -> Self:
         return self
@@ -28,17 +29,17 @@ class Progress:
 
     def show(self, count: int) -> None:
         now = time.monotonic()
-        if now - self._drawn_at < (0.2 if self._live else PLAIN_PROGRESS_SECONDS):
+        if now - self._drawn_at < (REDRAW_SECONDS if self._on_terminal else PLAIN_PROGRESS_SECONDS):
             return
         self._drawn_at = now
         self._clear()
         text = f"{self._label}: {count} {self._unit}, {count / (now - self._started_at):.0f}/s"
-        click.echo(text, err=True, nl=not self._live)
+        click.echo(text, err=True, nl=not self._on_terminal)
 
     def report(self, text: str) -> None:
         self._clear()
         click.echo(text, err=True)
 
     def _clear(self) -> None:
-        if self._live:
+        if self._on_terminal:
             click.echo("\r\x1b[K", err=True, nl=False)

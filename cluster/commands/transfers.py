@@ -40,12 +40,14 @@ def upload_progress(file: BinaryIO) -> Iterator[BinaryIO]:
     """Wraps a file, so that reading it moves a progress bar."""
     total = None
     with suppress(io.UnsupportedOperation):
-        total = os.fstat(file.fileno()).st_size or None
+        total = os.fstat(file.fileno()).st_size or None  # A pipe has no size.
     with _progress("upload", total) as on_progress:
         yield cast(BinaryIO, _ProgressFile(file, on_progress))
 
 
 class _ProgressFile:
+    """The part of a file that the client uses for an upload. If a retry seeks back, so does the progress."""
+
     def __init__(self, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
         self.seekable, self.seek, self.tell = file.seekable, file.seek, file.tell
         self._file = file
@@ -63,6 +65,7 @@ class _ProgressFile:
 def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
     """Yields a function that takes the number of bytes done. `total` is None for a pipe."""
     bar = click.progressbar(
+        # Click needs a length or an iterable. An endless one gives a bar without a percentage.
         itertools.count() if total is None else None,
         length=total,
         label=label,

@@ -36,7 +36,7 @@ def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
         names = key.split("/")
         return names[:depth], depth is not None and len(names) > depth
 
-    above: list[str] = []
+    above: list[str] = []  # the folders of the previous key, which are printed already
     for (names, folded), group in groupby(keys, split):
         *folders, last = names
         common_depth = sum(takewhile(bool, map(operator.eq, above, folders)))

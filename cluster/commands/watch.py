@@ -46,15 +46,17 @@ def watch(
     with suppress(KeyboardInterrupt):
         changes = client.watch(key, prefix=prefix, after=after, initial=initial, timeout_s=timeout_s)
         for change in islice(changes, count):
-            item = change.item
             if output == "json":
-                event: dict[str, Any] = {"revision": change.revision, "type": change.type}
-                event |= fields_of_key(change.key)
-                event |= {"cause": change.cause} if item is None else value_fields(item)
-                print_json(event)
+                print_json(_change_json(change))
             else:
                 print_row((change.revision, change.type, change.key, _summary(change)))
             sys.stdout.flush()
+
+
+def _change_json(change: Change) -> dict[str, Any]:
+    """A put has the new value. A deletion has no item, and says what caused it instead."""
+    details = {"cause": change.cause} if change.item is None else value_fields(change.item)
+    return {"revision": change.revision, "type": change.type, **fields_of_key(change.key), **details}
 
 
 def _summary(change: Change) -> object:
