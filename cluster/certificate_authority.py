@@ -53,7 +53,7 @@ class Authority:
 
     @classmethod
     def generate(cls, name: str = "raftkv development CA", *, days: float = CA_DAYS) -> Authority:
-        return cls._self_signed(_named(name), ec.generate_private_key(ec.SECP256R1()), days)
+        return cls._self_signed(_common_name(name), ec.generate_private_key(ec.SECP256R1()), days)
 
     @classmethod
     def _self_signed(cls, subject: x509.Name, key: ec.EllipticCurvePrivateKey, days: float) -> Authority:
@@ -81,11 +81,12 @@ class Authority:
         return self._certificate.not_valid_after_utc
 
     def extended(self) -> Authority:
-        """Returns this authority with a new term. Its name and key stay, so either of its certificates
-        verifies all that it has signed."""
+        """Returns this authority with a later expiry date. The name and the key stay the same, so both the
+        old and the new CA certificate verify everything that was signed with either."""
         return self._self_signed(self._certificate.subject, self._key, CA_DAYS)
 
     def node(self, name: str, hosts: Sequence[str] = LOCAL_HOSTS, *, days: float = DAYS) -> Pair:
+        """Issues a member's certificate. It has the member's name for its peers, and `hosts` for clients."""
         names = list(dict.fromkeys((f"{name}{PEER_SUFFIX}", name, *hosts)))
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         return self.sign(name, names, uses, days=days)
@@ -98,9 +99,9 @@ class Authority:
     ) -> Pair:
         """`hosts` are DNS names and IP addresses. Negative `days` produce an expired certificate."""
         key = ec.generate_private_key(ec.SECP256R1())
-        alternatives = [_alternative(host) for host in hosts]
+        alternatives = [_alternative_name(host) for host in hosts]
         builder = (
-            _builder(_named(name), self._certificate.subject, key.public_key(), days)
+            _builder(_common_name(name), self._certificate.subject, key.public_key(), days)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(digital_signature=True), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -192,11 +193,11 @@ def _usage(
     )
 
 
-def _named(name: str) -> x509.Name:
+def _common_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _alternative(host: str) -> x509.GeneralName:
+def _alternative_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:

@@ -9,6 +9,7 @@ import click
 
 from cluster.certificate_authority import DAYS, LOCAL_HOSTS, make_all
 from cluster.commands.duration import Duration
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
 from cluster.commands.group import Group
 from raftkv.net.addresses import parse_name
 
@@ -18,22 +19,24 @@ def certs() -> None:
     """Generate certificates for development. For production, use `raftkv init` or your own CA."""
 
 
-def _members(
+def _parse_members(
     ctx: click.Context, option: click.Parameter, values: tuple[str, ...]
-) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    members: dict[str, tuple[str, ...]] = {}
+) -> dict[str, list[str]]:
+    """Returns the hosts of each member, by its name."""
+    members: dict[str, list[str]] = {}
     for value in values:
         name, *hosts = (word.strip() for word in value.split(","))
         try:
             parse_name(name)
         except ValueError as error:
             raise click.BadParameter(f"{name!r}: {error}; expected NAME[,HOST…]") from None
-        if name in members or name in ("ca", "client") or not all(host and host.isascii() for host in hosts):
+        is_taken = name in (*members, "ca", "client")  # Each of these has a file NAME.pem.
+        if is_taken or not all(host and host.isascii() for host in hosts):
             raise click.BadParameter(
                 f"{value!r}: give each member once, with hosts in ASCII; no member can be called ca or client"
             )
-        members[name] = tuple(hosts)
-    return tuple(members.items())
+        members[name] = hosts
+    return members
 
 
 @certs.command(
@@ -57,7 +60,7 @@ Examples:
     "members",
     multiple=True,
     required=True,
-    callback=_members,
+    callback=_parse_members,
     metavar="NAME[,HOST…]",
     help=f"A node, and the hosts that clients use for it. [default: {', '.join(LOCAL_HOSTS)}]",
 )
@@ -69,23 +72,24 @@ Examples:
     show_default=True,
     help="Days until the certificates expire, or a duration such as 12h.",
 )
-def dev(directory: Path, members: tuple[tuple[str, tuple[str, ...]], ...], days: float) -> None:
+def dev(directory: Path, members: dict[str, list[str]], days: float) -> None:
     """Generate a CA, a certificate for each node, and one for a client.
 
     All nodes and clients need ca.pem. Keep ca.key private. NAME.pem and NAME.key serve both ports of a node.
     No file is overwritten.
     """
     try:
-        written = make_all(directory, members, days=days)
+        written = make_all(directory, list(members.items()), days=days)
     except FileExistsError as error:
+        # `make_all` raises it with only the path, and the system with an errno and a file name.
         path = error.args[0] if len(error.args) == 1 else error.filename
         click.echo(
             f"raftkv: {path} already exists: move it away, or choose another --out. Nothing was written",
             err=True,
         )
-        sys.exit(2)
+        sys.exit(EXIT_USAGE)
     except (OSError, ValueError) as error:
         click.echo(f"raftkv: {directory}: {error}", err=True)
-        sys.exit(1)
+        sys.exit(EXIT_OTHER)
     for path in written:
         click.echo(str(path))

@@ -1,4 +1,8 @@
-"""`raftkv context …`: named connection settings for clusters."""
+"""`raftkv context …`: named connection settings for clusters.
+
+A context is a set of RAFTKV_* variables under a name. It has the paths of certificates and tokens, never
+their contents. These commands edit the file of contexts, and `raftkv/client/environment.py` applies it.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ def context() -> None:
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
-def _file(flag: str, help: str) -> Callable[[_Command], _Command]:
+def _file_option(flag: str, help: str) -> Callable[[_Command], _Command]:
     kind = click.Path(exists=True, dir_okay=False, resolve_path=True)
     return click.option(flag, type=kind, metavar="FILE", help=help)
 
@@ -50,16 +54,16 @@ Examples:
 )
 @click.argument("name")
 @click.option("--endpoints", required=True, metavar="URL[,URL…]", help="Nodes of the cluster.")
-@_file("--ca-file", "Trust certificates of this CA.")
-@_file("--cert-file", "Your client certificate, if the nodes require one.")
-@_file("--key-file", "Its private key. [default: in --cert-file]")
-@_file("--token-file", "File with your token.")
+@_file_option("--ca-file", "Trust certificates of this CA.")
+@_file_option("--cert-file", "Your client certificate, if the nodes require one.")
+@_file_option("--key-file", "Its private key. [default: in --cert-file]")
+@_file_option("--token-file", "File with your token.")
 def add(name: str, endpoints: str, **files: str | None) -> None:
     """Store a cluster as NAME, replacing any of that name. The first one stored becomes the current one."""
     overrides = {f"RAFTKV_{option.upper()}": path for option, path in files.items() if path is not None}
-    secure = overrides.keys() - {"RAFTKV_TOKEN_FILE"}
+    has_tls_files = any(variable != "RAFTKV_TOKEN_FILE" for variable in overrides)
     try:
-        urls = parse_endpoints(endpoints, "https" if secure else "http")
+        urls = parse_endpoints(endpoints, "https" if has_tls_files else "http")
     except ValueError as error:
         raise click.UsageError(f"--endpoints: {error}") from None
     store_context(name, {"RAFTKV_ENDPOINTS": ",".join(urls), **overrides})
@@ -69,14 +73,14 @@ def add(name: str, endpoints: str, **files: str | None) -> None:
 @click.argument("name")
 def use(name: str) -> None:
     """Use this cluster from now on."""
-    _store(Contexts(name, _stored_with(name).by_name))
+    _save(Contexts(name, _load_requiring(name).by_name))
 
 
 @context.command(name="list", epilog="Example: raftkv context list")
 @output_option
 def list_(output: str) -> None:
     """List the stored clusters. A * marks the one in use."""
-    known = _stored()
+    known = _load()
     if output == "json":
         print_json(known)
         return
@@ -94,34 +98,32 @@ def list_(output: str) -> None:
 @click.argument("name")
 def remove(name: str) -> None:
     """Remove a context. The cluster and your files are not affected."""
-    known = _stored_with(name)
+    known = _load_requiring(name)
     others = {context_name: stored for context_name, stored in known.by_name.items() if context_name != name}
-    _store(Contexts("" if known.current == name else known.current, others))
-
-
-# --- the file ----------------------------------------------------------------------------------------------
+    _save(Contexts("" if known.current == name else known.current, others))
 
 
 def stored_context(name: str) -> Mapping[str, str] | None:
-    return _stored().by_name.get(name)
+    return _load().by_name.get(name)
 
 
 def store_context(name: str, variables: Mapping[str, str]) -> bool:
     """Adds or replaces a context, and makes it current if none is. Returns whether it is current."""
-    known = _stored()
-    _store(Contexts(known.current or name, {**known.by_name, name: variables}))
+    known = _load()
+    _save(Contexts(known.current or name, {**known.by_name, name: variables}))
     return known.current in ("", name)
 
 
-def _stored() -> Contexts:
+def _load() -> Contexts:
     try:
         return stored_contexts(os.environ)
     except ValueError as error:
         raise click.ClickException(str(error)) from None
 
 
-def _stored_with(name: str) -> Contexts:
-    known = _stored()
+def _load_requiring(name: str) -> Contexts:
+    """Returns all contexts, or exits if none has this name."""
+    known = _load()
     if name not in known.by_name:
         names = ", ".join(known.by_name) or "none; `raftkv context add` stores one"
         click.echo(f"raftkv: there is no context {name!r}; stored contexts: {names}", err=True)
@@ -129,7 +131,7 @@ def _stored_with(name: str) -> Contexts:
     return known
 
 
-def _store(contexts: Contexts) -> None:
+def _save(contexts: Contexts) -> None:
     """Replaces the file atomically. It is private because it names token files."""
     path = contexts_file(os.environ)
     partial = path.with_name(f"{path.name}.{os.getpid()}")

@@ -1,4 +1,7 @@
-"""`raftkv doctor`: finds problems in a cluster and suggests fixes."""
+"""`raftkv doctor`: finds problems in a cluster and suggests fixes.
+
+The checks are in `cluster/diagnosis/`. Some take seconds, so each result is printed as soon as it is known.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,8 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
         endpoints = DEFAULT_ENDPOINTS
     failed = False
     for check in _checks(store, data_dir, endpoints):
-        failed |= check.state == "fail"
+        if check.state == "fail":
+            failed = True
         if output == "json":
             print_json(check._asdict())
         else:
@@ -81,7 +85,8 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
     if store is not None:
         works = True
         for check in check_store(lambda: open_bucket(store, os.environ, backup_keys())):
-            works &= check.state != "fail"
+            if check.state == "fail":
+                works = False
             yield check
         if works and store.startswith("s3://"):
             yield from check_bucket_settings(store)
@@ -93,6 +98,10 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
 
 
 async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
+    """Returns the nodes, and the limits of one of them.
+
+    Metrics accumulate from a node's start, so only the difference between two surveys shows how it does now.
+    """
     async with Client(urls, timeout_s=LOOKUP_SECONDS, patient=False, **client_settings()) as client:
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         await asyncio.sleep(SAMPLE_SECONDS)

@@ -115,6 +115,7 @@ def _report(translation: Translation, accepted: set[str]) -> None:
         click.echo(f"left out: {name}: {reason}", err=True)
     for warning in translation.warnings:
         click.echo(f"warning: {warning}", err=True)
-    if risks := [f"  {name}: {reason}" for name, reason in translation.risks.items() if name not in accepted]:
+    risks = [f"  {name}: {reason}" for name, reason in translation.risks.items() if name not in accepted]
+    if risks:
         lines = ("leaving out these settings would weaken security:", *risks)
         raise click.ClickException("\n".join((*lines, "To go on without one, add --accept SETTING.")))

@@ -22,18 +22,18 @@ _COLUMNS = ("name", "url", "role", "ready", "term", "applied", "alarms")
 
 
 def survey_cluster(
-    endpoints: tuple[str, ...], timeout_s: float, *, node_s: float = NODE_SECONDS, ready: bool = False
+    endpoints: tuple[str, ...], timeout_s: float, *, node_timeout_s: float = NODE_SECONDS, ready: bool = False
 ) -> list[Node]:
     """Surveys all nodes that the endpoints know of. With `ready`, tries a linearizable read on each."""
 
     async def run_survey() -> list[Node]:
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
-            return await survey(client, timeout_s=min(timeout_s, node_s), ready=ready)
+            return await survey(client, timeout_s=min(timeout_s, node_timeout_s), ready=ready)
 
     return asyncio.run(run_survey())
 
 
-def exit_with(health: Health) -> None:
+def report_health(health: Health) -> None:
     """Prints the health summary on stderr, and exits if the cluster is down."""
     click.echo(f"{health.state}: {health.summary}", err=True)
     for problem in health.problems:
@@ -69,17 +69,20 @@ def health(as_json: bool, quiet: bool, output: str, endpoints: tuple[str, ...], 
     """
     nodes = survey_cluster(endpoints, timeout_s, ready=True)
     result = assess_health(nodes)
-    if quiet:
-        pass
-    elif as_json or output == "json":
-        print_json(document(result, nodes))
-    else:
-        click.echo(f"{result.state}: {result.summary}")
-        print_table(_COLUMNS, map(_row, nodes))
-        for problem in result.problems:
-            click.echo(f"problem: {problem}")
-        _advise(result)
+    if not quiet:
+        _print_report(result, nodes, as_json=as_json or output == "json")
     sys.exit(EXIT_CODES[result.state])
+
+
+def _print_report(result: Health, nodes: list[Node], *, as_json: bool) -> None:
+    if as_json:
+        print_json(document(result, nodes))
+        return
+    click.echo(f"{result.state}: {result.summary}")
+    print_table(_COLUMNS, map(_row, nodes))
+    for problem in result.problems:
+        click.echo(f"problem: {problem}")
+    _advise(result)
 
 
 def _row(node: Node) -> list[object]:

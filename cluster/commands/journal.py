@@ -1,4 +1,8 @@
-"""`raftkv journal`: inspects a stopped node's journal. It is read-only, and never prints values."""
+"""`raftkv journal`: inspects a stopped node's journal. It is read-only, and never prints values.
+
+A journal consists of files, called segments. A segment holds frames, and a frame holds records, such as log
+entries. `raftkv/journal/inspect.py` reads them, and this module only formats its report.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,8 @@ from cluster.commands.store import backup_key_option, backup_keys
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
 from raftkv.journal.inspect import FrameReport, Inspection, RecordReport, SegmentReport, inspect
+
+_Fields = dict[str, int | str | None]  # of one record, by name
 
 _DIRECTORY = click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
 
@@ -66,7 +72,7 @@ def verify_command(directory: Path, output: str) -> None:
     else:
         for line in _summary(inspection):
             click.echo(line)
-    sys.exit(0 if inspection.verdict in ("whole", "torn") else 1)
+    sys.exit(0 if _node_can_start(inspection) else 1)
 
 
 def _inspect(directory: Path) -> Inspection:
@@ -81,7 +87,9 @@ def _inspect(directory: Path) -> Inspection:
         ) from error
 
 
-# --- JSON output -----------------------------------------------------------------------------------------
+def _node_can_start(inspection: Inspection) -> bool:
+    """A journal is torn if a crash interrupted its last write. A node discards that write at startup."""
+    return inspection.verdict in ("whole", "torn")
 
 
 def _as_json(inspection: Inspection) -> dict[str, object]:
@@ -96,9 +104,6 @@ def _as_json(inspection: Inspection) -> dict[str, object]:
 def _frame_json(frame: FrameReport) -> dict[str, object]:
     records = [{"kind": record.kind, **dict(record.fields)} for record in frame.records]
     return {"sequence": frame.sequence, "offset": frame.offset, "bytes": frame.bytes, "records": records}
-
-
-# --- text output -----------------------------------------------------------------------------------------
 
 
 def _lines(inspection: Inspection) -> Iterator[str]:
@@ -116,7 +121,7 @@ def _summary(inspection: Inspection) -> Iterator[str]:
     frames = sum(len(segment.frames) for segment in inspection.segments)
     yield f"directory     {inspection.directory}"
     yield f"segments      {len(inspection.segments)}, frames {frames}"
-    if inspection.verdict in ("whole", "torn"):
+    if _node_can_start(inspection):
         yield f"term          {inspection.term}, voted for {inspection.voted_for or 'nobody'}"
         if inspection.last_index:
             yield (
@@ -141,7 +146,7 @@ def _segment_line(segment: SegmentReport) -> str:
 
 def _describe_records(records: tuple[RecordReport, ...]) -> Iterator[str]:
     """Yields one line per record, merging consecutive entries of the same term."""
-    run: list[dict[str, int | str | None]] = []
+    run: list[_Fields] = []
     for record in records:
         fields = dict(record.fields)
         if run and (record.kind != "entry" or fields["term"] != run[0]["term"]):
@@ -155,6 +160,6 @@ def _describe_records(records: tuple[RecordReport, ...]) -> Iterator[str]:
         yield _describe_run(run)
 
 
-def _describe_run(run: list[dict[str, int | str | None]]) -> str:
+def _describe_run(run: list[_Fields]) -> str:
     size = sum(int(fields["bytes"] or 0) for fields in run)
     return f"entries {run[0]['index']}..{run[-1]['index']} term={run[0]['term']} bytes={size}"

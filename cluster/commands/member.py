@@ -1,4 +1,8 @@
-"""`raftkv member …`: membership changes and leadership transfer."""
+"""`raftkv member …`: membership changes and leadership transfer.
+
+The leader decides whether a change is safe, so most commands are a single request. `replace` is two: a
+removal and an addition. It checks all that it can before the removal, which can't be undone.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import connection_options, with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND
 from cluster.commands.group import Group
-from cluster.commands.health import exit_with, survey_cluster
+from cluster.commands.health import report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.reconcile import reconcile
 from cluster.diagnosis.health import assess_health, best_informed, reported_quorum
@@ -55,7 +59,7 @@ Exit code 5 if there is no quorum, or no node can be reached.""",
 @connection_options
 def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show each member's role, addresses, lag and reachability, as the leader sees them."""
-    nodes = survey_cluster(endpoints, timeout_s, node_s=NODE_SECONDS)
+    nodes = survey_cluster(endpoints, timeout_s, node_timeout_s=NODE_SECONDS)
     health, best = assess_health(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
     if output == "json":
@@ -74,7 +78,7 @@ def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
         )
     else:
         print_table(_COLUMNS, ([_cell(member.get(column)) for column in _COLUMNS] for member in members))
-    exit_with(health)
+    report_health(health)
 
 
 def _cell(value: object) -> object:
@@ -155,11 +159,11 @@ Its node stops by itself. To rejoin, add it and start it again. It can use its o
 def remove(name: str, dry_run: bool, yes: bool, output: str, client: SyncClient) -> None:
     """Remove a member permanently. Asks first on a terminal. A leader transfers its leadership first."""
     if not dry_run:
-        _confirm_removal(name, yes)
+        _confirm_removal(name, yes=yes)
     _print_change(client.remove_member(name, dry_run=dry_run), output)
 
 
-def _confirm_removal(name: str, yes: bool) -> None:
+def _confirm_removal(name: str, *, yes: bool) -> None:
     confirm(f"Remove {name} from the cluster? Its node stops.", yes=yes)
 
 
@@ -217,9 +221,10 @@ def replace(
             raise click.UsageError(
                 f"{name} stops once it is removed, so give another member as --endpoints. Nothing was changed"
             )
-        _confirm_removal(name, yes)
+        _confirm_removal(name, yes=yes)
     change = client.remove_member(name, dry_run=dry_run)
     if dry_run:
+        # The old member still has its name and addresses, so the leader can't try the addition.
         change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
     else:
         click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
@@ -228,7 +233,8 @@ def replace(
 
 
 def _add_replacement(client: SyncClient, new: Member) -> dict[str, Any]:
-    """The old member is gone, so `replace` can't be repeated. Any failure, even Ctrl-C, says what can."""
+    """Adds the new member. On any failure, even Ctrl-C, prints the command that completes the replacement:
+    `replace` itself can't be repeated, because the old member is gone."""
     try:
         return client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=True)
     except BaseException:
@@ -286,9 +292,13 @@ Exit code 3 if there is no such member, 2 if the transfer failed and the old lea
 @with_client
 def transfer_leader(to: str | None, source: str | None, output: str, client: SyncClient) -> None:
     """Transfer leadership to another member. Writes pause for a few hundredths of a second."""
-    if source is not None and (leader := client.cluster()["leader"]) != source:
-        click.echo(f"{source} does not lead ({leader or 'nobody is known to'}): nothing was done", err=True)
-        return
+    if source is not None:
+        leader = client.cluster()["leader"]
+        if leader != source:
+            click.echo(
+                f"{source} does not lead ({leader or 'nobody is known to'}): nothing was done", err=True
+            )
+            return
     document = client.transfer_leadership(to)
     if output == "json":
         print_json(document)

@@ -16,7 +16,8 @@ from raftkv.errors import ConfigError
 from raftkv.net.addresses import Address, parse_address
 from raftkv.net.tls.contexts import load_pair
 
-BODY_BYTES_MAX = 4096
+BODY_BYTES_MAX = 4096  # of the response, which is only printed
+_LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 @click.command(
@@ -51,7 +52,8 @@ def probe(check: str, address: str | None, timeout_s: float) -> None:
         raise click.UsageError(f"{error}; expected HOST:PORT") from None
     connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
     try:
-        if address is None and (tls := local_tls_context(os.environ)) is not None:
+        tls = local_tls_context(os.environ) if address is None else None
+        if tls is not None:
             connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
         connection.request("GET", f"/{check}")
         response = connection.getresponse()
@@ -85,4 +87,4 @@ def local_address(environment: Mapping[str, str]) -> Address:
     """Returns the address of the local node that the environment configures. Raises ValueError."""
     text = environment.get("RAFTKV_OPS_LISTEN") or environment.get("RAFTKV_API") or "127.0.0.1:8400"
     host, port = parse_address(text)
-    return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port
+    return _LOOPBACK_OF_WILDCARD.get(host, host), port

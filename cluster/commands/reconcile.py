@@ -7,6 +7,10 @@ interrupted and rerun at any time. Each step starts only when the previous ones 
     2. It waits until all remaining members are voters. A list that only grows needs no waiting.
     3. Leadership moves to a remaining member.
     4. Surplus members are removed: unreachable ones first, then in reverse order of name.
+
+`next_step` decides, and `Reconciliation` carries the steps out. With `--best-effort`, a cluster that is down
+need not block the deployment that may repair it: the command then succeeds without a change, provided that
+the deployment stops no voter (`is_safe_to_skip`).
 """
 
 from __future__ import annotations
@@ -29,7 +33,9 @@ from raftkv.client.errors import Problem
 from raftkv.model import Member
 
 POLL_INTERVAL_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
-NO_RESPONSE_SECONDS_MAX = 20.0  # when it is safe to change nothing; an election takes about a second
+# How long to wait for a silent cluster if it is safe to change nothing. An election takes about a second.
+NO_RESPONSE_SECONDS_MAX = 20.0
+REQUEST_SECONDS_MIN = 0.1  # A request just before the deadline still needs a positive timeout.
 
 ADVICE = (
     "raftkv: the members don't match the list yet. Don't stop any node: it may still vote. Bring back the "
@@ -94,7 +100,9 @@ def next_step(members: Sequence[dict[str, Any]], desired: Sequence[Member]) -> S
 
 def _removal_order(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]:
     """Sorts the least useful member first, breaking ties in reverse order of name."""
-    return member["reachable"], member["role"] != "learner", tuple(-ord(letter) for letter in member["name"])
+    is_voter = member["role"] != "learner"
+    descending_name = tuple(-ord(letter) for letter in member["name"])
+    return member["reachable"], is_voter, descending_name
 
 
 def is_safe_to_skip(
@@ -221,7 +229,8 @@ class Reconciliation:
         within_s: float,
         timeout_s: float,
     ) -> None:
-        """With `running` None, the membership may not be left unchanged. `timeout_s` is per request."""
+        """`running` has the nodes of `--best-effort`. Without that flag it is None, and it is never safe to
+        skip the change. `timeout_s` applies to each request."""
         self._client = client
         self._desired = desired
         self._running = running
@@ -252,22 +261,22 @@ class Reconciliation:
                 self._report(f"{describe(error)}: trying again")
                 time.sleep(POLL_INTERVAL_SECONDS)
 
-    def _remaining_s(self) -> float:
+    def _request_timeout_s(self) -> float:
         """Returns the next request's timeout, capped so that a silent node can't delay the error report."""
-        return max(0.1, min(self._timeout_s, self._started_at + self._within_s - time.monotonic()))
+        remaining_s = self._started_at + self._within_s - time.monotonic()
+        return max(REQUEST_SECONDS_MIN, min(self._timeout_s, remaining_s))
 
     def _members(self) -> list[dict[str, Any]]:
         """Returns the leader's view of the members, since a follower's may be stale. Raises ClientError."""
-        known = self._client.cluster(timeout_s=self._remaining_s())
-        self._reported = known["members"]
-        for member in known["members"]:
-            if member["name"] == known["leader"]:
-                members: list[dict[str, Any]] = self._client.cluster(
-                    member["client_url"], timeout_s=self._remaining_s()
-                )["members"]
-                self._reported = members
-                if any(one["name"] == member["name"] and one["role"] == "leader" for one in members):
-                    return members
+        view = self._client.cluster(timeout_s=self._request_timeout_s())
+        self._reported = view["members"]
+        leader = next((member for member in self._reported if member["name"] == view["leader"]), None)
+        if leader is not None:
+            view = self._client.cluster(leader["client_url"], timeout_s=self._request_timeout_s())
+            self._reported = view["members"]
+            roles = {member["name"]: member["role"] for member in self._reported}
+            if roles.get(leader["name"]) == "leader":  # It may have stepped down meanwhile.
+                return self._reported
         raise not_yet("no leader is known")
 
     def _execute(self, step: Step) -> None:
@@ -281,14 +290,14 @@ class Reconciliation:
                     peer=member.peer,
                     client_url=member.client_url,
                     auto_promote=True,
-                    timeout_s=self._remaining_s(),
+                    timeout_s=self._request_timeout_s(),
                 )
             case Waiting(names):
                 raise not_yet(f"{', '.join(names)} can't take over yet: unreachable, or not a voter")
             case TransferringLeadership(to):
                 self._report(f"transferring leadership to {to}")
                 try:
-                    client.transfer_leadership(to, timeout_s=self._remaining_s())
+                    client.transfer_leadership(to, timeout_s=self._request_timeout_s())
                 except ClientError as error:
                     if error.problem.code != "transfer_failed":
                         raise
@@ -296,7 +305,7 @@ class Reconciliation:
             case Removing(name):
                 self._report(f"removing {name}")
                 with suppress(NotFound):  # an earlier attempt has removed it
-                    client.remove_member(name, timeout_s=self._remaining_s())
+                    client.remove_member(name, timeout_s=self._request_timeout_s())
             case _:
                 assert_never(step)
 
@@ -308,4 +317,5 @@ class Reconciliation:
 
 
 def not_yet(detail: str) -> Unavailable:
+    """Returns an error that `Reconciliation.run` retries, and that is reported if the time runs out."""
     return Unavailable(Problem(0, "not_yet", detail, "not_applied", retryable=True))

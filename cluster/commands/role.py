@@ -34,15 +34,16 @@ def role() -> None:
 
 def grant_options(command: _Command) -> _Command:
     """Adds `--read`, `--write` and `--admin`, passed to the command as `reads`, `writes` and `admins`."""
-    for flag, help in (
+    options = (
+        ("--read", "reads", "Allow reading keys with this prefix."),
+        ("--write", "writes", "Allow writing and deleting them."),
         (
             "--admin",
+            "admins",
             "Allow both, and managing tokens for them. '' also allows members, leadership and snapshots.",
         ),
-        ("--write", "Allow writing and deleting them."),
-        ("--read", "Allow reading keys with this prefix."),
-    ):
-        name = flag.removeprefix("--") + "s"
+    )
+    for flag, name, help in reversed(options):  # The option that is added last is listed first.
         command = click.option(flag, name, multiple=True, metavar="PREFIX", help=help)(command)
     return command
 
@@ -50,7 +51,7 @@ def grant_options(command: _Command) -> _Command:
 def grants_of(reads: tuple[str, ...], writes: tuple[str, ...], admins: tuple[str, ...]) -> list[Any]:
     """Returns the grants in the form that `SyncClient.create_token` takes."""
     pairs = (("read", reads), ("write", writes), ("admin", admins))
-    return [(role, prefix) for role, prefixes in pairs for prefix in prefixes]
+    return [(access, prefix) for access, prefixes in pairs for prefix in prefixes]
 
 
 def format_grants(grants: list[dict[str, str]]) -> str:

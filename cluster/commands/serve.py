@@ -1,4 +1,8 @@
-"""`raftkv serve`: runs one node. Its options are generated from `raftkv/config/settings.py`."""
+"""`raftkv serve`: runs one node. Its options are generated from `raftkv/config/settings.py`.
+
+The server and the checks are imported where they are used. So `--help` and an invalid setting are answered
+without loading the server, and a node doesn't keep the checks of the store in memory.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from typing import Any
 
 import click
 
+from cluster.commands.exit_codes import EXIT_USAGE
 from raftkv.config.deprecated import DEPRECATED
 from raftkv.config.load import Config, load
 from raftkv.config.setting import Setting
@@ -52,18 +57,28 @@ class SettingOption(click.Option):
     variable or TOML line gets the same error."""
 
     def __init__(self, setting: Setting) -> None:
-        default = (
-            "required" if setting.required else setting.default_text and f"default: {setting.default_text}"
-        )
-        bounds = setting.kind.expected if "maximum" in setting.kind.schema else ""
-        notes = "; ".join(filter(None, (bounds, default, setting.environment)))
         form: dict[str, Any] = {"multiple": setting.repeated, "metavar": setting.kind.metavar}
         if setting.switch:
             form = {"is_flag": True, "flag_value": "true", "default": None}
         super().__init__(
-            [setting.flag], help=f"{setting.help} [{notes}]", hidden=setting in DEPRECATED, **form
+            [setting.flag],
+            help=f"{setting.help} [{_help_notes(setting)}]",
+            hidden=setting in DEPRECATED,
+            **form,
         )
         self.group = setting.group
+
+
+def _help_notes(setting: Setting) -> str:
+    """Returns what the help adds in brackets: the setting's range, its default and its variable."""
+    notes = []
+    if "maximum" in setting.kind.schema:
+        notes.append(setting.kind.expected)
+    if setting.required:
+        notes.append("required")
+    elif setting.default_text:
+        notes.append(f"default: {setting.default_text}")
+    return "; ".join([*notes, setting.environment])
 
 
 class ServeCommand(click.Command):
@@ -71,7 +86,9 @@ class ServeCommand(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         def describe(title: str, options: Iterable[click.Parameter]) -> None:
-            if rows := [row for option in options if (row := option.get_help_record(ctx))]:
+            records = (option.get_help_record(ctx) for option in options)
+            rows = [record for record in records if record is not None]
+            if rows:
                 with formatter.section(title):
                     formatter.write_dl(rows)
 
@@ -142,7 +159,9 @@ def serve(config_file: Path | None, check: bool, check_storage: bool, **flags: o
             _report(f"warning: {warning}", logging.WARNING)
         _report(str(error), logging.ERROR)
         notify(f"STATUS={error}")
-        sys.exit(exit_code_for_retry() if isinstance(error.__cause__, OSError) else 2)
+        # A file that can't be read may appear later, whereas a wrong value stays wrong.
+        may_be_temporary = isinstance(error.__cause__, OSError)
+        sys.exit(exit_code_for_retry() if may_be_temporary else EXIT_USAGE)
     from raftkv.server.main import run
 
     sys.exit(run(config))
@@ -161,11 +180,10 @@ def _check(config: Config, *, storage: bool) -> int:
     from raftkv.server.wiring import store_environment
 
     findings = check(config, storage=storage)
-    for url in filter(
-        None, (config.snapshots, config.mirror) if storage or tries_this_machine(config) else ()
-    ):
-        open_store = partial(open_bucket, url, store_environment(config), config.backup_keys)
-        findings.errors += (check.detail for check in check_store(open_store) if check.state == "fail")
+    if storage or tries_this_machine(config):
+        for url in filter(None, (config.snapshots, config.mirror)):
+            open_store = partial(open_bucket, url, store_environment(config), config.backup_keys)
+            findings.errors += (step.detail for step in check_store(open_store) if step.state == "fail")
     if config.values_in_store and config.mirror is None:
         findings.warnings.append(
             "the store will hold the only copy of large and cold values: consider --mirror"
@@ -175,6 +193,6 @@ def _check(config: Config, *, storage: bool) -> int:
     for error in findings.errors:
         _report(error, logging.ERROR)
     if findings.errors:
-        return 2
+        return EXIT_USAGE
     click.echo("the settings are valid")
     return 0

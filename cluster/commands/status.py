@@ -1,4 +1,8 @@
-"""`raftkv status`: shows the status of each node."""
+"""`raftkv status`: shows the status of each node.
+
+Stdout has only the table or the JSON, so that scripts can parse it. The verdict on the whole cluster goes to
+stderr.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Any
 import click
 
 from cluster.commands.connection import connection_options
-from cluster.commands.health import exit_with, survey_cluster
+from cluster.commands.health import report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table, size
 from cluster.diagnosis.health import assess_health
 from cluster.diagnosis.survey import NODE_SECONDS, Node
@@ -44,17 +48,16 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
 
     The state of the cluster, its problems, its alarms, the nodes' builds and their round trips go to stderr.
     """
-    nodes = survey_cluster(endpoints, timeout_s, node_s=NODE_SECONDS)
+    nodes = survey_cluster(endpoints, timeout_s, node_timeout_s=NODE_SECONDS)
     if output == "json":
         statuses = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
         print_json({"nodes": statuses})
+    elif any(map(_values, nodes)):
+        print_table((*_COLUMNS, *_VALUE_COLUMNS), ([*_row(node), *_value_cells(node)] for node in nodes))
     else:
-        if any(map(_values, nodes)):
-            print_table((*_COLUMNS, *_VALUE_COLUMNS), ([*_row(node), *_value_cells(node)] for node in nodes))
-        else:
-            print_table(_COLUMNS, map(_row, nodes))
+        print_table(_COLUMNS, map(_row, nodes))
     health = assess_health(nodes)
-    exit_with(health)
+    report_health(health)
     if builds := _builds(nodes):
         click.echo(f"build: {builds}", err=True)
     if round_trips := _round_trips(nodes):
@@ -72,8 +75,9 @@ def _round_trips(nodes: Sequence[Node]) -> str:
 def _builds(nodes: Sequence[Node]) -> str:
     """Names the nodes only if their builds differ. Releases that report no build were all interpreted."""
     builds = {node.name: node.status.get("build", "interpreted") for node in nodes if node.responded}
-    if len(set(builds.values())) == 1:
-        return str(builds.popitem()[1])
+    distinct = set(builds.values())
+    if len(distinct) == 1:
+        return str(distinct.pop())
     return ", ".join(f"{name} {build}" for name, build in builds.items())
 
 
@@ -86,7 +90,8 @@ def _value_cells(node: Node) -> list[str]:
     values = _values(node)
     if values is None:
         return ["-"] * len(_VALUE_COLUMNS)
-    hits, reads = values["cache"]["hits"], values["cache"]["hits"] + values["cache"]["misses"]
+    hits = values["cache"]["hits"]
+    reads = hits + values["cache"]["misses"]
     hit_rate = f"{hits / reads:.0%}" if reads else "-"
     return [
         size(values["memory_bytes"]),
@@ -98,5 +103,6 @@ def _value_cells(node: Node) -> list[str]:
 
 def _row(node: Node) -> list[object]:
     if not node.responded:
-        return [node.url, node.name or "-", "unreachable", *["-"] * (len(_COLUMNS) - 3)]
+        known = [node.url, node.name or "-", "unreachable"]
+        return [*known, *["-"] * (len(_COLUMNS) - len(known))]
     return [node.url, *("-" if node.status.get(field) is None else node.status[field] for field in _FIELDS)]

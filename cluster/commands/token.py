@@ -1,9 +1,14 @@
-"""`raftkv token …`: manages access tokens."""
+"""`raftkv token …`: manages access tokens.
+
+The cluster stores only a hash of a token's secret, so `create` is the one chance to see it. A token that is
+issued to an identity, such as a certificate's name, has no secret.
+"""
 
 from __future__ import annotations
 
 import math
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -37,18 +42,16 @@ def token() -> None:
     """Create, list and revoke client tokens. For clusters that run with --auth tokens."""
 
 
-def _seconds(ctx: click.Context, option: click.Parameter, text: str | None) -> int:
+def _parse_expiry(ctx: click.Context, option: click.Parameter, text: str | None) -> int:
+    """Returns whole seconds. Only an omitted option gives 0, which the API reads as "never expires"."""
     if text is None:
         return 0
-    try:
-        seconds = 0 if text[-1:].isdigit() else math.ceil(parse_duration(text))  # a unit is required
-    except ValueError:
-        seconds = 0
-    if not seconds:  # the node would read 0 as "never expires"
-        raise click.BadParameter(
-            f"{text!r} is not a duration; expected a number with s, m, h or d, such as 30d"
-        )
-    return seconds
+    has_unit = not text[-1:].isdigit()
+    with suppress(ValueError):
+        seconds = math.ceil(parse_duration(text)) if has_unit else 0
+        if seconds != 0:
+            return seconds
+    raise click.BadParameter(f"{text!r} is not a duration; expected a number with s, m, h or d, such as 30d")
 
 
 @token.command(
@@ -76,7 +79,7 @@ A prefix is plain text, not a path: end it with / to mean a folder. If the outco
 @click.option(
     "--expires-in",
     "expires_in_s",
-    callback=_seconds,
+    callback=_parse_expiry,
     metavar="TIME",
     help="When it expires, such as 12h or 90d. [default: never]",
 )
@@ -123,7 +126,9 @@ def create(
         raise click.UsageError(
             "the token would permit nothing: give --read, --write or --admin with a PREFIX, or --role"
         )
-    identity, out = _identity(issuer, subject, certificate), None if out == STDOUT else out
+    identity = _identity(issuer, subject, certificate)
+    if out == STDOUT:
+        out = None
     if identity is not None and out is not None:
         raise click.UsageError("--out: this token has no secret")
     file = _create_token_file(out) if out is not None else None
@@ -133,24 +138,26 @@ def create(
         if out is not None:
             out.unlink(missing_ok=True)
         raise
-    text = created.pop("token", None)
+    secret = created.pop("token", None)
     if file is not None:
-        file.write(f"{text}\n".encode())
+        file.write(f"{secret}\n".encode())
         file.flush()
+    prints_secret = secret is not None and file is None
     if output == "json":
-        print_json(created if file is not None or text is None else {**created, "token": text})
+        print_json({**created, "token": secret} if prints_secret else created)
         return
     click.echo(f"{created['id']}  {created['name']}: {format_grants(created['grants'])}", err=True)
-    if file is None and text is not None:
-        click.echo(text)
+    if prints_secret:
+        click.echo(secret)
 
 
 def _identity(issuer: str | None, subject: str | None, certificate: str | None) -> tuple[str, str] | None:
-    if certificate is not None and issuer is None and subject is None:
-        return CERTIFICATE, certificate
-    if certificate is not None or (issuer is None) != (subject is None):
+    """Returns the issuer and the subject that hold the token, or None for a token with a secret."""
+    if issuer is None and subject is None:
+        return None if certificate is None else (CERTIFICATE, certificate)
+    if issuer is None or subject is None or certificate is not None:
         raise click.UsageError("give either --issuer and --subject together, or --certificate alone")
-    return None if issuer is None or subject is None else (issuer, subject)
+    return issuer, subject
 
 
 def _create_token_file(path: Path) -> BinaryIO:
@@ -190,19 +197,16 @@ def list_(output: str, client: SyncClient) -> None:
 
 def _row(token: dict[str, Any]) -> list[object]:
     expires = "never" if token["expires"] is None else token["expires"]
-    user = token.get("user")
-    holder = "whoever has it" if user is None else "an etcd user"
-    return [
-        token["id"],
-        token["name"],
-        format_grants(token["grants"])
-        if user is None
-        else ", ".join(f"role {name}" for name in user["roles"]),
-        token["rate"] or "any",
-        token["created"],
-        f"{expires} (expired)" if token["expired"] else expires,
-        token["identity"]["subject"] if token["identity"] else holder,
-    ]
+    if token["expired"]:
+        expires = f"{expires} (expired)"
+    etcd_user = token.get("user")
+    if etcd_user is None:
+        grants, holder = format_grants(token["grants"]), "whoever has it"
+    else:
+        grants, holder = ", ".join(f"role {name}" for name in etcd_user["roles"]), "an etcd user"
+    if token["identity"]:
+        holder = token["identity"]["subject"]
+    return [token["id"], token["name"], grants, token["rate"] or "any", token["created"], expires, holder]
 
 
 @token.command(epilog="Example: raftkv token revoke 5f0d4c7a91b2e836")

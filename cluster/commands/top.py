@@ -58,19 +58,28 @@ async def _top(
 ) -> None:
     async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
         watch = Watch(client, timeout_s)
-        await watch.sample()
+        await watch.sample()  # A rate needs an earlier scrape to compare with.
         if once or as_json:
-            while True:
-                await asyncio.sleep(interval_s)
-                cluster = await watch.sample()
-                if as_json:
-                    print_json(asdict(cluster))
-                else:
-                    Console().print(render(cluster, watch.history))
-                if once:
-                    return
-        with Live(screen=True, auto_refresh=False) as live:
-            while True:
-                await asyncio.sleep(interval_s)
-                cluster = await watch.sample()
-                live.update(render(cluster, watch.history), refresh=True)
+            await _print_samples(watch, interval_s, once=once, as_json=as_json)
+        else:
+            await _redraw_forever(watch, interval_s)
+
+
+async def _print_samples(watch: Watch, interval_s: float, *, once: bool, as_json: bool) -> None:
+    while True:
+        await asyncio.sleep(interval_s)
+        cluster = await watch.sample()
+        if as_json:
+            print_json(asdict(cluster))
+        else:
+            Console().print(render(cluster, watch.history))
+        if once:
+            return
+
+
+async def _redraw_forever(watch: Watch, interval_s: float) -> None:
+    with Live(screen=True, auto_refresh=False) as live:
+        while True:
+            await asyncio.sleep(interval_s)
+            cluster = await watch.sample()
+            live.update(render(cluster, watch.history), refresh=True)

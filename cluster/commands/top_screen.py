@@ -1,11 +1,15 @@
-"""Draws the screen of `raftkv top`."""
+"""Draws the screen of `raftkv top`.
+
+From top to bottom, it has the cluster's health and totals, three tables with a row for each node (consensus,
+requests, and the machine), and sparklines of the recent samples.
+"""
 
 from __future__ import annotations
 
 import shutil
 import time
 from collections.abc import Iterator, Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from rich.console import Group, RenderableType
 from rich.panel import Panel
@@ -18,11 +22,17 @@ from cluster.diagnosis.activity import ClusterSample, History, NodeSample
 COLUMNS_WIDE = 90  # a narrower terminal has no room for wide gaps
 _BARS = " ▁▂▃▄▅▆▇█"
 
-# From these values on, a figure is highlighted. Times turn yellow at the first, and red at the second.
+
+class _Thresholds(NamedTuple):
+    yellow_s: float
+    red_s: float
+
+
+# From these values on, a figure is highlighted.
 FAILURES_PER_S = 0.05  # Anything less is printed as 0.
 LAG_ENTRIES = 1000
-REQUEST_S = (0.05, 0.25)
-SYNC_S = LOOP_LAG_S = (0.025, 0.1)
+REQUEST_S = _Thresholds(yellow_s=0.05, red_s=0.25)
+SYNC_S = LOOP_LAG_S = _Thresholds(yellow_s=0.025, red_s=0.1)
 
 _ROLE_STYLES = {"leader": "bold green", "follower": "cyan", "candidate": "bold yellow", "learner": "magenta"}
 
@@ -89,10 +99,10 @@ def _requests(now: ClusterSample) -> Table:
             Text(node.name, "bold"),
             count(node.puts),
             duration(node.put_p50_s),
-            _time(node.put_p99_s, *REQUEST_S),
+            _highlighted(node.put_p99_s, REQUEST_S),
             count(node.gets),
             duration(node.get_p50_s),
-            _time(node.get_p99_s, *REQUEST_S),
+            _highlighted(node.get_p99_s, REQUEST_S),
             count(node.others),
             Text(count(node.failures), "bold red" if node.failures >= FAILURES_PER_S else ""),
             f"{node.in_flight:.0f}",
@@ -109,11 +119,11 @@ def _machines(now: ClusterSample) -> Table:
             Text(node.name, "bold"),
             count(node.syncs),
             duration(node.sync_p50_s),
-            _time(node.sync_p99_s, *SYNC_S),
+            _highlighted(node.sync_p99_s, SYNC_S),
             "-" if node.batch_commands is None else count(node.batch_commands),
             f"{node.cpu_cores * 100:.0f}%",
             size(node.memory_bytes),
-            _time(node.late_p99_s, *LOOP_LAG_S),
+            _highlighted(node.late_p99_s, LOOP_LAG_S),
         )
     return table
 
@@ -149,10 +159,10 @@ def _table(names: Sequence[str]) -> Table:
     return table
 
 
-def _time(seconds: float | None, high: float, too_high: float) -> Text:
-    if seconds is None or seconds < high:
+def _highlighted(seconds: float | None, thresholds: _Thresholds) -> Text:
+    if seconds is None or seconds < thresholds.yellow_s:
         return Text(duration(seconds))
-    return Text(duration(seconds), "bold red" if seconds >= too_high else "yellow")
+    return Text(duration(seconds), "bold red" if seconds >= thresholds.red_s else "yellow")
 
 
 def bars(values: Sequence[float]) -> str:
@@ -160,7 +170,9 @@ def bars(values: Sequence[float]) -> str:
     peak = max(values, default=0.0)
     if peak <= 0:
         return _BARS[0] * len(values)
-    return "".join(_BARS[min(8, int(8 * value / peak + 0.999))] for value in values)
+    # Heights are rounded up, so that low activity differs from none. Only a negligible value stays blank.
+    tallest = len(_BARS) - 1
+    return "".join(_BARS[int(tallest * value / peak + 0.999)] for value in values)
 
 
 def count(value: float) -> str:

@@ -12,7 +12,14 @@ from pathlib import Path
 import click
 
 from cluster.local import LocalCluster
-from cluster.local.data_directory import NODES_MAX, claimed, own_store, refuse_taken_ports, shape_of
+from cluster.local.data_directory import (
+    NODES_MAX,
+    claimed,
+    has_members,
+    own_store,
+    refuse_taken_ports,
+    shape_of,
+)
 from cluster.local.supervisor import Supervisor, report
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
@@ -104,7 +111,7 @@ def up(
     try:
         if snapshots is not None:
             SETTING_BY_NAME["snapshots"].parse(snapshots)
-        if restore_from is None and not any(data_dir.glob("*/identity.json")):
+        if restore_from is None and not has_members(data_dir):
             refuse_etcd_directory(data_dir)
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
@@ -118,7 +125,13 @@ def up(
         store = own_store(data_dir)
         if restore_from is not None:
             with LocalCluster(data_dir, nodes=shape.nodes, base_port=shape.base_port, tls=shape.tls) as local:
-                _restore(local, restore_from, cluster, backup_key_file, snapshots or store.as_uri())
+                _restore(
+                    local,
+                    restore_from,
+                    old_cluster=cluster,
+                    key_file=backup_key_file,
+                    store=snapshots or store.as_uri(),
+                )
         # Values that an earlier run has put into its store must stay readable without the flag.
         if snapshots is not None or values_in_store or (store / "objects").is_dir():
             serve_arguments = ("--snapshots", snapshots or store.as_uri(), *serve_arguments)
@@ -144,7 +157,9 @@ def _renew_certificates(directory: Path) -> None:
         report(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
 
 
-def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path | None, store: str) -> None:
+def _restore(cluster: LocalCluster, url: str, *, old_cluster: str, key_file: Path | None, store: str) -> None:
+    """Fills the nodes' directories from the backup at `url`. Values in that store are copied to `store`."""
+    # Imported here, because most runs restore nothing.
     from cluster.backups.restore import local_members, restore_from
     from cluster.backups.values import Destination
     from cluster.commands.store import exit_on_refusal

@@ -59,7 +59,7 @@ def shape_of(
     """Returns the saved settings. The arguments override them only until a node has first started there."""
     record = data_dir / "up.json"
     saved = _recorded(record) or Shape(3, 8400, tls=False, auth=False)
-    if not any(data_dir.glob("*/identity.json")):
+    if not has_members(data_dir):
         shape = Shape(
             nodes or saved.nodes,
             base_port or saved.base_port,
@@ -83,6 +83,11 @@ def shape_of(
                 f"its members have recorded; omit {flag}, or choose another --data-dir"
             )
     return saved
+
+
+def has_members(data_dir: Path) -> bool:
+    """Whether a node has started in the directory, or was restored into it."""
+    return any(data_dir.glob("*/identity.json"))
 
 
 def _recorded(record: Path) -> Shape | None:
