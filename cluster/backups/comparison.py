@@ -40,7 +40,9 @@ class Difference(NamedTuple):
 
     @property
     def kind(self) -> Kind:
-        return "created" if self.old is None else "deleted" if self.new is None else "changed"
+        if self.old is None:
+            return "created"
+        return "deleted" if self.new is None else "changed"
 
 
 def stored(item: ClientItem) -> Item:
@@ -97,16 +99,20 @@ def differences(old: Iterable[Item], new: Iterable[Item]) -> Iterator[Difference
             before, after = next(old_items, None), next(new_items, None)
 
 
+class Write(NamedTuple):
+    key: Key
+    revision: int  # that the key had when it was compared, or 0 if it was missing
+
+
 @dataclass(slots=True)
 class Plan:
-    """The keys to write, each with its current revision in the cluster, or 0 if it is missing. `leased`
-    counts the keys skipped because of a lease. With `only_missing`, only missing keys are restored."""
+    """The writes that revert a range of keys. They have no values: those are looked up when they are sent."""
 
-    only_missing: bool = False
-    writes: list[tuple[Key, int]] = field(default_factory=list)
+    only_missing: bool = False  # Keys that exist now are left as they are.
+    writes: list[Write] = field(default_factory=list)
     counts: dict[Kind, int] = field(default_factory=lambda: {"created": 0, "changed": 0, "deleted": 0})
-    examples: list[Difference] = field(default_factory=list)
-    leased: int = 0
+    examples: list[Difference] = field(default_factory=list)  # the first few, to show to the user
+    leased: int = 0  # keys that differ, but are skipped because of a lease
 
     def add(self, current: Iterable[Item], restored: Iterable[Item]) -> None:
         """Adds a range of keys, given their current items and the items to revert to."""
@@ -116,7 +122,8 @@ class Plan:
             if any(item is not None and item.lease for item in difference):
                 self.leased += 1
                 continue
-            self.writes.append((difference.key, 0 if difference.old is None else difference.old.mod_revision))
+            revision = 0 if difference.old is None else difference.old.mod_revision
+            self.writes.append(Write(difference.key, revision))
             self.counts[difference.kind] += 1
             if len(self.examples) < EXAMPLES_MAX:
                 self.examples.append(difference)

@@ -1,4 +1,8 @@
-"""`raftkv backup status`: what a store can restore, and whether the store before it may be deleted."""
+"""`raftkv backup status`: what a store can restore, and whether the store before it may be deleted.
+
+`_describe` reads one cluster's records into the document that `-o json` prints. The text is derived from that
+same document, so both forms always agree.
+"""
 
 from __future__ import annotations
 
@@ -93,12 +97,6 @@ def _moment(moment: Moment) -> dict[str, Any]:
     return {"index": moment.index, "revision": moment.revision or None, "time": time}
 
 
-def _location(url: str) -> str:
-    """Returns a text that begins with that of any store around this one."""
-    path = url.removeprefix("file://")
-    return f"{(url if path == url else os.path.realpath(path)).rstrip('/')}/"
-
-
 def _print_summary(document: dict[str, Any], url: str) -> None:
     click.echo(
         f"cluster {document['cluster']}: {document['snapshots']} snapshots of {document['snapshot_bytes']} "
@@ -110,25 +108,23 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         click.echo(f"The cluster has moved to {document['moved_to']}, which has its later changes.")
     elif document["moved_from"]:
         _print_move(document, url)
-    rows = [
-        (
-            span["from"]["time"] or "-",
-            span["to"]["time"] or "-",
-            span["from"]["revision"] or 1,
-            span["to"]["revision"] or "-",
-        )
-        for span in document["restorable"]
-    ]
-    print_table(("from", "to", "revision", "to revision"), rows)
+    print_table(("from", "to", "revision", "to revision"), map(_span_row, document["restorable"]))
     for lost in document["lost_entries"]:
         click.echo(f"LOST: log entries {lost['from']} to {lost['to']}")
     if document["bytes_of"]:
-        remarks = {name: f"pinned: {reason}" for name, reason in document["pinned"].items()}
-        remarks |= {name: f"DAMAGED: {reason}" for name, reason in document["damaged"].items()}
-        sizes = document["bytes_of"].items()
-        print_table(
-            ("snapshot", "bytes", "remark"), [(name, size, remarks.get(name, "")) for name, size in sizes]
-        )
+        _print_snapshots(document)
+
+
+def _span_row(span: dict[str, Any]) -> tuple[object, ...]:
+    begin, end = span["from"], span["to"]
+    return begin["time"] or "-", end["time"] or "-", begin["revision"] or 1, end["revision"] or "-"
+
+
+def _print_snapshots(document: dict[str, Any]) -> None:
+    remarks = {name: f"pinned: {reason}" for name, reason in document["pinned"].items()}
+    remarks |= {name: f"DAMAGED: {reason}" for name, reason in document["damaged"].items()}
+    rows = [(name, size, remarks.get(name, "")) for name, size in document["bytes_of"].items()]
+    print_table(("snapshot", "bytes", "remark"), rows)
 
 
 def _print_move(document: dict[str, Any], url: str) -> None:
@@ -136,7 +132,8 @@ def _print_move(document: dict[str, Any], url: str) -> None:
     previous = " and ".join(document["moved_from"])
     state = "is finished" if document["move_finished"] else "is NOT finished: keep that store"
     click.echo(f"The move from {previous} {state}.")
-    if document["move_finished"]:  # A store that was down when the cluster left it still says so.
+    if document["move_finished"]:
+        # If the cluster left this store again while it was down, the record here is out of date.
         click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
     if unreadable := ", ".join(document["move_unreadable"]):
         click.echo(f"These backups were not copied, because they can't be read there: {unreadable}.")
@@ -144,7 +141,17 @@ def _print_move(document: dict[str, Any], url: str) -> None:
         click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
     if url in document["moved_from"]:
         click.echo("That store has the same URL as this one, but is in another place, such as another Ceph.")
-    elif any(_location(url).startswith(_location(old)) for old in document["moved_from"]):
+    elif any(_is_inside(url, old) for old in document["moved_from"]):
         click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
     for other in document["move_left_behind"]:
         click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
+
+
+def _is_inside(inner_url: str, outer_url: str) -> bool:
+    return _as_prefix(inner_url).startswith(_as_prefix(outer_url))
+
+
+def _as_prefix(url: str) -> str:
+    """Resolves a directory's symbolic links. The final slash keeps `prod` from matching `prod-2`."""
+    location = os.path.realpath(url.removeprefix("file://")) if url.startswith("file://") else url
+    return location.rstrip("/") + "/"

@@ -1,10 +1,16 @@
-"""The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters."""
+"""The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters.
+
+They open the store themselves, and need no running node. `rekey` and `remove-cluster` must not miss an
+object, but a degraded Ceph silently omits some from its listings. So they add the names that a cluster's own
+records refer to.
+"""
 
 from __future__ import annotations
 
 import re
 import secrets
 import sys
+from collections.abc import Callable
 
 import click
 from msgspec.structs import replace
@@ -27,7 +33,7 @@ from raftkv.values.objects import Objects
 ENDED_MS = 3_600_000  # a cluster idle this long has stopped, or doesn't archive its log every second
 ID_DIGITS_MIN = 8
 
-_STORE_ID = re.compile(r"[0-9a-f]{32}")
+_FULL_ID = re.compile(r"[0-9a-f]{32}")  # of a store or of a cluster
 
 
 @click.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
@@ -68,7 +74,7 @@ def create_store(url: str, store_id: str) -> None:
 
     A new cluster doesn't need this: its leader creates the store.
     """
-    if not _STORE_ID.fullmatch(store_id):
+    if not _FULL_ID.fullmatch(store_id):
         raise click.UsageError("--store-id must be 32 hex digits")
     with opened(url) as store:
         identity = store.create(store_id, awaits_leader=True)
@@ -88,7 +94,7 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
     """
     with opened(url) as store:
         # A store that has just been created has no catalogue yet, so it does not list the cluster.
-        cluster = cluster if _STORE_ID.fullmatch(cluster) else choose_cluster(store, cluster)
+        cluster = cluster if _FULL_ID.fullmatch(cluster) else choose_cluster(store, cluster)
         move, version = load_move(store, cluster)
         loss = move.loss
         if not loss.objects:
@@ -126,32 +132,41 @@ def rekey(url: str) -> None:
     Restart all nodes with the new first key before that. A mirror is a store of its own, so run this for it
     too.
     """
-    changed, damaged = 0, False
+    problems: list[str] = []
+
+    def on_damage(problem: str) -> None:
+        problems.append(problem)
+        click.echo(f"DAMAGED {problem}", err=True)
+
     with opened(url) as store:
-        if not isinstance(store.bucket, EncryptedBucket):
-            raise click.UsageError("give the new and the old keys with --backup-key-file")
-        clusters, names = clusters_in(store), _names(store)
-        for cluster in clusters:
-            try:
-                names |= _value_object_names(store, cluster, names)
-            except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
-                damaged = True
-                click.echo(
-                    f"DAMAGED only the listed values of cluster {cluster} are rekeyed: {error}", err=True
-                )
-        for name in sorted(names):
-            try:
-                changed += store.bucket.rekey(name)
-            except SnapshotDamaged as error:
-                damaged = True
-                click.echo(f"DAMAGED {error}", err=True)
-            except StoreUnavailable as error:
-                if error.reason != "io" or store.id() is None:
-                    raise
-                damaged = True
-                click.echo(f"DAMAGED {name} may still have an old key: {error}", err=True)
+        changed = _rekey_all(store, on_damage)
     click.echo(f"{changed} objects had another key, and now have the first one")
-    sys.exit(EXIT_OTHER if damaged else 0)
+    sys.exit(EXIT_OTHER if problems else 0)
+
+
+def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
+    """Returns how many objects had another key. A damaged object doesn't hold up the others."""
+    if not isinstance(store.bucket, EncryptedBucket):
+        raise click.UsageError("give the new and the old keys with --backup-key-file")
+    clusters, names = clusters_in(store), _names(store)
+    for cluster in clusters:
+        try:
+            names |= _value_object_names(store, cluster, names)
+        except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
+            on_damage(f"only the listed values of cluster {cluster} are rekeyed: {error}")
+    changed = 0
+    for name in sorted(names):
+        try:
+            if store.bucket.rekey(name):
+                changed += 1
+        except SnapshotDamaged as error:
+            on_damage(str(error))
+        except StoreUnavailable as error:
+            store_still_works = error.reason == "io" and store.id() is not None
+            if not store_still_works:
+                raise
+            on_damage(f"{name} may still have an old key: {error}")
+    return changed
 
 
 @click.command(
@@ -174,14 +189,12 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
     if len(name) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
         raise click.UsageError(f"ID {name!r} is too short; give at least {ID_DIGITS_MIN} digits")
     with opened(url) as store:
-        # A restored cluster that never ran has only values, and is not listed.
-        unlisted = _STORE_ID.fullmatch(name) and store.bucket.names(Objects(store.bucket, name).prefix)
-        history = History(store, name if unlisted else choose_cluster(store, name))
+        history = History(store, _cluster_to_remove(store, name))
         cluster, snapshots = history.cluster, history.catalogue.snapshots
         newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
         _refuse_if_in_use(history, newest_ms, store.now_ms(), yes=yes)
         names = store.bucket.names("")
-        values = [name for name in names if name.startswith(Objects(store.bucket, cluster).prefix)]
+        values = [each for each in names if each.startswith(Objects(store.bucket, cluster).prefix)]
         if values and not delete_values:
             raise BadRequest(
                 f"cluster {cluster} keeps values in this store, and a stopped cluster still needs them. If "
@@ -190,8 +203,15 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
         newest = text_of(newest_ms) if newest_ms else "an unknown time"
         contents = "values and backups" if values else "backups"
         confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
-        listed = {name for name in names if name.startswith(f"{cluster}.")}
+        listed = {each for each in names if each.startswith(f"{cluster}.")}
         store.forget(cluster, [*values, *(listed | _backup_object_names(history))])
+
+
+def _cluster_to_remove(store: BackupStore, name: str) -> str:
+    """Returns the full id. A restored cluster that never ran has only values, and is not listed."""
+    if _FULL_ID.fullmatch(name) and store.bucket.names(Objects(store.bucket, name).prefix):
+        return name
+    return choose_cluster(store, name)
 
 
 def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: bool) -> None:
@@ -214,7 +234,7 @@ def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: boo
 
 
 def _names(store: BackupStore) -> set[str]:
-    """Returns all object names. A degraded Ceph silently omits some, so the catalogues are read too."""
+    """Returns the names that the store lists, and those in the catalogue of each of its clusters."""
     known = (_backup_object_names(History(store, cluster)) for cluster in store.clusters())
     return {RECORD}.union(store.bucket.names(""), *known)
 
@@ -222,6 +242,7 @@ def _names(store: BackupStore) -> set[str]:
 def _value_object_names(store: BackupStore, cluster: str, listed: set[str]) -> set[str]:
     """Returns the names of the values' parts according to the newest state, if the cluster has any."""
     objects = Objects(store.bucket, cluster)
+    # Loading the state is expensive. The record of a scrub reveals values even if the listing omits them all.
     scrubbed = store.bucket.load(f"{cluster}.scrub") is not None
     if not scrubbed and not any(name.startswith(objects.prefix) for name in listed):
         return set()

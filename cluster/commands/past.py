@@ -23,7 +23,7 @@ from cluster.backups.values import with_value
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
 from cluster.commands.kv_export import save
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table, print_text
-from cluster.commands.store import cluster_option, moment, opened, store_option, target_options
+from cluster.commands.store import cluster_option, is_newest, moment, opened, store_option, target_options
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.recovery import History, Recovered, Reporter, Target, read_history
@@ -61,7 +61,7 @@ def keys_options(command: Callable[..., None]) -> Callable[..., None]:
             raise click.UsageError("give either a KEY or a --prefix")
         if key is not None:
             start = key_bytes(key)
-            keys = Keys(start, start + b"\0", (key,))
+            keys = Keys(start, start + b"\0", (key,))  # No key lies between these two.
         else:
             start = key_bytes(prefix or "")
             keys = Keys(start, prefix_end(start), ("--prefix", prefix) if prefix else ())
@@ -77,7 +77,7 @@ def _bar() -> ProgressBar:
 
 def _report_backup_age(history: History, target: Target, report: Reporter) -> None:
     """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
-    if target == Target(cluster=target.cluster) and history.as_of_ms:
+    if is_newest(target) and history.as_of_ms:
         report(f"the store has the writes up to {text_of(history.as_of_ms)}")
 
 
@@ -143,7 +143,7 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
     def read(history: History) -> tuple[TableView, TableView, str]:
         _report_backup_age(history, end, bar.report)
         before = history.state(begin)
-        old = keys.view(before)
+        old = keys.view(before)  # Taken first, because the later state is built on top of `before`.
         return old, keys.view(history.state(end, before)), history.cluster
 
     with opened(url) as store:
@@ -151,6 +151,7 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
             with _bar() as bar:
                 old, new, cluster = read_history(store, cluster, read, bar.report, bar.show)
         except NotRestorable as error:
+            # The error suggests an option of a restore, which this command spells differently.
             click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
             sys.exit(EXIT_OTHER)
         objects = Objects(store.bucket, cluster)
@@ -160,12 +161,12 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
         )
         if output == "json":
             for change in changed:
-                print_json(_document(change))
+                print_json(_difference_json(change))
         else:
             print_table(("change", "key", "old", "new"), map(_row, changed))
 
 
-def _document(difference: Difference) -> dict[str, Any]:
+def _difference_json(difference: Difference) -> dict[str, Any]:
     old, new = (None if item is None else envelope(item) for item in difference)
     return {"change": difference.kind, **key_fields(difference.key), "old": old, "new": new}
 
@@ -206,31 +207,33 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
 
     def read(history: History) -> tuple[list[Changed], str]:
         _report_backup_age(history, target, bar.report)
-        return _search(history, keys, target, count, deletes)
+        return _search(history, keys, target, count, deletes=deletes)
 
     with opened(url) as store, _bar() as bar:
-        history_changes, why_fewer = read_history(store, target.cluster, read, bar.report, bar.show)
+        found, why_fewer = read_history(store, target.cluster, read, bar.report, bar.show)
     if why_fewer:
-        click.echo(f"no {'older' if history_changes else 'such'} change was found: {why_fewer}", err=True)
-    if not history_changes:
+        click.echo(f"no {'older' if found else 'such'} change was found: {why_fewer}", err=True)
+    if not found:
         sys.exit(EXIT_NOT_FOUND)
     if output == "json":
-        for change in history_changes:
-            print_json(_changed(change) | key_fields(change.key, "first_key"))
+        for change in found:
+            print_json(_change_fields(change) | key_fields(change.key, "first_key"))
         return
-    rows = [(*_changed(change).values(), key_text(change.key)) for change in history_changes]
+    rows = [(*_change_fields(change).values(), key_text(change.key)) for change in found]
     print_table(("revision", "time", "created", "changed", "deleted", "expired", "first key"), rows)
-    _suggest_revert(keys, history_changes[0], url, target.cluster)
+    _suggest_revert(keys, found[0], url, target.cluster)
 
 
 def _search(
-    history: History, keys: Keys, target: Target, count: int, deletes: bool
+    history: History, keys: Keys, target: Target, count: int, *, deletes: bool
 ) -> tuple[list[Changed], str]:
     """Returns matching revisions, newest first, and the reason if there are fewer than `count`."""
     changes = Changes(keys.start, keys.end, count, deletes=deletes)
     matches: list[Changed] = []
     parts = history.search(target, changes)
-    next(parts)  # Only the newest interval must be readable. Each step fills `changes.found` anew.
+    # Each step replays an older part of the log, and leaves its matches in `changes.found`. If the newest
+    # part can't be read, that is an error. Any other part only ends the search.
+    next(parts)
     while True:
         matches += reversed(changes.found)
         if len(matches) >= count:
@@ -242,7 +245,7 @@ def _search(
             return matches, error.reason
 
 
-def _changed(change: Changed) -> dict[str, Any]:
+def _change_fields(change: Changed) -> dict[str, Any]:
     return {
         "revision": change.revision,
         "time": text_of(change.time_ms),
@@ -254,8 +257,11 @@ def _changed(change: Changed) -> dict[str, Any]:
 
 
 def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str) -> None:
+    """Prints the command that undoes the `last` change, if a revert can."""
     only_deleted = not (last.created or last.changed)
-    if last.revision <= 1 or (only_deleted and not last.deleted):  # leased keys are not restored
+    only_expired = only_deleted and not last.deleted  # A revert skips keys that had a lease.
+    has_earlier_revision = last.revision > 1
+    if only_expired or not has_earlier_revision:
         return
     command = ["raftkv", "backup", "revert", *(keys.arguments or ("--all",))]
     command += ["--only-missing"] if only_deleted else []  # keep what was written since

@@ -1,4 +1,9 @@
-"""`raftkv cluster recover --unsafe`: builds a new cluster from the surviving disks after quorum is lost."""
+"""`raftkv cluster recover --unsafe`: builds a new cluster from the surviving disks after quorum is lost.
+
+It takes the most up-to-date of the surviving logs, and restores that state like a backup. This is unsafe
+because the survivors are no majority: they may lack committed entries, and they can't tell whether their last
+entries were committed.
+"""
 
 from __future__ import annotations
 
@@ -100,13 +105,14 @@ def recover(
         for directory in directories.values():
             refuse_unless_empty(directory)
         keys = disk_keys()
-        best = _best([read_salvaged(source, keys) for source in sources])
-        machine, values = best.recovered.machine, Destination(snapshots, skip_lost)
+        best = _most_up_to_date([read_salvaged(source, keys) for source in sources])
+        machine = best.recovered.machine
+        values = Destination(snapshots, skip_lost)
         if has_values(machine) and not snapshots:
             raise BadRequest("this cluster keeps values in its store: name that store with --snapshots URL")
         with ProgressBar(click.echo) as bar:
             cluster = prepare_store(
-                best.recovered, _source(best, snapshots, keys.keys), values, keys.keys, bar
+                best.recovered, _store_with_values(best, snapshots, keys.keys), values, keys.keys, bar
             )
         choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
         restored = restore(best.recovered, directories, members, cluster=cluster, disk_keys=keys)
@@ -124,8 +130,12 @@ def recover(
     click.echo("Keep the old data directories until you have checked the new cluster.")
 
 
-def _source(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
-    """Returns the store to read the values from: that at `url` if it has any, or else the cluster's."""
+def _store_with_values(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
+    """Returns the URL to read the old cluster's values from.
+
+    That is `url`, the new cluster's store, if it is the old cluster's too or has a copy, as a mirror does.
+    Otherwise it is the store that the disk names.
+    """
     if not (disk.store_url and has_values(disk.recovered.machine)):
         return url
     with open_store(url, keys) as store:
@@ -136,7 +146,7 @@ def _source(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
     return disk.store_url
 
 
-def _best(disks: list[Salvaged]) -> Salvaged:
+def _most_up_to_date(disks: list[Salvaged]) -> Salvaged:
     """Returns the disk with the most up-to-date log. Raises BadRequest for a mix of clusters."""
     clusters = {disk.recovered.cluster for disk in disks if disk.recovered.cluster}
     if len(clusters) > 1:

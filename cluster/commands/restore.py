@@ -1,4 +1,11 @@
-"""`raftkv backup restore`: creates a new cluster from a backup store."""
+"""`raftkv backup restore`: creates a new cluster from a backup store.
+
+`cluster/backups/restore.py` does the work. This module decides which data directories are written:
+
+    --member …                one for each member, in DATA_DIR/NAME
+    --member … --only NAME    DATA_DIR itself; the other members are restored on their own machines
+    neither                   those of the local cluster that `raftkv up` runs in DATA_DIR
+"""
 
 from __future__ import annotations
 
@@ -25,6 +32,7 @@ from cluster.local.data_directory import NODES_MAX, claimed, own_store, shape_of
 from raftkv.backup.recovery import Target
 from raftkv.config.load import load
 from raftkv.model import Member
+from raftkv.node.restore import Revisions
 
 # Restores the members' directories, and returns the extra arguments that their nodes need.
 _Write = Callable[[dict[str, Path], tuple[Member, ...]], str]
@@ -138,8 +146,7 @@ def restore(
         raise click.UsageError(
             "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
         )
-    if short_revisions and long_revisions:
-        raise click.UsageError("--short-revisions and --long-revisions exclude each other")
+    revisions = _revisions(short=short_revisions, long=long_revisions)
     if only is not None and not members:
         raise click.UsageError("--only needs --member for all members")
     if only is not None and len(members) > 1 and not new_cluster_id:
@@ -149,7 +156,8 @@ def restore(
         )
     if members and (nodes or base_port):
         raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
-    values = Destination(snapshots or (url if members else own_store(data_dir).as_uri()), skip_lost)
+    default_store = url if members else own_store(data_dir).as_uri()
+    values = Destination(snapshots or default_store, skip_lost)
 
     def write(directories: dict[str, Path], new_members: tuple[Member, ...]) -> str:
         recovered, _ = restore_from(
@@ -160,16 +168,26 @@ def restore(
             keys=disk_keys(),
             new_cluster=new_cluster_id,
             values=values,
-            revisions="short" if short_revisions else "long" if long_revisions else "auto",
+            revisions=revisions,
             report=click.echo,
         )
-        return snapshots_argument(recovered.machine, values) if members or snapshots else ""
+        if not members and not snapshots:  # `raftkv up` finds its own store.
+            return ""
+        return snapshots_argument(recovered.machine, values)
 
     with exit_on_refusal():
         if members:
             _restore_members(write, data_dir, members, only)
         else:
             _restore_local(write, data_dir, nodes, base_port)
+
+
+def _revisions(*, short: bool, long: bool) -> Revisions:
+    if short and long:
+        raise click.UsageError("--short-revisions and --long-revisions exclude each other")
+    if short:
+        return "short"
+    return "long" if long else "auto"
 
 
 def _restore_members(write: _Write, data_dir: Path, members: tuple[Member, ...], only: str | None) -> None:

@@ -16,7 +16,7 @@ from typing import Final
 
 import click
 
-from cluster.backups.comparison import PAGE_ITEMS, Plan, items_of, operations, stored
+from cluster.backups.comparison import PAGE_ITEMS, Plan, Write, items_of, operations, stored
 from cluster.backups.values import with_value
 from cluster.commands.confirmation import confirm, is_unattended, yes_option
 from cluster.commands.connection import client_settings, connection_options, describe, exit_on_error
@@ -24,7 +24,7 @@ from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
 from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.past import Keys, keys_options, past_state
 from cluster.commands.progress import Progress
-from cluster.commands.store import store_option, target_options
+from cluster.commands.store import is_newest, store_option, target_options
 from raftkv.backup.recovery import Target
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.encoding import key_text
@@ -36,7 +36,8 @@ from raftkv.values.copying import read_pieces
 from raftkv.values.objects import Objects
 
 REPORTED_KEYS_MAX: Final = 10  # the number of skipped keys that are listed
-_LOST: Final = Reference(0, 0, 0, b"")  # No value has this digest, so it differs from every other.
+# Stands for a current value that the store has lost. No value has its digest, so the key is always reverted.
+_LOST: Final = Reference(0, 0, 0, b"")
 
 
 @click.command(
@@ -77,7 +78,7 @@ def revert(
     """
     if everything == bool(keys.arguments):
         raise click.UsageError("give one of KEY, --prefix and --all")
-    if target == Target(cluster=target.cluster):
+    if is_newest(target):
         raise click.UsageError("specify the moment: --to-time, --to-revision, --to-index or --id")
     connect = partial(Client, endpoints, timeout_s=timeout_s, **client_settings())
     with past_state(url, target) as (recovered, objects), exit_on_error():
@@ -126,7 +127,11 @@ async def _compare(
 
 
 async def _current_items(client: Client, keys: Keys) -> AsyncIterator[Item]:
-    """One lost value fails the whole page of a list, so the keys of that page are then read one by one."""
+    """Yields the cluster's items in key order, including those whose values are lost.
+
+    One lost value fails the whole page of a list. The keys of that page are then read one by one, and the
+    list continues after them.
+    """
     start, end = key_text(keys.start), None if keys.end is None else key_text(keys.end)
     while True:
         try:
@@ -152,21 +157,22 @@ async def _write(
     connect: Callable[[], Client], restored: Machine, objects: Objects, outcome: _Revert
 ) -> None:
     """Writes the plan in one batch. Large values don't fit into a batch, so they follow one by one."""
-    small: list[tuple[Key, int]] = []
+    small: list[Write] = []
     large: list[tuple[Item, int]] = []
     for key, revision in outcome.plan.writes:
         item = restored.get(key)
         if item is not None and item.reference is not None and item.reference.large:
             large.append((item, revision))
         else:
-            small.append((key, revision))
+            small.append(Write(key, revision))
 
     sent: list[Key] = []  # A result names only the number of its line.
 
     def fetched() -> Iterator[tuple[Key, int, Item | None]]:
         for key, revision in small:
+            found = restored.get(key)
             try:
-                item = None if (found := restored.get(key)) is None else with_value(found, objects)
+                item = None if found is None else with_value(found, objects)
             except ValueLost as error:
                 outcome.count(key, error)
             else:
@@ -214,16 +220,16 @@ def _print_plan(plan: Plan) -> None:
 
 @dataclass
 class _Revert:
-    """`left_alone` counts the keys that were skipped because they changed after the plan was made.
-    `refused` counts those that the cluster rejected, or whose value the store has lost."""
+    """A plan, and what has become of its writes so far."""
 
     plan: Plan
     written: int = 0
-    left_alone: int = 0
-    refused: int = 0
+    left_alone: int = 0  # They changed after the plan was made.
+    refused: int = 0  # The cluster rejected them, or the store has lost their values.
     progress: Progress = field(default_factory=lambda: Progress("revert", "keys"))
 
     def count(self, key: Key, error: ClientError | ValueLost | None) -> None:
+        """Records the result of one write. Raises an error that concerns more than this key."""
         match error:
             case None:
                 self.written += 1

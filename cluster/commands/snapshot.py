@@ -1,4 +1,8 @@
-"""`raftkv snapshot …`: manages snapshots through the nodes, or directly in the store with `--from`."""
+"""`raftkv snapshot …`: manages snapshots through the nodes, or directly in the store with `--from`.
+
+`snapshot_sources.py` hides that difference from the commands. `verify`, `download` and `drill` are listed
+under `raftkv backup`, and still work here under their earlier names.
+"""
 
 from __future__ import annotations
 
@@ -154,15 +158,15 @@ def download(name: str, directory: Path, snapshots: Snapshots) -> None:
     target = directory.absolute().as_uri()
     with opened(target) as store:
         reader, manifest = snapshots.reader(name)
-        # The snapshot comes last. Otherwise a download that fails would become the newest state in DIRECTORY,
-        # without its values or its revocations.
+        # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download would
+        # become the newest state in DIRECTORY, without its values or the news of revoked tokens.
         problem = _download_values(snapshots, reader, manifest, store)
         has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
-        known = snapshots.tokens(manifest.cluster) if has_tokens else None
+        current_tokens = snapshots.tokens(manifest.cluster) if has_tokens else None
         copy = PublishedSnapshots(store, manifest.cluster)
         copy.copy(reader, manifest.id)
-        if known is not None:
-            save_download(store, manifest.cluster, known)
+        if current_tokens is not None:
+            save_download(store, manifest.cluster, current_tokens)
         verify_everything(copy, manifest.id)
         if problem:  # The rest is worth having: `restore --skip-lost-values` can use it.
             raise SnapshotDamaged(problem)
@@ -171,8 +175,9 @@ def download(name: str, directory: Path, snapshots: Snapshots) -> None:
 
 
 def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
-    """Returns a description of the values that are lost, or ""."""
-    if (machine := state_with_values(reader, manifest)) is None:
+    """Copies the values that the snapshot refers to. Returns a description of the lost ones, or ""."""
+    machine = state_with_values(reader, manifest)
+    if machine is None:
         return ""
     objects = snapshots.objects(manifest.cluster)
     store.identify(manifest.cluster, None)
@@ -206,14 +211,19 @@ def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: Snapshots)
         click.echo(
             "raftkv: warning: --age-seconds is deprecated. Use --backup-window on the nodes.", err=True
         )
-        intact = (snapshot for snapshot in snapshots.list() if not snapshot.get("damage"))
-        ages = (datetime.now(UTC) - datetime.fromisoformat(snapshot["time"]) for snapshot in intact)
-        keep = max(1, min(keep, sum(age.total_seconds() <= age_seconds for age in ages)))
+        keep = max(1, min(keep, _count_younger(snapshots, age_seconds)))
     confirm(f"Delete all snapshots but the newest {keep}?", yes=yes)
     deleted, unfinished = snapshots.prune(keep)
     for snapshot_id in deleted:
         click.echo(snapshot_id)
     click.echo(f"{len(deleted)} deleted, {unfinished} unfinished removed", err=True)
+
+
+def _count_younger(snapshots: Snapshots, age_seconds: float) -> int:
+    """Counts the intact snapshots that are at most this old."""
+    intact = (entry for entry in snapshots.list() if not entry.get("damage"))
+    ages = (datetime.now(UTC) - datetime.fromisoformat(entry["time"]) for entry in intact)
+    return len([age for age in ages if age.total_seconds() <= age_seconds])
 
 
 @snapshot.command(

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial, wraps
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import click
 
@@ -16,11 +16,7 @@ from cluster.backups.values import state_with_values
 from cluster.commands.connection import with_client
 from cluster.commands.long_work import showing_progress
 from cluster.commands.output import escaped
-from cluster.commands.store import (
-    backup_key_option,
-    cluster_option,
-    opened,
-)
+from cluster.commands.store import backup_key_option, cluster_option, opened
 from raftkv.backup.download import Download, records_of
 from raftkv.backup.recovery import History, choose_cluster
 from raftkv.backup.retention import Newest
@@ -37,21 +33,35 @@ from raftkv.values.copying import describe_lost, lost_keys, verify_values
 from raftkv.values.objects import Objects
 
 
+class Pruned(NamedTuple):
+    deleted: Sequence[str]  # the ids of complete snapshots
+    unfinished: int  # the number of interrupted uploads that were removed
+
+
 class Snapshots(Protocol):
+    """What both sources offer. A `name` is a snapshot's id, or "latest"."""
+
     def list(self) -> Sequence[Mapping[str, Any]]:
         """Returns the snapshots, newest first, in the format of `/v1/snapshots`."""
 
-    def inspect(self, name: str) -> Mapping[str, Any]: ...
-    def verify(self, name: str) -> Mapping[str, Any]: ...
-    def reader(self, name: str) -> tuple[Reader, Manifest]: ...
+    def inspect(self, name: str) -> Mapping[str, Any]:
+        """Returns the fields of the snapshot's manifest."""
+
+    def verify(self, name: str) -> Mapping[str, Any]:
+        """Reads the snapshot back, and returns its description. Raises an error if it is damaged."""
+
+    def reader(self, name: str) -> tuple[Reader, Manifest]:
+        """Opens the snapshot for copying."""
+
     def objects(self, cluster: str) -> Objects:
         """Returns the objects that hold the cluster's values."""
 
     def tokens(self, cluster: str) -> Download | None:
-        """Returns what is known about the tokens now, or None if nothing is."""
+        """Returns which tokens are valid now, or None if that is unknown. A download keeps this beside the
+        snapshot, so that a restore doesn't bring back a token that was revoked in between."""
 
-    def prune(self, keep: int) -> tuple[Sequence[str], int]:
-        """Returns the deleted ids, and the number of unfinished snapshots that were removed."""
+    def prune(self, keep: int) -> Pruned:
+        """Deletes the snapshots that are older than the newest `keep` intact ones."""
 
 
 class _NodeSnapshots:
@@ -90,9 +100,10 @@ class _NodeSnapshots:
         except ClientError:
             return None
 
-    def prune(self, keep: int) -> tuple[Sequence[str], int]:
+    def prune(self, keep: int) -> Pruned:
         deleted = []
-        excess, node = self._excess(keep), self._client.node
+        excess = self._excess(keep)
+        node = self._client.node  # the one that has just listed them
         for snapshot_id in excess:
             try:
                 with suppress(NotFound):  # a response was lost, or the leader deleted it meanwhile
@@ -100,7 +111,7 @@ class _NodeSnapshots:
                 deleted.append(snapshot_id)
             except BadRequest as error:
                 click.echo(f"kept: {error.problem.detail}", err=True)
-        return deleted, 0
+        return Pruned(deleted, unfinished=0)
 
     def _resolved(self, name: str) -> str:
         newest_first = self.list()
@@ -134,6 +145,7 @@ class _StoreSnapshots:
 
     def list(self) -> Sequence[Mapping[str, Any]]:
         ids = [cluster for cluster in self._store.clusters() if cluster.startswith(self._cluster)]
+        # If no cluster matches, `_snapshots` raises the error that explains it.
         clusters = [PublishedSnapshots(self._store, cluster) for cluster in ids] or [self._snapshots]
         listed = [snapshot for cluster in clusters for snapshot in cluster.list()]
         listed.sort(key=lambda entry: entry.manifest.id, reverse=True)
@@ -151,15 +163,21 @@ class _StoreSnapshots:
             raise
         if any(each.damage for each in self._snapshots.catalogue().snapshots if each.snapshot == name):
             self._record_condition(name)
-        machine, objects = state_with_values(self._snapshots, manifest), self.objects(manifest.cluster)
-        if machine is not None:
-            with ProgressBar(click.echo) as bar:
-                lost = verify_values(machine, objects, bar.show)
-            if lost:
-                for key in lost_keys(machine, objects, lost):
-                    click.echo(f"lost: {escaped(key_text(key))}")
-                raise SnapshotDamaged(describe_lost(machine, objects, lost))
+        self._verify_values(manifest)
         return describe_snapshot(manifest)
+
+    def _verify_values(self, manifest: Manifest) -> None:
+        """Reads the values in the store. If any are lost, prints their keys and raises SnapshotDamaged."""
+        machine = state_with_values(self._snapshots, manifest)
+        if machine is None:
+            return
+        objects = self.objects(manifest.cluster)
+        with ProgressBar(click.echo) as bar:
+            lost = verify_values(machine, objects, bar.show)
+        if lost:
+            for key in lost_keys(machine, objects, lost):
+                click.echo(f"lost: {escaped(key_text(key))}")
+            raise SnapshotDamaged(describe_lost(machine, objects, lost))
 
     def _record_condition(self, name: str) -> None:
         """Tells the leader and `backup list` that the snapshot is damaged, or no longer is."""
@@ -177,9 +195,9 @@ class _StoreSnapshots:
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         return self._snapshots, self._find(name)
 
-    def prune(self, keep: int) -> tuple[Sequence[str], int]:
+    def prune(self, keep: int) -> Pruned:
         pruned = self._snapshots.prune(Newest(keep))
-        return list(pruned.snapshots), len(pruned.unfinished)
+        return Pruned(list(pruned.snapshots), len(pruned.unfinished))
 
     def _find(self, name: str) -> Manifest:
         """Raises SnapshotMissing or SnapshotDamaged."""

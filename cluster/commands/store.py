@@ -1,4 +1,11 @@
-"""The options, store access and exit codes shared by the commands that read a backup store."""
+"""What the commands share that open a backup store themselves, without a node.
+
+`store_option` and `cluster_option` say where to read, and `target_options` which moment. `opened` then yields
+the store, and turns its errors into exit codes.
+
+The options for encryption are not passed to the command. Their callbacks leave the values in click's
+`ctx.meta`, where `opened` finds them, so that no command has to hand them on.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +47,6 @@ from raftkv.snapshot.codec import cluster_of
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
-# --- options -----------------------------------------------------------------------------------------------
-
-
 # The keys under which click's context holds the options for `backup_keys` and `disk_keys`.
 _KEY_FILE = "raftkv.backup_key_file"
 _ENCRYPT = "raftkv.encrypt_data_dir"
@@ -63,7 +67,7 @@ def store_option(
     )(backup_key_option(command))
 
 
-def _store_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
+def _remember_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
     ctx.meta[_KEY_FILE] = value
 
 
@@ -73,7 +77,7 @@ backup_key_option = click.option(
     envvar="RAFTKV_BACKUP_KEY_FILE",
     show_envvar=True,
     type=click.Path(dir_okay=False, path_type=Path),
-    callback=_store_key_file,
+    callback=_remember_key_file,
     expose_value=False,
     metavar="FILE",
     help="The keys of an encrypted store or data directory. RAFTKV_BACKUP_KEY can hold a key itself.",
@@ -88,7 +92,7 @@ def backup_keys() -> tuple[bytes, ...]:
     return keys
 
 
-def _store_encrypt(ctx: click.Context, option: click.Parameter, value: bool) -> None:
+def _remember_encrypt(ctx: click.Context, option: click.Parameter, value: bool) -> None:
     ctx.meta[_ENCRYPT] = value
 
 
@@ -98,7 +102,7 @@ encrypt_option = click.option(
     is_flag=True,
     envvar="RAFTKV_ENCRYPT_DATA_DIR",
     show_envvar=True,
-    callback=_store_encrypt,
+    callback=_remember_encrypt,
     expose_value=False,
     help="Encrypt the new data directories with the first backup key. Their nodes need it to start.",
 )
@@ -149,11 +153,9 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
         to_index: int | None,
         **options: Any,
     ) -> None:
-        command(
-            *args,
-            target=Target(snapshot, cluster or cluster_of(snapshot), to_revision, to_time, to_index),
-            **options,
-        )
+        cluster = cluster or cluster_of(snapshot)  # A snapshot's id names its cluster.
+        target = Target(snapshot, cluster, to_revision=to_revision, to_time_ms=to_time, to_index=to_index)
+        command(*args, target=target, **options)
 
     number = click.IntRange(min=1)
     help = "Exactly this snapshot; `latest` is the newest state, with the log after the last snapshot."
@@ -169,12 +171,19 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
+def is_newest(target: Target) -> bool:
+    """Whether the user has named no moment, which selects the newest state."""
+    return target == Target(cluster=target.cluster)
+
+
 def moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Target:
     """Parses a time, `revision:N` or `index:N`. Without a value, selects the newest state."""
-    if "://" in (value or ""):
+    if value is None:
+        return Target()
+    if "://" in value:  # In the other commands, --from names the store.
         raise click.BadParameter(f"{value} is not a moment; --store names the store")
-    kind, _, number = (value or "").partition(":")
-    if kind in ("revision", "index") and number.isdecimal() and int(number):
+    kind, _, number = value.partition(":")
+    if kind in ("revision", "index") and number.isdecimal() and int(number) > 0:
         return Target(to_revision=int(number)) if kind == "revision" else Target(to_index=int(number))
     return Target(to_time_ms=_time(ctx, option, value))
 
@@ -198,9 +207,6 @@ def _time(ctx: click.Context, option: click.Parameter, value: str | None) -> int
     return round(at.timestamp() * 1000)
 
 
-# --- the store ---------------------------------------------------------------------------------------------
-
-
 @contextmanager
 def published(url: str, cluster: str) -> Iterator[PublishedSnapshots]:
     """Yields the snapshots of the cluster whose id begins with `cluster`. Otherwise like `opened`."""
@@ -210,6 +216,7 @@ def published(url: str, cluster: str) -> Iterator[PublishedSnapshots]:
 
 @contextmanager
 def opened(url: str) -> Iterator[BackupStore]:
+    """Yields the store, opened with the command's keys. Exits if that or the block raises a RaftkvError."""
     with exit_on_refusal(), open_store(url, backup_keys()) as store:
         yield store
 
