@@ -1,4 +1,12 @@
-"""`raftkv init`: creates a secured cluster on several machines, and maintains it."""
+"""`raftkv init`: creates a secured cluster on several machines, and maintains it.
+
+Without an option of `_CHANGES`, it writes a new cluster directory. With one, it changes that directory and,
+where necessary, the running cluster's membership. It then prints the `install.sh` scripts that bring the
+hosts up to date. Only `--rotate-secret` runs them itself.
+
+`cluster/deployment/` does the work, and explains why an interrupted run can be repeated. This module checks
+the options, prints what to do next, and keeps the user's context (`raftkv context`) in step with the hosts.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +40,16 @@ from raftkv.errors import ConfigError
 
 _FOR_NEW_CLUSTERS = ("snapshots", "port", "aliases", "package")
 
-# The options that change an existing cluster, and how many hosts each takes.
+_NO_HOST, _ONE_HOST = "no host", "one host"
+
+# The options that change an existing cluster, and the HOST arguments that each accepts.
 _CHANGES = {
-    "add": (1,),
-    "remove": (0,),
-    "replace": (0, 1),
-    "upgrade": (0,),
-    "renew": (0,),
-    "rotate_secret": (0,),
+    "add": (_ONE_HOST,),
+    "remove": (_NO_HOST,),
+    "replace": (_NO_HOST, _ONE_HOST),
+    "upgrade": (_NO_HOST,),
+    "renew": (_NO_HOST,),
+    "rotate_secret": (_NO_HOST,),
 }
 
 _ADMISSIONS = {
@@ -193,15 +203,17 @@ def _with_host(plan: Plan, host: str) -> tuple[Plan, str]:
 
 
 def _check_change(directory: ClusterDirectory, chosen: Sequence[str], host_count: int) -> None:
+    """Raises UsageError unless the options describe exactly one change of an existing cluster."""
     source = click.get_current_context().get_parameter_source
     if any(source(option) != ParameterSource.DEFAULT for option in _FOR_NEW_CLUSTERS):
         raise click.UsageError("--snapshots, --port, --alias and --package apply only to a new cluster")
     flags = [f"--{change.replace('_', '-')}" for change in chosen]
     if len(chosen) > 1:
         raise click.UsageError(f"give only one of {' and '.join(flags)}")
-    if host_count not in (counts := _CHANGES[chosen[0]]):
-        expected = " or ".join(("no host", "one host")[count] for count in counts)
-        raise click.UsageError(f"{flags[0]} takes {expected}")
+    accepted = _CHANGES[chosen[0]]
+    given = _ONE_HOST if host_count else _NO_HOST
+    if host_count > 1 or given not in accepted:
+        raise click.UsageError(f"{flags[0]} takes {' or '.join(accepted)}")
     if not (directory.path / PLAN_FILE).exists():
         raise click.UsageError(f"{directory.path} was not written by `raftkv init`; give that one as --dir")
 
@@ -229,7 +241,8 @@ def _add(directory: ClusterDirectory, host: str, *, yes: bool) -> None:
     before = directory.plan()
     plan, name = _with_host(before, host)
     label = plan.hosts[name].partition(".")[0]
-    if "=" not in host and name not in before.hosts and label in before.hosts:
+    name_was_generated = "=" not in host and name not in before.hosts
+    if name_was_generated and label in before.hosts:
         # Often the same machine, whose domain was mistyped the first time.
         click.echo(
             f"raftkv: warning: {label} is the member at {before.hosts[label]}, so this one is named {name}. "
@@ -247,7 +260,7 @@ def _admit(directory: ClusterDirectory, plan: Plan, name: str, *, yes: bool) -> 
 
 def _remove(directory: ClusterDirectory, name: str, *, yes: bool) -> None:
     plan = directory.plan()
-    if not directory.is_retired(name):
+    if not directory.is_retired(name):  # Otherwise this repeats a run that may have been interrupted.
         _check_known(plan, name)
     if list(plan.hosts) == [name]:
         raise click.UsageError(f"{name} is the only host, so it can't be removed")
@@ -258,12 +271,18 @@ def _remove(directory: ClusterDirectory, name: str, *, yes: bool) -> None:
 
 
 def _replace(directory: ClusterDirectory, old: str, host: str | None, *, yes: bool) -> None:
+    """Replaces the member `old` with one on `host`. Without a host, lets it return with an empty disk."""
     plan = directory.plan()
-    if host is None or not directory.is_retired(old):
+    if host is None:
         _check_known(plan, old)
-    if host is None or old not in plan.hosts or _is_host_of(plan, old, host):
+        _admit(directory, plan, old, yes=yes)
+        return
+    if not directory.is_retired(old):
+        _check_known(plan, old)
+    if old not in plan.hosts or _is_host_of(plan, old, host):
         # The member stays on its host, or an earlier run has already moved it in the directory.
-        _admit(directory, *((plan, old) if host is None else _with_host(plan, host)), yes=yes)
+        after, name = _with_host(plan, host)
+        _admit(directory, after, name, yes=yes)
         return
     after, name = _with_host(plan.without(old), host)
     if name != old and name in plan.hosts:
@@ -275,6 +294,7 @@ def _replace(directory: ClusterDirectory, old: str, host: str | None, *, yes: bo
 
 
 def _is_host_of(plan: Plan, name: str, host: str) -> bool:
+    """Whether `[NAME=]HOST` describes the member `name` as the plan already has it."""
     try:
         return plan.with_host(host) == (plan, name)
     except ValueError:
@@ -298,7 +318,8 @@ def _upgrade(directory: ClusterDirectory, wheel: Path) -> None:
 
 def _renew(directory: ClusterDirectory) -> None:
     plan = directory.plan()
-    if (former_end := directory.extend_authority()) is not None:
+    former_end = directory.extend_authority()
+    if former_end is not None:
         click.echo(f"Extended the CA. Clients need the new {directory.ca_file} by {former_end:%Y-%m-%d}.")
     directory.renew(plan)
     title = "Renewed the certificates. Install them, one host at a time:"
@@ -325,7 +346,11 @@ def _rotate_secret(directory: ClusterDirectory, *, installs: bool) -> None:
 
 @contextmanager
 def _changing_hosts(directory: ClusterDirectory, others: Plan, *, yes: bool) -> Iterator[Hosts]:
-    """Connects to the hosts that the change leaves alone. Afterwards, the context follows the directory."""
+    """Connects to `others`, the hosts that the change leaves alone, or to the only host if there are none.
+
+    Afterwards the context gets the directory's endpoints. That happens after a failure too, since the
+    directory may have changed by then.
+    """
     try:
         with exit_on_error(), _client(directory, others if others.hosts else directory.plan()) as client:
             hosts = Hosts(directory, client, partial(confirm, yes=yes))
@@ -345,6 +370,7 @@ def _client(directory: ClusterDirectory, plan: Plan) -> SyncClient:
 
 
 def _context(directory: ClusterDirectory, plan: Plan) -> tuple[str, dict[str, str]]:
+    """Returns the name and the variables of the administrator's context for this cluster."""
     return directory.path.resolve().name, {
         "RAFTKV_ENDPOINTS": ",".join(member.client_url for member in plan.members),
         "RAFTKV_CA_FILE": str(directory.ca_file.resolve()),
@@ -353,6 +379,7 @@ def _context(directory: ClusterDirectory, plan: Plan) -> tuple[str, dict[str, st
 
 
 def _belongs_to_another_cluster(name: str, variables: dict[str, str]) -> bool:
+    """Whether a stored context has this name but other files. Endpoints don't count: hosts come and go."""
     existing = stored_context(name)
     files = ("RAFTKV_CA_FILE", "RAFTKV_TOKEN_FILE")
     return existing is not None and any(existing.get(file) != variables[file] for file in files)

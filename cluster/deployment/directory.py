@@ -41,7 +41,10 @@ CA_EXTENDED_BEFORE = timedelta(days=2 * CERTIFICATE_DAYS)
 
 
 class ClusterDirectory:
-    """All methods may raise OSError, and ValueError for a file that can't be parsed."""
+    """Reads and changes the files. It never contacts a host or the cluster.
+
+    All methods may raise OSError, and ValueError for a file that can't be parsed.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -98,6 +101,7 @@ class ClusterDirectory:
         self._write_identity(plan, name, folder)
 
     def retire(self, name: str) -> None:
+        """Moves a host's folder to `.retired/`, where it replaces any earlier one of that name."""
         if (self.path / name).is_dir():
             retired = self.path / ".retired" / name
             retired.parent.mkdir(mode=0o700, exist_ok=True)
@@ -107,16 +111,25 @@ class ClusterDirectory:
     def is_retired(self, name: str) -> bool:
         return name in {folder.name for folder in self.path.glob(".retired/*")}
 
-    def set_members(self, plan: Plan, *, moved: str = "") -> None:
-        """Writes the member list to every folder. A restore creates a cluster with exactly these members."""
+    def set_members(self, plan: Plan, *, moved: str | None = None) -> None:
+        """Writes the member list to every folder. `moved` is as for `settings.with_members`.
+
+        Running nodes know their members from the log. The lists must be current all the same, because a
+        restore creates a cluster with exactly these members.
+        """
         for name, folder in self.folders(plan).items():
             _edit_settings(folder, partial(settings.with_members, plan=plan, moved=moved))
             _write_scripts(plan, name, folder)
 
     def remove_tokens(self, plan: Plan) -> None:
-        """Removes the administrator's token from folders that have it. The cluster must have formed."""
+        """Removes the administrator's token from the folders that release 0.2.0 put it into.
+
+        The cluster must have formed, since its founders need the token until then.
+        """
         for folder in self.folders(plan).values():
-            if f'/{settings.TOKEN_FILE}"' not in _edit_settings(folder, settings.without_token):
+            text = _edit_settings(folder, settings.without_token)
+            is_still_used = f'/{settings.TOKEN_FILE}"' in text
+            if not is_still_used:
                 (folder / settings.TOKEN_FILE).unlink(missing_ok=True)
 
     def set_wheel(self, plan: Plan, wheel: Path) -> None:
@@ -135,9 +148,10 @@ class ClusterDirectory:
             replace_private(folder / "secret", self.secret_file.read_bytes())
 
     def extend_authority(self) -> datetime | None:
-        """Extends the CA if it ends soon, and returns its former end. Otherwise returns None."""
+        """Extends the CA if it expires soon, and returns its former expiry date. Otherwise returns None."""
         authority = self._authority()
-        # A file with several certificates is the administrator's own change of CA.
+        # With several certificates in the file, the administrator is changing to another CA. Rewriting the
+        # file would drop the others.
         is_alone = self.ca_file.read_bytes().count(b"BEGIN CERTIFICATE") == 1
         if not is_alone or authority.expires > datetime.now(UTC) + CA_EXTENDED_BEFORE:
             return None
@@ -148,8 +162,8 @@ class ClusterDirectory:
         """Issues new certificates, and copies the current CA and secret."""
         for name, folder in self.folders(plan).items():
             self._write_identity(plan, name, folder)
-        # Earlier releases did not update the lists when they added a host. A folder's typo must not hold up
-        # the certificates, and its install.sh reports it.
+        # Earlier releases did not update the member lists when they added a host. A typo in one raftkv.toml
+        # must not hold up the renewal: that folder's install.sh will report it.
         with suppress(ValueError):
             self.set_members(plan)
 
@@ -157,6 +171,7 @@ class ClusterDirectory:
         return Authority.read(self.ca_file, self.path / "ca.key")
 
     def _write_identity(self, plan: Plan, name: str, folder: Path) -> None:
+        """Gives a folder a new key and certificate, and the current CA, secret and scripts."""
         hosts = (plan.hosts[name], *plan.aliases, *LOCAL_HOSTS)
         pair = self._authority().node(name, hosts, days=CERTIFICATE_DAYS)
         replace_private(folder / "node.key", pair.key)
@@ -179,6 +194,7 @@ def _write_scripts(plan: Plan, name: str, folder: Path) -> None:
 
 
 def _edit_settings(folder: Path, edit: Callable[[str], str]) -> str:
+    """Applies `edit` to the text of the folder's raftkv.toml, and returns the new text."""
     file = folder / SETTINGS_FILE
     try:
         text = edit(read_text(file))

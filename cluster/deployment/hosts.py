@@ -20,15 +20,19 @@ from raftkv.client import NotFound, SyncClient
 
 
 class Admission(Enum):
-    ADDED = auto()
+    """What `Hosts.admit` found, and did about it."""
+
+    ADDED = auto()  # it was not a member
     REPLACED = auto()  # it was a member, but its node did not respond
     RUNNING = auto()  # it is a member, and its node responds
 
 
 @dataclass(frozen=True, slots=True)
 class Hosts:
-    """`confirm` gets a question before a member is removed, and raises to decline. Methods raise ClientError,
-    and the errors of `ClusterDirectory`."""
+    """Changes the hosts of one cluster. Methods raise ClientError, and the errors of `ClusterDirectory`.
+
+    `confirm` is called with a question before a member is removed, and raises an exception to decline.
+    """
 
     directory: ClusterDirectory
     client: SyncClient
@@ -42,13 +46,13 @@ class Hosts:
         """Makes sure that the node of `name` can join, whether its disk is empty or the one that it had.
 
         A member that doesn't respond is removed and added again, since the cluster accepts only the disk that
-        it knows. That costs no vote, and the member regains its own once it has caught up.
+        it knows. That costs no vote, since it wasn't voting. It is a voter again once it has caught up.
         """
         new, known = plan.member(name), self.members().get(name)
-        if known is not None and known["peer"] == new.peer and known["reachable"]:
-            self._write(plan, name)
-            return Admission.RUNNING
         if known is not None and known["peer"] == new.peer:
+            if known["reachable"]:
+                self._add_to_directory(plan, name)
+                return Admission.RUNNING
             self._remove_member(name, f"{name} does not respond. Let it join again, with any disk?")
         self._add(plan, name)
         return Admission.ADDED if known is None else Admission.REPLACED
@@ -56,8 +60,10 @@ class Hosts:
     def move(self, plan: Plan, old: str, name: str) -> None:
         """Replaces `old` with `name` on another host. `plan` has only the latter."""
         members = self.members()
+        # The leader would reject a conflict too, but only after `old` is gone.
         for member in members.values():
-            if member["name"] != old and (member["name"] == name or member["peer"] == plan.member(name).peer):
+            conflicts = member["name"] == name or member["peer"] == plan.member(name).peer
+            if conflicts and member["name"] != old:
                 raise ValueError(f"{member['name']} is already the member at {member['peer']}")
         if old in members:
             self._remove_member(old, f"Remove {old} from the cluster? Its node stops.")
@@ -76,18 +82,20 @@ class Hosts:
         self._update_folders(plan)
 
     def _remove_member(self, name: str, question: str) -> None:
+        """Begins with a dry run, so that the user isn't asked about a removal that would be rejected."""
         with suppress(NotFound):  # a retry, or a node whose list was behind
             self.client.remove_member(name, dry_run=True)
             self.confirm(question)
             self.client.remove_member(name)
 
     def _add(self, plan: Plan, name: str) -> None:
+        """Begins with a dry run, so that a member that the leader rejects gets no folder."""
         new = plan.member(name)
         self.client.add_member(name, peer=new.peer, client_url=new.client_url, dry_run=True)
-        self._write(plan, name)
+        self._add_to_directory(plan, name)
         self.client.add_member(name, peer=new.peer, client_url=new.client_url, auto_promote=True)
 
-    def _write(self, plan: Plan, name: str) -> None:
+    def _add_to_directory(self, plan: Plan, name: str) -> None:
         if name not in self.directory.folders(plan):
             self.directory.write_joiner(plan, name, model=self._model(plan, prefer=name))
         self.directory.save_plan(plan)
@@ -100,6 +108,6 @@ class Hosts:
                 return folder
         raise ValueError("no host has a folder to copy the settings from")
 
-    def _update_folders(self, plan: Plan, *, moved: str = "") -> None:
+    def _update_folders(self, plan: Plan, *, moved: str | None = None) -> None:
         self.directory.set_members(plan, moved=moved)
         self.directory.remove_tokens(plan)

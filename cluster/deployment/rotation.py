@@ -6,7 +6,8 @@ A node accepts every secret in its file, and connects with the first. So a rotat
     1       new, old                  every node has both, and no connection uses the old one
     2       new                       every node has only the new one
 
-The directory's file and the nodes' status say which round is under way, so a repeated run continues it.
+The directory's file and the nodes' status say which round is under way, so a repeated run continues it. A
+status has only the number of secrets that the node accepts, which is enough to tell the rounds apart.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftkv.config.secret_file import parse_secrets
 SETTLE_SECONDS_MAX = 60.0  # nodes reread the file and reconnect within a few seconds
 POLL_INTERVAL_SECONDS = 0.25
 
-Statuses = Mapping[str, Mapping[str, Any]]
+Statuses = Mapping[str, Mapping[str, Any]]  # each member's `/v1/status`, by name
 
 
 class RotationStopped(Exception):
@@ -46,19 +47,21 @@ class Rotation:
         """Raises RotationStopped, ConfigError, and the errors of `ClusterDirectory`."""
         statuses = self._statuses()
         current = parse_secrets(self.directory.secret_file.read_bytes(), "secret")
-        if len(current) == 1 and not _hosts_without(1, statuses):
+        is_under_way = len(current) != 1 or bool(_outdated_hosts(1, statuses))
+        if not is_under_way:
             current = (secrets.token_hex(32).encode(), *current)
         if len(current) > 1:
             self._round(current)
         self._round(current[:1])
 
     def _round(self, accepted: tuple[bytes, ...]) -> None:
+        """Gives every host exactly these secrets, and waits until all connections use the first."""
         content = b"".join(secret + b"\n" for secret in accepted)
         if parse_secrets(content, "secret") != accepted:
             raise RotationStopped("the secret is not text, so it can't share its file with a new one")
         replace_private(self.directory.secret_file, content)
         self.directory.copy_secret(self.plan)
-        if pending := _hosts_without(len(accepted), self._statuses()):
+        if pending := _outdated_hosts(len(accepted), self._statuses()):
             self.install(pending)
         deadline = time.monotonic() + SETTLE_SECONDS_MAX
         while obstacle := _obstacle(len(accepted), self._statuses()):
@@ -77,18 +80,22 @@ class Rotation:
                     f"{member.name} does not respond: {error}. Bring it back, or --remove it"
                 ) from error
         names = {peer["name"] for status in statuses.values() for peer in status["peers"]}
-        if strangers := ", ".join(sorted(names - self.directory.folders(self.plan).keys())):
-            raise RotationStopped(f"there is no folder for {strangers}. Use --add to write one")
+        without_folder = sorted(names - self.directory.folders(self.plan).keys())
+        if without_folder:
+            raise RotationStopped(
+                f"there is no folder for {', '.join(without_folder)}. Use --add to write one"
+            )
         return statuses
 
 
-def _hosts_without(secret_count: int, statuses: Statuses) -> list[str]:
+def _outdated_hosts(secret_count: int, statuses: Statuses) -> list[str]:
+    """Returns the hosts that have not loaded a file with this many secrets."""
     return [name for name, status in statuses.items() if status["cluster_secrets"] != secret_count]
 
 
 def _obstacle(secret_count: int, statuses: Statuses) -> str:
     """Says why a round is not complete, or returns ""."""
-    if pending := _hosts_without(secret_count, statuses):
+    if pending := _outdated_hosts(secret_count, statuses):
         return f"the new secret file is not loaded on {', '.join(pending)}"
     for name, status in statuses.items():
         for peer in status["peers"]:

@@ -19,6 +19,7 @@ TOKEN_FILE = "bootstrap-token"  # in its place, release 0.2.0 gave each founding
 
 
 def for_founder(plan: Plan, name: str) -> str:
+    """Returns the settings of a member that forms the cluster, as opposed to one that joins it later."""
     url = plan.snapshots
     store = "" if url is None else f"\nsnapshots = {json.dumps(url, ensure_ascii=False)}\n"
     api, raft = _listeners(plan, name)
@@ -51,11 +52,16 @@ def for_joiner(model: str, plan: Plan, name: str) -> str:
     return document.as_string()
 
 
-def with_members(text: str, plan: Plan, moved: str) -> str:
-    """Lists exactly the plan's members. Entries that the administrator has edited stay, except `moved`'s."""
+def with_members(text: str, plan: Plan, moved: str | None) -> str:
+    """Lists exactly the plan's members.
+
+    Existing entries stay, because the administrator may have edited their addresses. Only the entry of the
+    member `moved`, whose host may have changed, is written anew.
+    """
     document = tomlkit.parse(text)
     listed = [str(entry) for entry in document.get("member", ())]
-    kept = {name: entry for entry in listed if (name := entry.partition("=")[0]) != moved}
+    by_name = {entry.partition("=")[0]: entry for entry in listed}
+    kept = {name: entry for name, entry in by_name.items() if name != moved}
     entries = [kept.get(member.name) or _entry(member) for member in plan.members]
     if entries != listed:
         document["member"] = tomlkit.value(_array(entries))
@@ -72,10 +78,11 @@ def without_token(text: str) -> str:
 
 
 def _listeners(plan: Plan, name: str) -> tuple[str, str]:
+    """Returns the addresses that the node binds for the API and for Raft."""
     # The node listens on every address, because Debian resolves a machine's own name to 127.0.1.1, and a
     # cloud machine doesn't have its public address.
     address = "[::]" if ":" in plan.hosts[name] else "0.0.0.0"
-    return f"{address}:{plan.port}", f"{address}:{plan.port + 1}"
+    return f"{address}:{plan.port}", f"{address}:{plan.raft_port}"
 
 
 def _entry(member: Member) -> str:
