@@ -33,7 +33,7 @@ _REFORMATTED = re.compile(
     rf"[-+=@'#\s＝＋－＠]|(true|false)\s*\Z|(?=\D*\d)([-+.,:/%$€£()\s\deTZ]|[ap]m|{_MONTH})*+\Z",
     re.IGNORECASE,
 )
-_SAFE_INTEGER = re.compile(r"0|[1-9][0-9]{0,10}")
+_SAFE_INTEGER = re.compile(r"0|[1-9][0-9]{0,10}")  # A spreadsheet saves these as they were written.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +46,7 @@ class Header:
 
 
 def find_header(text: str) -> Header | None:
+    """Returns the first line that, split at some delimiter, names both a key and a value column."""
     for number, line in enumerate(islice(io.StringIO(text, newline=""), HEADER_LINES_MAX), 1):
         for delimiter in ",;\t|":
             cells = line.split(delimiter)
@@ -82,6 +83,7 @@ def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
     lines = islice(io.StringIO(text, newline=""), header.line, None)
     reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded, strict=True)
     key_at, value_at = header.columns.index(header.key_column), header.columns.index("value")
+    # Spreadsheets pad rows with empty cells, so the width ends at the last column that has a name.
     width = max(number for number, name in enumerate(header.columns, 1) if name)
     while True:
         location = f"line {header.line + reader.line_num + 1}"
@@ -94,7 +96,8 @@ def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
         if cells is None:
             return
         names = [cell.strip().lower() for cell in cells]
-        if not any(names) or names == header.columns or (len(cells) == 1 and names[0].startswith("#")):
+        is_comment = len(cells) == 1 and names[0].startswith("#")
+        if not any(names) or is_comment or names == header.columns:
             continue
         if len(cells) <= max(key_at, value_at):
             raise FormatError(f"{location} has fewer cells than the CSV header")
@@ -124,7 +127,7 @@ def write(entries: Sequence[Entry], delimiter: str = ",") -> str:
     output.write(delimiter.join(_EXPORT_HEADER) + "\r\n")
     # Quoting every cell keeps it whole in a spreadsheet that expects another delimiter.
     writer = csv.writer(output, delimiter=delimiter, quoting=csv.QUOTE_ALL)
-    writer.writerows(map(_protect, _row(entry)) for entry in entries)
+    writer.writerows(map(_protect_from_spreadsheet, _row(entry)) for entry in entries)
     text = output.getvalue()
     return text if text.isascii() else "\ufeff" + text
 
@@ -146,5 +149,5 @@ def _is_binary(data: bytes) -> bool:
     return text is None or _CONTROL.search(text) is not None
 
 
-def _protect(cell: str) -> str:
+def _protect_from_spreadsheet(cell: str) -> str:
     return "'" + cell if _REFORMATTED.match(cell) and not _SAFE_INTEGER.fullmatch(cell) else cell

@@ -27,9 +27,10 @@ from raftkv.system.text_files import read_text
 MANIFEST = ".raftkv-export.json"
 NAME_BYTES_MAX = 200  # Leaves room for a suffix below the usual limit of 255.
 PATH_BYTES_MAX = 600  # Leaves room for the directory's own path below macOS's limit of 1,024.
-DEPTH_MAX = 32
+DEPTH_MAX = 32  # The rest of a deeper key becomes part of its file's name.
 
 _METADATA = {".git", ".hg", ".svn", ".ds_store", MANIFEST}
+# Control characters, both kinds of slashes, and the surrogates that stand for bytes which are not UTF-8.
 _UNSAFE = re.compile("[\x00-\x1f\x7f/\\\\\ud800-\udfff]")
 
 
@@ -119,8 +120,8 @@ def write(entries: Sequence[Entry], root: Path) -> None:
 
 def _paths(keys: Sequence[str]) -> list[str]:
     """Returns a distinct relative path for each key. Folders get their names first, then files."""
-    used: set[str] = set()
-    suffixes = Counter[str]()
+    used: set[str] = set()  # the paths so far, after `_fold`
+    suffixes = Counter[str]()  # the last N of PATH~N, so that many collisions don't take quadratic time
     folders: dict[tuple[str, ...], str] = {(): ""}  # the path of each folder, by its segments
 
     def allocate(parent: str, segment: str) -> str:
@@ -131,15 +132,20 @@ def _paths(keys: Sequence[str]) -> list[str]:
         used.add(_fold(path))
         return path
 
-    split = [
-        tuple(key.split("/", DEPTH_MAX)) if len(key_bytes(key)) <= PATH_BYTES_MAX else (key,) for key in keys
-    ]
+    split = [_segments(key) for key in keys]
     for segments in split:
         for depth in range(1, len(segments)):
             folder = segments[:depth]
             if folder not in folders:
                 folders[folder] = allocate(folders[folder[:-1]], folder[-1]) + "/"
     return [allocate(folders[segments[:-1]], segments[-1]) for segments in split]
+
+
+def _segments(key: str) -> tuple[str, ...]:
+    """Splits a key into folders and a file. A key that is too long for a path becomes a single file."""
+    if len(key_bytes(key)) > PATH_BYTES_MAX:
+        return (key,)
+    return tuple(key.split("/", DEPTH_MAX))
 
 
 def _safe_name(segment: str) -> str:

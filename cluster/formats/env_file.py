@@ -31,10 +31,12 @@ _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPES = dict(zip("abfnrtv\\'\"$`", "\a\b\f\n\r\t\v\\'\"$`", strict=True))
 # A drive, a relative path, a variable or a server, and then only what Windows allows in a path.
 _WINDOWS_PATH = re.compile(r'([A-Za-z]:|\.\.?|%\w+%|\\\\[\w.-]{2,})(\\[^\\/:*?"<>|\n]+)+')
-_REFERENCE = re.compile(r"(?<!\\)\$[{(A-Z_]")
+_REFERENCE = re.compile(r"(?<!\\)\$[{(A-Z_]")  # $NAME, ${…} or $(…), unless it is escaped
+_UNQUOTED_WITH_COMMENT = re.compile(r"""[^'"#].*\s#""")
 
 _BLANK_LINE = re.compile(r"[ \t]*(#.*)?(\n|\Z)")
 _DOCKER_LINE = re.compile(r"[ \t]*(?P<name>[^\s=]+)=(?P<value>.*)(\n|\Z)")
+# The value is either in one of three kinds of quotes, where it may span lines, or runs up to a comment.
 _NODE_LINE = re.compile(
     r"[ \t]*(export[ \t]+)?(?P<name>[\w.-]+)[ \t]*=[ \t]*"
     r"""(?P<value>(?P<quote>['"`])(\\(?P=quote)|(?!(?P=quote))[\s\S])*(?P=quote)|[^#\n]*)"""
@@ -44,7 +46,8 @@ _NODE_LINE = re.compile(
 
 def read(text: str, warn: Warn, dialect: str | None) -> Iterator[Record]:
     """References such as `${HOME}` are kept as written: an import never depends on the environment."""
-    if re.match(r"[^\r\n]*\r", text):  # Otherwise a carriage return is part of a value.
+    first_line_ends_in_cr = re.match(r"[^\r\n]*\r", text)
+    if first_line_ends_in_cr:  # Otherwise a carriage return is part of a value.
         text = normalize_newlines(text)
     if dialect == "node":
         return _read_assignments(text, _NODE_LINE, _node_value)
@@ -71,7 +74,7 @@ def _read_dotenv(text: str, warn: Warn, *, checked: bool) -> Iterator[Record]:
             _check_unambiguous(written, f"line {line}: the value of {binding.key}", warn)
         if _REFERENCE.search(written) and not written.startswith("'"):
             warn(f"line {line}: $… in the value of {binding.key} is imported as written, not expanded")
-        if checked and re.match(r"""[^'"#].*\s#""", written):
+        if checked and _UNQUOTED_WITH_COMMENT.match(written):
             commented.append(line)
         yield put(f"line {line}", binding.key if key is None else key, _value(binding.value, written))
         key = None
@@ -81,6 +84,10 @@ def _read_dotenv(text: str, warn: Warn, *, checked: bool) -> Iterator[Record]:
 
 
 def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
+    """Warns if the author may have meant something else than dotenv reads. `written` still has its quotes.
+
+    The usual case is a Windows path in double quotes, whose backslashes would become control characters.
+    """
     if written.startswith("`"):
         warn(
             Doubt(
@@ -100,8 +107,9 @@ def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
     )
     if _WINDOWS_PATH.fullmatch(quoted[1]):  # Escapes would destroy it, so there is no usable default.
         raise FormatError(advice)
-    # A backslash that escapes nothing suggests that the author did not mean the others as escapes either.
-    if escapes - _ESCAPES.keys() or escapes & set("abfv") or _WINDOWS_PATH.match(quoted[1]):
+    # An unknown or a rare escape suggests that the author did not mean the others as escapes either.
+    unknown, rare = escapes - _ESCAPES.keys(), escapes & set("abfv")
+    if unknown or rare or _WINDOWS_PATH.match(quoted[1]):
         warn(Doubt(f"{advice}, which is the default"))
 
 
@@ -127,10 +135,13 @@ def _read_assignments(text: str, pattern: re.Pattern[str], value: Callable[[str]
 
 
 def _node_value(written: str) -> str:
+    """Node's dotenv knows only the escapes for line breaks, and only in double quotes."""
     text = written.strip()
-    if len(text) < 2 or text[0] not in "'\"`" or text[0] != text[-1]:
+    is_quoted = len(text) >= 2 and text[0] in "'\"`" and text[0] == text[-1]
+    if not is_quoted:
         return text
-    return text[1:-1].replace("\\n", "\n").replace("\\r", "\r") if text[0] == '"' else text[1:-1]
+    quote, inside = text[0], text[1:-1]
+    return inside.replace("\\n", "\n").replace("\\r", "\r") if quote == '"' else inside
 
 
 def _not_an_assignment(line: int) -> FormatError:
@@ -149,7 +160,7 @@ def _original_key(comment: str, line: int) -> str | None:
 def write(entries: Sequence[Entry]) -> str:
     """Raises FormatError for a binary value, or if two keys would get the same name."""
     lines = [HEADER + "\n"]
-    keys: dict[str, str] = {}
+    keys: dict[str, str] = {}  # by the name of their variable
     for entry in entries:
         name, value = _variable_name(entry.key), as_text(entry.value)
         if value is None or "\0" in value:

@@ -1,4 +1,9 @@
-"""JSON documents: a nested object, an array of records, or the output of Consul or etcdctl."""
+"""JSON documents: a nested object, an array of records, or the output of Consul or etcdctl.
+
+The shape decides. Responses of etcdctl are recognized by their header. A single object is a tree of keys
+(`nested.py`), unless it is one record of an export. Anything else is a sequence of records, which are read
+like the lines of NDJSON. Numbers are never converted, so `1.10` keeps its spelling.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from cluster.formats.records import Entry, FormatError, Record, Warn, decode_bas
 from cluster.formats.value_types import BINARY, Tree, Unquoted, compact_json
 from raftkv.system.text_files import strip_json_comments
 
-_WHITESPACE = re.compile(r"\s*")
+_NOT_WHITESPACE = re.compile(r"\S")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -42,7 +47,9 @@ def read_records(items: Sequence[Tree], store: str | None, warn: Warn) -> Iterat
     parser = ndjson.Parser(store, warn)
     for number, item in enumerate(items, 1):
         if isinstance(item, dict):
-            item = {name: str(member) if _is_text(name, member) else member for name, member in item.items()}
+            item = {
+                name: str(member) if _needs_quotes(name, member) else member for name, member in item.items()
+            }
         record = parser.parse(compact_json(item).encode(errors="surrogatepass"), f"item {number}")
         if record is not None:
             yield record
@@ -50,6 +57,7 @@ def read_records(items: Sequence[Tree], store: str | None, warn: Warn) -> Iterat
 
 
 def write(entries: Sequence[Entry]) -> str:
+    """Keys that are not UTF-8 contain surrogates, which a file can hold only as escapes."""
     return _SURROGATE.sub(lambda match: f"\\u{ord(match[0]):04x}", _indented(nest(entries), "\n")) + "\n"
 
 
@@ -67,7 +75,8 @@ def _indented(tree: Tree, margin: str) -> str:
     return compact_json(tree)
 
 
-def _is_text(name: str, value: Tree) -> bool:
+def _needs_quotes(name: str, value: Tree) -> bool:
+    """Whether a record has a number or a boolean where NDJSON demands text."""
     return name in ("key", "value") and isinstance(value, Unquoted)
 
 
@@ -89,15 +98,21 @@ def _parse(text: str) -> Iterator[Tree]:
     decoder = json.JSONDecoder(
         object_pairs_hook=_object, parse_int=Unquoted, parse_float=Unquoted, parse_constant=Unquoted
     )
-    end = 0
-    while (space := _WHITESPACE.match(text, end)) and space.end() < len(text):
+    position = _skip_whitespace(text, 0)
+    while position < len(text):
         try:
-            document, end = decoder.raw_decode(text, space.end())
+            document, end = decoder.raw_decode(text, position)
         except json.JSONDecodeError as error:
             truncated = error.pos >= len(text.rstrip()) or error.msg.startswith("Unterminated")
             cause = "the file is truncated" if truncated else error.msg.removesuffix(" at")
             raise FormatError(f"line {error.lineno}, column {error.colno} is not JSON: {cause}") from None
-        yield document if isinstance(document, dict) else _scalar(document)
+        yield document if isinstance(document, dict) else _as_tree(document)
+        position = _skip_whitespace(text, end)
+
+
+def _skip_whitespace(text: str, position: int) -> int:
+    found = _NOT_WHITESPACE.search(text, position)
+    return len(text) if found is None else found.start()
 
 
 def _object(pairs: list[tuple[str, Tree]]) -> Tree:
@@ -105,17 +120,17 @@ def _object(pairs: list[tuple[str, Tree]]) -> Tree:
     for name, value in pairs:
         if name in members:
             raise FormatError(f"a JSON object has the duplicate name {name!r}; remove one")
-        members[name] = _scalar(value)
+        members[name] = _as_tree(value)
     return members
 
 
-def _scalar(value: Tree | bool) -> Tree:
+def _as_tree(value: Tree | bool) -> Tree:
     """Converts what the decoder has no hook for: booleans, and the objects that stand for bytes."""
     match value:
         case bool():
             return Unquoted(json.dumps(value))
         case list():
-            return [_scalar(element) for element in value]
+            return [_as_tree(element) for element in value]
         case dict() if value.keys() == {BINARY}:
             return decode_base64(value[BINARY], f'the value of "{BINARY}"')
     return value

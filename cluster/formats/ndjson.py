@@ -21,13 +21,14 @@ from cluster.formats.records import Damaged, FormatError, Record, Warn, decode_b
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 
 END_PREFIX = b'{"_end"'
-LARGE_FIELD = b',"sha256":"'  # It cannot occur inside a JSON string, where quotes are escaped.
+# Marks the line of a large value. It cannot occur inside a JSON string, where quotes are escaped.
+LARGE_FIELD = b',"sha256":"'
 _COMMENT = (b"#", b"//")
 
 
 def content(line: bytes) -> bytes:
     """Returns the line without padding, or nothing if it is blank or a comment."""
-    line = line.removeprefix(codecs.BOM_UTF8).strip()  # `cat` leaves marks in the middle of a file.
+    line = line.removeprefix(codecs.BOM_UTF8).strip()  # Concatenated files have several byte order marks.
     return b"" if line.startswith(_COMMENT) else line
 
 
@@ -91,7 +92,8 @@ class Parser:
         if self._store == "etcd":
             return other_stores.etcd_record(document, location)
         if self._store == "consul":
-            self._keys_with_consul_flags += bool(document.get("flags") or document.get("Flags"))
+            if document.get("flags") or document.get("Flags"):
+                self._keys_with_consul_flags += 1
             return other_stores.consul_record(document, location)
         return self._own_record(document, location)
 
@@ -122,6 +124,7 @@ class Parser:
         return Record(location, document, document.get("lease"))
 
     def _verify(self, end: dict[str, Any], location: str) -> None:
+        """Checks the records since the previous end line against this one. Raises Damaged."""
         count, checksum = end.get("count", self._count), self._checksum.hexdigest()
         if not isinstance(count, int):
             raise Damaged(f"the count in {location} is not a number")

@@ -11,6 +11,7 @@ shorter list would otherwise leave the old tail behind. Null is an empty value.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import TypeGuard
 
 from cluster.formats.records import Entry, FormatError, Record, put
 from cluster.formats.value_types import BINARY, Tree, decode, encode, parameter
@@ -22,12 +23,13 @@ DEPTH_MAX = 16  # Deeper keys keep their remaining slashes, because parsers limi
 
 
 def flatten(tree: dict[str, Tree], parents: tuple[str, ...] = ()) -> Iterator[Record]:
+    """Yields a record for each leaf. An empty mapping is a leaf too, so that an export has it again."""
     for name, child in tree.items():
         names = (*parents, name)
         key = "/".join(names)
         if len(key) > KEY_LENGTH_MAX:
             raise FormatError(f"the key {key[:40]!r}… is longer than {KEY_LENGTH_MAX} bytes")
-        if isinstance(child, dict) and child:
+        if _is_folder(child):
             yield from flatten(child, names)
         else:
             value, content_type = encode(child, _slashes_within(names))
@@ -35,7 +37,11 @@ def flatten(tree: dict[str, Tree], parents: tuple[str, ...] = ()) -> Iterator[Re
 
 
 def _slashes_within(names: tuple[str, ...]) -> list[int]:
-    """Numbers the key's slashes from its end, which a prefix doesn't change. Returns those inside a name."""
+    """Returns which of the key's slashes are part of a name, instead of separating two names.
+
+    They are numbered from the key's end, so that `--prefix` doesn't change the numbers. For example, the
+    names ("a.io/b", "c") make the key a.io/b/c, and give [2].
+    """
     positions: list[int] = []
     seen = 0
     for name in reversed(names):
@@ -54,7 +60,8 @@ def nest(entries: Iterable[Entry]) -> dict[str, Tree]:
         folder = root
         name, *rest = _names(entry)
         for segment in rest:
-            is_value = name in folder and not (isinstance(folder[name], dict) and folder[name])
+            is_value = name in folder and not _is_folder(folder[name])
+            # A folder with BINARY as its only name would be read back as bytes.
             if is_value or not name or segment in ("", BINARY):
                 name = f"{name}/{segment}"
             else:
@@ -65,13 +72,18 @@ def nest(entries: Iterable[Entry]) -> dict[str, Tree]:
     return root
 
 
+def _is_folder(tree: Tree) -> TypeGuard[dict[str, Tree]]:
+    return isinstance(tree, dict) and len(tree) > 0
+
+
 def _names(entry: Entry) -> list[str]:
     """Splits the key at its slashes, except those that `_slashes_within` has recorded as part of a name."""
     within = parameter(entry, "slashes")
     first, *rest = entry.key.split("/")
     names = [first]
     for passed, segment in enumerate(rest):
-        if str(len(rest) - passed) in within or len(names) > DEPTH_MAX:
+        slash_from_end = len(rest) - passed
+        if str(slash_from_end) in within or len(names) > DEPTH_MAX:
             names[-1] += f"/{segment}"
         else:
             names.append(segment)

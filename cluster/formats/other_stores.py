@@ -51,7 +51,10 @@ def etcd_record(document: dict[str, Any], location: str) -> Record:
 
 def is_etcd_response(document: object) -> bool:
     """etcd omits `kvs` if no key matched."""
-    if not isinstance(document, dict) or not isinstance(header := document.get("header"), dict):
+    if not isinstance(document, dict):
+        return False
+    header = document.get("header")
+    if not isinstance(header, dict):
         return False
     if "kvs" in document:
         return isinstance(document["kvs"], list)
@@ -61,6 +64,7 @@ def is_etcd_response(document: object) -> bool:
 def check_etcd_response(response: dict[str, Any]) -> None:
     """Rejects the output of etcdctl options that leave out keys or values."""
     kvs, count = response.get("kvs", []), str(response.get("count", 0))
+    # `int` rejects thousands of digits, and 20 are enough for any 64-bit count.
     if count.isdecimal() and int(count[:20]) > len(kvs):
         problem = f"has only {len(kvs)} of {count} keys, as with --limit or --count-only"
     elif kvs and not any(isinstance(kv, dict) and "value" in kv for kv in kvs):

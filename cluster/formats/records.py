@@ -36,20 +36,14 @@ class Doubt(str):
 
 
 class Record(NamedTuple):
-    """One write of an import.
+    """One write of an import."""
 
-    `location` locates it in messages, such as "line 3". `operation` is a line of `POST /v1/batch`. `lease` is
-    the lease that the key had in the store it was exported from, in hexadecimal. A value that is too long
-    for a line stays in its `file`. `store` is "Consul" or "etcd" if the record is theirs.
-    `type_is_inferred` means that the file has no content type, and that ours only records how it wrote the
-    value.
-    """
-
-    location: str
-    operation: dict[str, Any]
-    lease: str | None = None
-    file: Path | None = None
-    store: str | None = None
+    location: str  # for messages, such as "line 3"
+    operation: dict[str, Any]  # a line of `POST /v1/batch`
+    lease: str | None = None  # that the key had where it was exported, in hexadecimal
+    file: Path | None = None  # holds the value if that is too long for a line
+    store: str | None = None  # "Consul" or "etcd", if the record is theirs
+    # The file names no content type. The one in `operation` only records the value's type (`value_types.py`).
     type_is_inferred: bool = False
 
     @property
@@ -58,7 +52,7 @@ class Record(NamedTuple):
 
     @property
     def content(self) -> dict[str, Any]:
-        """The operation without its content type, in which `1` and `"1"` differ."""
+        """The operation without its content type, so that `1` and `"1"` count as the same value."""
         return {name: value for name, value in self.operation.items() if name != "content_type"}
 
     @property
@@ -133,7 +127,10 @@ def is_claim(key: str, lease: str | None) -> bool:
 
     Leases are not imported, so an imported claim would never be released.
     """
-    return lease is not None and (key.endswith(f"/{lease}") or _QUEUE_CLAIM.search(key) is not None)
+    if lease is None:
+        return False
+    claims_lock = key.endswith(f"/{lease}")
+    return claims_lock or _QUEUE_CLAIM.search(key) is not None
 
 
 def decode_base64(text: object, location: str) -> bytes:

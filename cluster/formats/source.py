@@ -44,6 +44,7 @@ _FIRST_LINES = (
 )
 # No shell variable has a dot in its name, and no dialect of .env has these escapes.
 _LIKE_PROPERTIES = re.compile(r"^[ \t]*[\w-]+\.[\w.-]+[ \t]*=|\\u[0-9a-fA-F]{4}|\\[:=]", re.MULTILINE)
+# A value with a quote, a comment sign or a backslash, which a reader of INI files may treat differently.
 _DIFFERS_IN_INI = re.compile(r"""^[^#\n=]*=.*["';#\\]""", re.MULTILINE)
 _NO_INI = "raftkv doesn't read INI files, because programs disagree about their quotes and comments"
 
@@ -61,7 +62,7 @@ class Source:
     repeatable: bool = True
 
     def __iter__(self) -> Iterator[Iterable[Record]]:
-        with _explained():
+        with _as_format_errors():
             yield from self.batches()
 
 
@@ -88,7 +89,7 @@ def read(
     Anything but a pipe of NDJSON is checked completely before this returns, so that a bad file writes
     nothing. A pipe can't be read twice, so its errors are raised during iteration. Raises FormatError.
     """
-    with _explained():
+    with _as_format_errors():
         if isinstance(source, Path):
             return _read_directory(source, warn)
         choices = _Choices(requested or ("env" if dialect else None), dialect, document)
@@ -108,8 +109,9 @@ def read(
 
 def _read_directory(root: Path, warn: Warn) -> Source:
     # The longest file comes first, so that nothing is written if the cluster cannot take it.
-    sizes = [(record.file.stat().st_size, record) for record in directory.read(root, warn) if record.file]
-    long = [record for _, record in sorted(sizes, key=lambda pair: -pair[0])]
+    long = sorted(
+        (record for record in directory.read(root, warn) if record.file), key=_file_size, reverse=True
+    )
     keys = {record.key for record in long}
 
     def batches() -> Iterator[list[Record]]:
@@ -119,12 +121,17 @@ def _read_directory(root: Path, warn: Warn) -> Source:
     return Source(batches)
 
 
+def _file_size(record: Record) -> int:
+    assert record.file is not None
+    return record.file.stat().st_size
+
+
 def _read_file(file: BinaryIO, name: str, choices: _Choices, warn: Warn) -> Source:
     """Streams the file if it has a record on each line, and otherwise reads it as one document."""
     first_line, chunks = _first_line(complete_lines(utf8_chunks(file)))
     if not first_line:
         warn("the file is empty")
-        return Source(list)
+        return Source(batches=list)  # no batches
     requested, named = choices.format, format_of_name(name)
     if named == "ndjson" and first_line.startswith(b"["):
         named = "json"
@@ -180,9 +187,11 @@ def _first_line(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
     size = 0
     for chunk in chunks:
         seen.append(chunk)
-        check_size(size := size + len(chunk))
-        if line := next(filter(None, map(ndjson.content, chunk.strip().splitlines())), None):
-            return line, chain(seen, chunks)
+        size += len(chunk)
+        check_size(size)
+        for line in map(ndjson.content, chunk.strip().splitlines()):
+            if line:
+                return line, chain(seen, chunks)
     return b"", iter(seen)
 
 
@@ -202,11 +211,16 @@ def _text(chunks: Iterator[bytes], *, allow_latin_1: bool) -> tuple[str, str]:
     try:
         return data.decode(), ""
     except UnicodeDecodeError as error:
-        # Java falls back to ISO 8859-1 too. These bytes are control characters there, so they indicate a
-        # Windows code page or damaged UTF-8, and so does any character that is valid UTF-8.
-        if allow_latin_1 and not re.search(rb"[\x80-\x9f]", data) and data.decode(errors="ignore").isascii():
+        if allow_latin_1 and _looks_like_latin_1(data):  # Java falls back to it too.
             return data.decode("latin-1"), ", encoded in ISO 8859-1"
         raise NotText(data.count(b"\n", 0, error.start) + 1, "utf-8") from None
+
+
+def _looks_like_latin_1(data: bytearray) -> bool:
+    """Any bytes are valid ISO 8859-1, so this looks for the signs of other encodings."""
+    has_windows_characters = re.search(rb"[\x80-\x9f]", data)  # They are control characters in ISO 8859-1.
+    has_utf_8_characters = not data.decode(errors="ignore").isascii()
+    return not has_windows_characters and not has_utf_8_characters
 
 
 def _parse(text: str, format: str, choices: _Choices, warn: Warn) -> Iterator[Record]:
@@ -251,7 +265,9 @@ def _parse_unnamed(text: str, first_line: str, choices: _Choices, warn: Warn) ->
         except FormatError as error:
             errors.append(error)
     if len(errors) == len(candidates) == 1:
-        raise FormatError(f"{errors[0]}; {_NO_INI}") if candidates == ["toml"] else errors[0]
+        if candidates == ["toml"]:  # It begins with a [section], so it is probably an INI file.
+            raise FormatError(f"{errors[0]}; {_NO_INI}")
+        raise errors[0]
     java = readings.pop("properties", None)  # Any text is valid in this format, so that is no evidence.
     if not readings:
         causes = "".join(f"; {error}" for error in errors)
@@ -263,7 +279,11 @@ def _parse_unnamed(text: str, first_line: str, choices: _Choices, warn: Warn) ->
 def _choose_reading(
     readings: dict[str, _Reading], java: _Reading | None, warn: Warn
 ) -> tuple[str, list[Record]]:
-    """Prefers the readings without a doubt, which must agree. If only Java's differs, that is a warning."""
+    """Returns the format and the records of the best reading. `java` is the reading as .properties, if any.
+
+    Readings without a `Doubt` are preferred. If the best ones disagree, this raises FormatError. If only
+    Java's differs from them, that is a warning.
+    """
     best = {format: reading for format, reading in readings.items() if not reading.is_doubtful} or readings
     format, reading = next(iter(best.items()))
     options = " or ".join(f"--format {each}" for each in ([*best, "properties"] if java else best))
@@ -278,6 +298,7 @@ def _choose_reading(
 
 
 def _candidates(text: str, first_line: str) -> list[str]:
+    """Returns the formats that the text may be in, the most likely one first."""
     formats = next(([*formats] for pattern, formats in _FIRST_LINES if re.match(pattern, first_line)), [])
     if formats not in (["json"], ["csv"]) and first_line != "---" and csv_file.find_header(text):
         formats.append("csv")
@@ -296,7 +317,7 @@ def _position(file: BinaryIO) -> int | None:
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _as_format_errors() -> Iterator[None]:
     try:
         yield
     except NotText as error:

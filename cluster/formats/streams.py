@@ -20,6 +20,7 @@ CHUNK_BYTES = 256 << 10
 # The most that is held in memory: a line, or a whole document. It also stops a decompression bomb.
 DOCUMENT_BYTES_MAX = 256 << 20
 
+_MAGIC_BYTES = 4  # enough to recognize a compressed file or an encoding
 _GZIP = b"\x1f\x8b"
 _UNSUPPORTED = {
     b"PK\x03\x04": "a zip archive or an Excel workbook; unpack it, or save the sheet as CSV",
@@ -36,8 +37,8 @@ def utf8_chunks(file: BinaryIO) -> Iterator[bytes]:
     head, chunks = _peek(_read(file))
     if head.startswith(_GZIP):
         head, chunks = _peek(_gunzip(chunks))
-    if head[:4] in _UNSUPPORTED:
-        raise FormatError(f"it is {_UNSUPPORTED[head[:4]]}")
+    if head[:_MAGIC_BYTES] in _UNSUPPORTED:
+        raise FormatError(f"it is {_UNSUPPORTED[head[:_MAGIC_BYTES]]}")
     if head[_TAR_MAGIC] in (b"ustar\0", b"ustar "):
         raise FormatError("it is a tar archive; unpack it, and import the directory")
     encoding = detect_encoding(head)
@@ -80,11 +81,11 @@ def _read(file: BinaryIO) -> Iterator[bytes]:
 
 
 def _peek(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Returns at least four bytes, if there are that many, and all chunks including those bytes."""
+    """Returns at least _MAGIC_BYTES, if there are that many, and all chunks including those bytes."""
     head = b""
     for chunk in chunks:
         head += chunk
-        if len(head) >= 4:
+        if len(head) >= _MAGIC_BYTES:
             break
     return head, chain([head], chunks)
 

@@ -12,8 +12,11 @@ A value is only bytes, but to the program that reads the export, `false` and `"f
     a.io/b: x               x                   application/octet-stream; slashes="1"
 
 JSON can't spell `no` or `0644`, and YAML's versions disagree about their meaning, so they are given back as
-they were written. `except` numbers the occurrences of those words, and has the ones that were in quotes.
-`slashes` counts from the end of the key, and has the slashes that belong to a name.
+they were written. The content type's parameters record what the value alone would lose:
+
+- `unquoted` lists such words in a list, where JSON had to put them in quotes.
+- `except` says which occurrences of those words, counted from 0, were in quotes in the file too.
+- `slashes` says which slashes of the key, counted from its end, are part of a name (`nested.py`).
 """
 
 from __future__ import annotations
@@ -56,26 +59,41 @@ _YAML_LITERAL = re.compile(
 def encode(tree: Tree, slashes: list[int]) -> tuple[str | bytes, str | None]:
     """Returns the value and the content type of a leaf: a scalar, a list or an empty mapping."""
     if Compat.UNTYPED_VALUES.enabled():
-        return (compact_json(tree), JSON) if isinstance(tree, dict | list) else (tree or "", None)
+        if isinstance(tree, dict | list):
+            return compact_json(tree), JSON
+        return tree or "", None
     value: str | bytes
     parameters = {"slashes": [str(position) for position in slashes]}
     if isinstance(tree, dict | list):
         value, kind = compact_json(tree), JSON
-        unquoted = {word for word in _scalars(tree) if _only_yaml_spells(word)}
-        occurrences = enumerate(word for word in _scalars(tree) if word in unquoted)
-        parameters["unquoted"] = sorted(unquoted)
-        parameters["except"] = [str(at) for at, word in occurrences if not isinstance(word, Unquoted)]
+        parameters |= _quoting_parameters(tree)
     elif tree is None:
         value, kind = "", YAML
     elif isinstance(tree, Unquoted) and JSON_LITERAL.fullmatch(tree):
         value, kind = tree, JSON
+    elif _only_yaml_spells(tree):
+        value, kind = tree, YAML
     else:
-        value, kind = tree, YAML if _only_yaml_spells(tree) else DEFAULT_CONTENT_TYPE
+        value, kind = tree, DEFAULT_CONTENT_TYPE
+    content_type = _with_parameters(kind, parameters)
+    return value, None if content_type == DEFAULT_CONTENT_TYPE else content_type
+
+
+def _quoting_parameters(tree: Tree) -> dict[str, list[str]]:
+    """Returns the parameters `unquoted` and `except` of a list. `_unquoting` applies them."""
+    unquoted = {word for word in _scalars(tree) if _only_yaml_spells(word)}
+    occurrences = enumerate(word for word in _scalars(tree) if word in unquoted)
+    quoted = [str(at) for at, word in occurrences if not isinstance(word, Unquoted)]
+    return {"unquoted": sorted(unquoted), "except": quoted}
+
+
+def _with_parameters(content_type: str, parameters: dict[str, list[str]]) -> str:
+    """Omits a parameter that is empty, or so long that a cluster would reject the write."""
     for name, words in parameters.items():
-        extended = f'{kind}; {name}="{" ".join(words)}"'
+        extended = f'{content_type}; {name}="{" ".join(words)}"'
         if words and len(extended) <= CONTENT_TYPE_LENGTH_MAX:
-            kind = extended
-    return value, None if kind == DEFAULT_CONTENT_TYPE else kind
+            content_type = extended
+    return content_type
 
 
 def decode(entry: Entry) -> Tree:
@@ -101,7 +119,7 @@ def decode(entry: Entry) -> Tree:
 
 
 def written_as_text(entries: Iterable[Entry], format: str) -> list[str]:
-    """Returns the keys that have a type which an export in this format doesn't give them."""
+    """Returns the keys whose values are JSON or YAML, but that an export in this format writes as strings."""
 
     def loses_type(entry: Entry) -> bool:
         tree = decode(entry)
@@ -157,7 +175,10 @@ def _scalars(tree: Tree) -> Iterator[str]:
 
 
 def _unquoting(entry: Entry) -> Callable[[str], str]:
-    """Returns a function to call with each string of the entry's list in turn."""
+    """Returns a function that marks a string as `Unquoted` if the file had it so.
+
+    The function counts occurrences, so it must be called with each string of the entry's list, in order.
+    """
     words, quoted = set(parameter(entry, "unquoted")), set(parameter(entry, "except"))
     occurrences = count()
 

@@ -26,20 +26,13 @@ _STANDARD = "tag:yaml.org,2002:"
 _UNQUOTED_TAGS = {_STANDARD + name for name in ("int", "float", "bool", "null", "timestamp")}
 _TAGS = {None, "!", *_UNQUOTED_TAGS, *(_STANDARD + name for name in ("str", "binary", "map", "seq"))}
 _NULL = ("", "~", "null", "Null", "NULL")
+_NEVER_WRAP = 1 << 30  # as the width of a line
 _RESOLVER: Any = yaml.resolver.Resolver()
 
 
 def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
     """`wanted` is as for `select_documents`. Empty documents don't count."""
-    try:
-        documents = [document for document in _Builder(text).documents() if document is not None]
-    except yaml.MarkedYAMLError as error:
-        line = error.problem_mark.line + 1 if error.problem_mark else 1
-        has_tab = re.match(r" *\t", "".join(text.split("\n")[line - 1 : line]))
-        hint = "; indent with spaces, not tabs" if has_tab else ""
-        raise FormatError(f"line {line} is not YAML: {error.problem}{hint}") from None
-    except yaml.YAMLError as error:
-        raise FormatError(f"it is not YAML: {str(error).splitlines()[0]}") from None
+    documents = _parse(text)
     if wanted is None and not any(isinstance(document, dict) for document in documents):
         wanted = "all"  # Lists of records mean the same in one document as in several.
     for number, document in select_documents(list(enumerate(documents, 1)), wanted, warn):
@@ -51,6 +44,20 @@ def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
             yield from read_records(document, None, warn)
         else:
             raise FormatError(f"YAML document {number} is a single value, not a mapping of keys to values")
+
+
+def _parse(text: str) -> list[Tree]:
+    """Returns the documents that are not empty. Raises FormatError."""
+    try:
+        return [document for document in _Builder(text).documents() if document is not None]
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line + 1 if error.problem_mark else 1
+        lines = text.split("\n")
+        has_tab = line <= len(lines) and re.match(r" *\t", lines[line - 1])
+        hint = "; indent with spaces, not tabs" if has_tab else ""
+        raise FormatError(f"line {line} is not YAML: {error.problem}{hint}") from None
+    except yaml.YAMLError as error:
+        raise FormatError(f"it is not YAML: {str(error).splitlines()[0]}") from None
 
 
 class _Builder:
@@ -128,7 +135,8 @@ class _Builder:
 def _scalar(event: Any) -> Tree:
     if event.tag == _STANDARD + "binary":
         return decode_base64(event.value, _location(event))
-    if event.tag in _UNQUOTED_TAGS or (event.tag is None and not event.style):
+    is_plain = event.tag is None and not event.style  # A style is a kind of quotes or of block.
+    if is_plain or event.tag in _UNQUOTED_TAGS:
         return None if event.value in _NULL else Unquoted(event.value)
     return str(event.value)
 
@@ -140,7 +148,9 @@ def _name(node: Tree, event: Any) -> str:
         raise FormatError(
             f"{_location(event)} has a YAML key that is not a scalar; is this a {{{{ template }}}}?"
         )
-    return str(getattr(event, "value", "") if node is None else node)
+    if node is None:  # As a key, `null` or `~` is just that text. An alias has no text.
+        return str(getattr(event, "value", ""))
+    return str(node)
 
 
 def _location(event: Any) -> str:
@@ -151,7 +161,9 @@ def write(entries: Sequence[Entry]) -> str:
     """Text is quoted, so that every YAML parser reads it as a string."""
     dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
     node = _to_node(nest(entries))
-    return str(yaml.serialize(node, Dumper=dumper, allow_unicode=True, width=1 << 30, explicit_start=True))
+    return str(
+        yaml.serialize(node, Dumper=dumper, allow_unicode=True, width=_NEVER_WRAP, explicit_start=True)
+    )
 
 
 def _to_node(tree: Tree) -> yaml.Node:
