@@ -1,0 +1,13 @@
+"""Finds out how a cluster is doing. The commands only print what these modules return.
+
+A survey does the requests, and pure functions judge its result, so that tests need no running nodes.
+
+    survey.py           queries every node
+    readings.py         rates and quantiles from a node's metrics
+    health.py           healthy, degraded or down: the verdict that all commands share
+    activity.py         the samples of `raftkv top`
+    check.py            the result of a check of `raftkv doctor`
+    checks.py, metric_checks.py     its checks of a cluster, and of one node's metrics
+    machine_checks.py, store.py     its trials of this machine, and of a backup store
+    bundle.py, redaction.py         `raftkv debug bundle`
+"""

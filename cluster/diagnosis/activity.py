@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from cluster.diagnosis.health import State, assess_health, best_informed
-from cluster.diagnosis.survey import Delta, Node, Readings, survey
+from cluster.diagnosis.readings import Delta, Readings
+from cluster.diagnosis.survey import Node, survey
 from raftkv.client import Client
 
 HISTORY_SAMPLES = 40  # the number of samples in the sparklines

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
-from cluster.diagnosis.survey import Delta, Readings, quantile
+from cluster.diagnosis.readings import Delta, Readings, quantile
 
 ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, which clients notice from here on.
 LATE_S_P99_MAX = 0.1

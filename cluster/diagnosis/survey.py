@@ -8,125 +8,31 @@ from __future__ import annotations
 
 import asyncio
 import time
-from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from prometheus_client.parser import text_string_to_metric_families
-
+from cluster.diagnosis.readings import Readings
 from raftkv.client import Client, ClientError
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.
 
-Labels = frozenset[tuple[str, str]]
-
-
-class Readings:
-    """A node's `/metrics` at one moment, `at` on the monotonic clock."""
-
-    def __init__(self, text: str, at: float) -> None:
-        self.at = at
-        self._samples: dict[str, list[tuple[Labels, float]]] = {}
-        for family in text_string_to_metric_families(text):
-            for sample in family.samples:
-                self._samples.setdefault(sample.name, []).append(
-                    (frozenset(sample.labels.items()), float(sample.value))
-                )
-
-    def sum(self, name: str, **labels: str) -> float | None:
-        """Returns the sum of all samples with that name and these labels, or None if there are none."""
-        selector = frozenset(labels.items())
-        values = [value for sample_labels, value in self._samples.get(name, ()) if selector <= sample_labels]
-        return sum(values) if values else None
-
-    def by(self, name: str, label: str, **labels: str) -> dict[str, float]:
-        """Like `sum`, but grouped by the values of one label."""
-        selector = frozenset(labels.items())
-        totals: dict[str, float] = {}
-        for sample_labels, value in self._samples.get(name, ()):
-            if selector <= sample_labels:
-                key = dict(sample_labels).get(label, "")
-                totals[key] = totals.get(key, 0.0) + value
-        return totals
-
-    def buckets(self, name: str, **labels: str) -> dict[float, float]:
-        """Returns a histogram's cumulative count for each upper bound."""
-        by_bound = self.by(name + "_bucket", "le", **labels)
-        return {
-            float(bound): count for bound, count in sorted(by_bound.items(), key=lambda pair: float(pair[0]))
-        }
-
-
-@dataclass(frozen=True, slots=True)
-class Delta:
-    """The change between two readings of one node."""
-
-    before: Readings
-    after: Readings
-
-    @property
-    def seconds(self) -> float:
-        return self.after.at - self.before.at
-
-    def rate(self, name: str, **labels: str) -> float:
-        """Returns the increase per second. A node that restarted in between counts from 0."""
-        increase = self.increase(name, **labels)
-        return increase / self.seconds if self.seconds > 0 else 0.0
-
-    def increase(self, name: str, **labels: str) -> float:
-        after = self.after.sum(name, **labels) or 0.0
-        before = self.before.sum(name, **labels) or 0.0
-        return after - before if after >= before else after
-
-    def mean(self, name: str, **labels: str) -> float | None:
-        """Returns the mean of a histogram's new values, or None if there were none."""
-        count = self.increase(name + "_count", **labels)
-        return self.increase(name + "_sum", **labels) / count if count else None
-
-    def quantile(self, share: float, name: str, **labels: str) -> float | None:
-        """Returns a quantile of a histogram's new values, or None if there were none. Like Prometheus, it
-        interpolates linearly within a bucket."""
-        before, after = self.before.buckets(name, **labels), self.after.buckets(name, **labels)
-        restarted = any(after[bound] < before.get(bound, 0.0) for bound in after)
-        bounds = list(after)
-        counts = [after[bound] - (0.0 if restarted else before.get(bound, 0.0)) for bound in bounds]
-        return quantile(share, bounds, counts)
-
-
-def quantile(share: float, bounds: Sequence[float], counts: Sequence[float]) -> float | None:
-    """`counts` are cumulative. `bounds` ascend and end with infinity."""
-    if not counts or not counts[-1]:
-        return None
-    rank = share * counts[-1]
-    at = bisect_left(counts, rank)
-    lower, below = (bounds[at - 1], counts[at - 1]) if at else (0.0, 0.0)
-    if bounds[at] == float("inf"):
-        return lower
-    inside = counts[at] - below
-    return lower + (bounds[at] - lower) * ((rank - below) / inside if inside else 1.0)
-
 
 @dataclass(slots=True)
 class Node:
-    """A node's responses, or the error. `url` is where it was queried, and `name` is "" if unknown.
+    """What a survey has learned about one node. Check `responded` before reading its status."""
 
-    `offset_s` is how far its clock is ahead of this machine's, give or take half of `latency_s`.
-    `ready_error` is None if a linearizable read succeeded or none was tried. `access_denied` means that the
-    node rejected the request as unauthorized. `earlier` holds readings from a few seconds before.
-    """
-
-    url: str
-    name: str = ""
-    status: Mapping[str, Any] = field(default_factory=dict)
-    error: str = ""
-    latency_s: float = 0.0
-    offset_s: float = 0.0
-    ready_error: str | None = None
-    access_denied: bool = False
-    readings: Readings | None = None
-    earlier: Readings | None = None
+    url: str  # where it was queried
+    name: str = ""  # empty if it did not respond, and no member knows its URL
+    status: Mapping[str, Any] = field(default_factory=dict)  # its `/v1/status`
+    error: str = ""  # why a request for its status or metrics failed
+    latency_s: float = 0.0  # of the request for its status
+    offset_s: float = 0.0  # how far its clock is ahead of ours, give or take half of `latency_s`
+    ready_error: str | None = None  # why a linearizable read failed; None if it succeeded or was not tried
+    access_denied: bool = False  # `error` is a rejection of our token, so the node is in fact up
+    readings: Readings | None = None  # its metrics, if they were requested
+    earlier: Readings | None = None  # its metrics from a survey a few seconds before, if there was one
 
     @property
     def responded(self) -> bool:
@@ -146,7 +52,10 @@ class Node:
 async def survey(
     client: Client, *, timeout_s: float = NODE_SECONDS, ready: bool = False, metrics: bool = False
 ) -> list[Node]:
-    """Returns all nodes that the client's endpoints name or know of, sorted by name."""
+    """Returns all nodes that the client's endpoints name or know of, sorted by name.
+
+    With `ready`, each node is also asked for a linearizable read, and with `metrics` for its metrics.
+    """
 
     async def query(url: str, name: str = "") -> Node:
         return await query_node(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
@@ -165,7 +74,8 @@ def unqueried(nodes: Iterable[Node]) -> dict[str, str]:
     pending_urls: dict[str, str] = {}
     for node in nodes:
         for peer in node.status.get("peers", ()):
-            if peer["name"] not in queried and peer["client_url"] not in (*urls, ""):  # "": not started yet
+            has_started = peer["client_url"] != ""
+            if has_started and peer["name"] not in queried and peer["client_url"] not in urls:
                 pending_urls[peer["name"]] = peer["client_url"]
     return pending_urls
 

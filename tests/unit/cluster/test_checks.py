@@ -20,7 +20,8 @@ from cluster.diagnosis.checks import (
 )
 from cluster.diagnosis.machine_checks import file_system_check, files_check, room_check, sync_check
 from cluster.diagnosis.metric_checks import readings_checks
-from cluster.diagnosis.survey import Node, Readings
+from cluster.diagnosis.readings import Readings
+from cluster.diagnosis.survey import Node
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
 from tests.unit.cluster.test_health import node, peers, quorum, unreachable_node
 

@@ -12,7 +12,8 @@ from rich.console import Console
 from cluster.commands.top_screen import duration, render, size
 from cluster.diagnosis.activity import History, cluster_now
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document
-from cluster.diagnosis.survey import Delta, Node, Readings, in_order, quantile, unqueried
+from cluster.diagnosis.readings import Delta, Readings, quantile
+from cluster.diagnosis.survey import Node, in_order, unqueried
 from raftkv.metrics import Distribution, Histogram, Metrics, Sample
 
 
