@@ -1,4 +1,7 @@
-"""What the nodes did between two scrapes of their `/metrics`: the rates and latencies of `raftkv top`."""
+"""What the nodes did between two scrapes of their `/metrics`: the rates and latencies of `raftkv top`.
+
+The field names of `ClusterSample` and `NodeSample` are the output of `raftkv top -o json`.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +51,14 @@ class NodeSample:
     sync_p50_s: float | None = None
     sync_p99_s: float | None = None
     syncs: float = 0.0
-    batch_commands: float | None = None
+    batch_commands: float | None = None  # the mean number of commands in a log entry
     journal_bytes: float = 0.0
     disk_free_bytes: float | None = None
     cpu_cores: float = 0.0
     memory_bytes: float = 0.0
     connections: float = 0.0
     in_flight: float = 0.0
-    late_p99_s: float | None = None
+    late_p99_s: float | None = None  # the lag of the event loop
     alarms: tuple[str, ...] = ()
 
 
@@ -98,7 +101,7 @@ class Watch:
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client = client
         self._timeout_s = timeout_s
-        self._before: dict[str, Readings] = {}
+        self._before: dict[str, Readings] = {}  # by URL, for the nodes that responded last time
         self.history = History()
 
     async def sample(self) -> ClusterSample:
@@ -134,7 +137,7 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
     if not node.responded or node.readings is None:
         return NodeSample(node.name, node.url, node.error or "no metrics")
     status, now = node.status, node.readings
-    delta = Delta(before or now, now)
+    delta = Delta(before or now, now)  # Without an earlier scrape, every rate is 0.
 
     def requests(**labels: str) -> float:
         return delta.rate("raftkv_http_requests_total", **labels)
@@ -145,11 +148,10 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
     def gauge(name: str) -> float:
         return now.sum(name) or 0.0
 
-    puts, gets = requests(route=KEY_ROUTE, method="PUT"), requests(route=KEY_ROUTE, method="GET")
-
     def client_rate(**labels: str) -> float:
         return requests(**labels) - sum(requests(route=route, **labels) for route in OWN_ROUTES)
 
+    puts, gets = requests(route=KEY_ROUTE, method="PUT"), requests(route=KEY_ROUTE, method="GET")
     forwarded = delta.rate("raftkv_http_forwarded_total")
     puts_forwarded = delta.rate("raftkv_http_forwarded_total", method="PUT")
     return NodeSample(

@@ -10,7 +10,7 @@ from cluster.diagnosis.health import access_problems, assess_health, backup_prob
 from cluster.diagnosis.metric_checks import readings_checks
 from cluster.diagnosis.survey import Node
 
-CLOCK_S_MAX = 1.0
+CLOCK_S_MAX = 1.0  # between the clocks of two nodes
 ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
 
 
@@ -27,7 +27,8 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     yield secret_check(reachable)
     yield disk_key_check(reachable)
     yield backup_check(reachable)
-    if any(node.status.get("scrub") for node in reachable):
+    keeps_values_in_store = any(node.status.get("scrub") for node in reachable)
+    if keeps_values_in_store:
         yield values_check(reachable)
     yield from (Check("access", "fail", problem) for problem in access_problems(reachable))
     for node in reachable:
@@ -99,7 +100,7 @@ def secret_check(nodes: Sequence[Node]) -> Check:
     rotating = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
     old = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
     unreachable = sorted({peer["name"] for peer in peers if not peer["reachable"]})
-    running = [node.name for node in nodes if node.name in unreachable]
+    cut_off = [node.name for node in nodes if node.name in unreachable]  # Yet they responded to the survey.
     if old:
         detail = (
             f"{', '.join(old)} still use an old secret: put the new one in the first line of their "
@@ -112,9 +113,9 @@ def secret_check(nodes: Sequence[Node]) -> Check:
             "every member uses the new secret: remove the old one from the secret file "
             f"of {', '.join(rotating)}"
         )
-    elif running:
+    elif cut_off:
         detail = (
-            f"{', '.join(running)} respond here, but can't reach each other: something blocks a raft port, "
+            f"{', '.join(cut_off)} respond here, but can't reach each other: something blocks a raft port, "
             "such as a firewall, or the secret files differ. `peer_unreachable` in their logs says which"
         )
     else:
@@ -145,7 +146,9 @@ def disk_key_check(nodes: Sequence[Node]) -> Check:
 
 def backup_check(nodes: Sequence[Node]) -> Check:
     problem = backup_problem(nodes)
-    return Check("backup", "warn" if problem else "ok", problem or store_of(nodes[0]) or "off")
+    if problem:
+        return Check("backup", "warn", problem)
+    return Check("backup", "ok", store_of(nodes[0]) or "off")
 
 
 def clocks_check(nodes: Sequence[Node]) -> Check:
@@ -156,6 +159,7 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     first = min(timed, key=lambda node: node.offset_s)
     last = max(timed, key=lambda node: node.offset_s)
     skew = last.offset_s - first.offset_s
+    # A node read its clock at some point during the request, so each offset may be off by half its latency.
     uncertainty = (first.latency_s + last.latency_s) / 2
     detail = f"at most {skew * 1000:.0f} ms apart, ± {uncertainty * 1000:.0f}"
     if skew - uncertainty > CLOCK_S_MAX:

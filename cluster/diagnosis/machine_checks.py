@@ -17,6 +17,7 @@ SYNCS = 200  # enough for a p99 with two samples above it
 SYNC_BYTES = 4096
 DISK_BYTES_MIN = 2 << 30
 OPEN_FILES_MIN = 4096
+MEMORY_PER_DATA_BYTE = 2.5  # a rule of thumb, which only the advice uses
 # Remote file systems, on which a sync has different semantics or none.
 NOT_LOCAL = {"nfs", "nfs4", "cifs", "smb3", "9p", "fuse.sshfs", "glusterfs"}
 NOT_DURABLE = {"tmpfs", "ramfs"}
@@ -34,27 +35,31 @@ def machine_checks(data_dir: Path) -> Iterator[Check]:
 
 def sync_check(directory: Path) -> Check:
     """Times fdatasync of small appends, like the journal's."""
-    path = directory / f".raftkv-doctor-{secrets.token_hex(4)}"
-    times_ms = []
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-        try:
-            for number in range(SYNCS):
-                os.pwrite(descriptor, b"\0" * SYNC_BYTES, number * SYNC_BYTES)
-                started_at = time.perf_counter()
-                sync_data(descriptor)
-                times_ms.append((time.perf_counter() - started_at) * 1000)
-        finally:
-            os.close(descriptor)
-            path.unlink()
+        times_ms = sorted(_time_syncs_ms(directory / f".raftkv-doctor-{secrets.token_hex(4)}"))
     except OSError as error:
         return Check("disk", "fail", f"{directory}: {error.strerror}: a node can't write its journal there")
-    times_ms.sort()
     p50, p99 = times_ms[len(times_ms) // 2], times_ms[int(len(times_ms) * 0.99)]
     detail = f"fdatasync of {SYNC_BYTES} bytes: p50 {p50:.2f} ms, p99 {p99:.2f} ms"
     if p99 > SYNC_S_P99_MAX * 1000:
         return Check("disk", "warn", f"{detail}: every write waits for it; use a faster or less busy disk")
     return Check("disk", "ok", detail)
+
+
+def _time_syncs_ms(path: Path) -> list[float]:
+    """Creates the file, and deletes it again. Raises OSError."""
+    times_ms = []
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        for number in range(SYNCS):
+            os.pwrite(descriptor, b"\0" * SYNC_BYTES, number * SYNC_BYTES)
+            started_at = time.perf_counter()
+            sync_data(descriptor)
+            times_ms.append((time.perf_counter() - started_at) * 1000)
+    finally:
+        os.close(descriptor)
+        path.unlink()
+    return times_ms
 
 
 def file_system_check(directory: Path, mounts: Path = Path("/proc/self/mounts")) -> Check:
@@ -76,7 +81,7 @@ def mounted(directory: Path, mounts: Path) -> tuple[str, str]:
         return "", ""
     for line in lines:
         _, mount_point, kind, *_ = line.split(" ")
-        mount_point = mount_point.replace("\\040", " ")
+        mount_point = mount_point.replace("\\040", " ")  # The kernel writes a space in octal.
         # Of two mounts at the same point, the later one hides the earlier.
         if directory.is_relative_to(mount_point) and len(mount_point) >= len(longest):
             best_kind, longest = kind, mount_point
@@ -103,4 +108,5 @@ def files_check(limit: int) -> Check:
 
 
 def memory_check(limit: int) -> Check:
-    return Check("memory", "ok", f"{gib(limit)}: enough for about {gib(int(limit / 2.5))} of keys and values")
+    data_bytes = int(limit / MEMORY_PER_DATA_BYTE)
+    return Check("memory", "ok", f"{gib(limit)}: enough for about {gib(data_bytes)} of keys and values")

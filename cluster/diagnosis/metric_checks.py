@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
 from cluster.diagnosis.readings import Delta, Readings, quantile
 
 ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, which clients notice from here on.
-LATE_S_P99_MAX = 0.1
+LATE_S_P99_MAX = 0.1  # of the event loop's lag
 RESERVED_DESCRIPTORS = 320  # the descriptors that a node reserves for other uses
 SHARE_MAX = 0.85  # of memory, and of open files
+
+
+class _Latency(NamedTuple):
+    detail: str
+    seconds: float  # the figure to compare with a threshold
 
 
 def readings_checks(
@@ -30,20 +35,21 @@ def readings_checks(
 
 
 def fsync_check(now: Readings, earlier: Readings | None) -> Check | None:
-    detail, longest_s = durations(now, earlier, "raftkv_journal_sync_seconds")
-    if not detail:
+    sync = _latency(now, earlier, "raftkv_journal_sync_seconds")
+    if sync is None:
         return None
-    if longest_s > SYNC_S_P99_MAX:
-        return Check("fsync", "warn", f"{detail}: every write waits for it; use a faster or less busy disk")
-    return Check("fsync", "ok", detail)
+    if sync.seconds > SYNC_S_P99_MAX:
+        advice = "every write waits for it; use a faster or less busy disk"
+        return Check("fsync", "warn", f"{sync.detail}: {advice}")
+    return Check("fsync", "ok", sync.detail)
 
 
 def loop_lag_check(now: Readings, earlier: Readings | None) -> Check | None:
-    detail, longest_s = durations(now, earlier, "raftkv_loop_late_seconds")
-    if not detail:
+    lag = _latency(now, earlier, "raftkv_loop_late_seconds")
+    if lag is None:
         return None
-    detail = f"event loop lag: {detail}"
-    if longest_s > LATE_S_P99_MAX:
+    detail = f"event loop lag: {lag.detail}"
+    if lag.seconds > LATE_S_P99_MAX:
         return Check("cpu", "warn", f"{detail}: the node gets too little CPU, so requests wait")
     return Check("cpu", "ok", detail)
 
@@ -107,16 +113,18 @@ def certificate_expiry_check(now: Readings) -> Check | None:
     return Check("certificates", "ok", detail)
 
 
-def durations(now: Readings, earlier: Readings | None, name: str) -> tuple[str, float]:
-    """Returns a histogram's description ("" if it is empty) and the value to check: its p99 since startup, or
-    the recent median if that is higher. After months of uptime, a newly slow disk barely moves the p99.
+def _latency(now: Readings, earlier: Readings | None, name: str) -> _Latency | None:
+    """Summarizes a histogram, or returns None if it is empty.
+
+    The figure is its p99 since startup, or the recent median if that is higher. After months of uptime, a
+    newly slow disk barely moves the p99.
     """
     buckets = now.buckets(name)
     p99 = quantile(0.99, list(buckets), list(buckets.values()))
     if p99 is None:
-        return "", 0.0
+        return None
     detail = f"p99 {p99 * 1000:.1f} ms since its start"
     median = None if earlier is None else Delta(earlier, now).quantile(0.5, name)
     if median is None:
-        return detail, p99
-    return f"median {median * 1000:.1f} ms now, {detail}", max(median, p99)
+        return _Latency(detail, p99)
+    return _Latency(f"median {median * 1000:.1f} ms now, {detail}", max(median, p99))

@@ -1,4 +1,8 @@
-"""Checks a backup store by doing what a leader does there. The checks leave nothing behind."""
+"""Checks a backup store by doing what a leader does there. The checks leave nothing behind.
+
+The probe writes, reads and deletes a few plain objects, and one register: an object that is replaced by
+compare-and-swap. Their names are random, so the store may be in use meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -14,7 +19,8 @@ from raftkv.backup.bucket import Bucket
 from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable
 
-PROBE_BYTES = 4 << 20
+PROBE_OBJECTS = 4
+PROBE_BYTES = 4 << 20  # of each
 
 
 def check_store(open_bucket: Callable[[], Bucket]) -> Iterator[Check]:
@@ -25,27 +31,33 @@ def check_store(open_bucket: Callable[[], Bucket]) -> Iterator[Check]:
         yield Check("store: setup", "fail", str(error))
         return
     yield Check("store: setup", "ok", bucket.url)
+    with closing(bucket):
+        reach = _attempt("store: reach", partial(_connect, bucket))
+        yield reach
+        if reach.state == "ok":
+            yield from _probe(bucket)
+
+
+def _probe(bucket: Bucket) -> Iterator[Check]:
     name = f"raftkv.doctor.{secrets.token_hex(4)}"
-    steps: list[tuple[str, Callable[[], str]]] = [
-        ("store: reach", lambda: _connect(bucket)),
-        ("store: write", lambda: _write(bucket, name)),
-        ("store: read", lambda: _read(bucket, name)),
-        ("store: delete", lambda: _delete(bucket, name)),
-    ]
-    check_name = ""
+    steps = {"store: write": _write, "store: read": _read, "store: delete": _delete}
     try:
-        for check_name, step in steps:
-            try:
-                yield Check(check_name, "ok", step())
-            except RaftkvError as error:
-                yield Check(check_name, "fail", str(error))
+        for title, step in steps.items():
+            check = _attempt(title, partial(step, bucket, name))
+            yield check
+            if check.state == "fail":
                 return
         yield _content(bucket)
     finally:
-        if check_name != "store: reach":  # Any later step may have left the object behind.
-            with suppress(RaftkvError):
-                _delete(bucket, name)
-        bucket.close()
+        with suppress(RaftkvError):  # A step that failed may have left objects behind.
+            _delete(bucket, name)
+
+
+def _attempt(title: str, step: Callable[[], str]) -> Check:
+    try:
+        return Check(title, "ok", step())
+    except RaftkvError as error:
+        return Check(title, "fail", str(error))
 
 
 def check_bucket_settings(url: str) -> Iterator[Check]:
@@ -89,11 +101,11 @@ def _connect(bucket: Bucket) -> str:
 
 def _write(bucket: Bucket, name: str) -> str:
     bucket.prepare()
-    _update_register(bucket, f"{name}.0")
+    _update_register(bucket, _register_of(name))
     data = secrets.token_bytes(PROBE_BYTES)
     started_at = time.monotonic()
-    bucket.write((f"{name}.{number}", data) for number in range(1, 5))
-    return f"{4 * PROBE_BYTES / (time.monotonic() - started_at) / 1e6:.0f} MB/s"
+    bucket.write((each, data) for each in _objects_of(name))
+    return f"{PROBE_OBJECTS * PROBE_BYTES / (time.monotonic() - started_at) / 1e6:.0f} MB/s"
 
 
 def _update_register(bucket: Bucket, name: str) -> None:
@@ -106,13 +118,21 @@ def _update_register(bucket: Bucket, name: str) -> None:
 
 def _read(bucket: Bucket, name: str) -> str:
     started_at = time.monotonic()
-    size = sum(len(bucket.read(f"{name}.{number}")) for number in range(1, 5))
+    size = sum(len(bucket.read(each)) for each in _objects_of(name))
     return f"{size / (time.monotonic() - started_at) / 1e6:.0f} MB/s"
 
 
 def _delete(bucket: Bucket, name: str) -> str:
-    bucket.remove(f"{name}.{number}" for number in range(5))
+    bucket.remove([_register_of(name), *_objects_of(name)])
     return "the probe's objects are gone"
+
+
+def _register_of(name: str) -> str:
+    return f"{name}.0"
+
+
+def _objects_of(name: str) -> list[str]:
+    return [f"{name}.{number}" for number in range(1, PROBE_OBJECTS + 1)]
 
 
 def _content(bucket: Bucket) -> Check:
