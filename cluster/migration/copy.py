@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from cluster.migration.etcd import Compacted, Etcd, Page, Pair
+from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, Page, Pair
 from raftkv.client import Client, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
 
@@ -50,7 +50,9 @@ class Copy:
         self._end = end
         self._report = report
         self._leases: dict[int, int] = {}  # the TTL in seconds of each lease that raftkv has
-        self._has_lost_keys = False  # through a lease that expired only on raftkv, since `align` began
+        # Set when a lease has expired on raftkv but not on etcd. etcd's watch won't mention the keys that
+        # raftkv has deleted with it, so only `align` can bring them back. Each of its attempts clears this.
+        self._has_lost_keys = False
         self._stopping = asyncio.Event()
 
     def stop(self) -> None:
@@ -58,7 +60,7 @@ class Copy:
         self._stopping.set()
 
     async def run(self, *, once: bool) -> Aligned:
-        """Raises EtcdFailed and ClientError."""
+        """Copies etcd and, unless `once`, follows it until `stop`. Raises EtcdFailed and ClientError."""
         aligned: Aligned = await _first(self._copy(once=once), self._keep_leases())
         return aligned
 
@@ -70,9 +72,8 @@ class Copy:
         await self.follow(aligned.revision)
         return await self.align()
 
-    # --- comparing ---------------------------------------------------------------------------------
-
     async def align(self) -> Aligned:
+        """Makes raftkv match etcd's current revision. Starts over after a compaction or lost keys."""
         while True:  # each attempt has less to write, so it is faster
             self._has_lost_keys = False
             try:
@@ -80,7 +81,7 @@ class Copy:
             except Compacted:
                 self._report("etcd has compacted the revision that was compared: comparing all keys again")
                 continue
-            await self._renew(self._leases)
+            await self._renew(self._leases)  # This reveals any lease that has expired meanwhile.
             if not self._has_lost_keys:
                 return aligned
             self._report("a lease has expired on raftkv, but not on etcd: comparing all keys again")
@@ -104,10 +105,9 @@ class Copy:
             key_bytes(item.key): (item.value, int(item.lease or "0", 16))
             async for item in self._client.list(start=key_text(page.start), end=end)
         }
-        different = [pair for pair in page.pairs if existing.pop(pair.key, None) != (pair.value, pair.lease)]
-        return different + [Pair(key, None, 0) for key in existing]
-
-    # --- changes -----------------------------------------------------------------------------------
+        different = [pair for pair in page.pairs if existing.get(pair.key) != (pair.value, pair.lease)]
+        in_etcd = {pair.key for pair in page.pairs}
+        return different + [Pair(key, None, NO_LEASE) for key in existing if key not in in_etcd]
 
     async def follow(self, revision: int) -> None:
         """Applies etcd's changes until `stop` is called."""
@@ -125,6 +125,7 @@ class Copy:
                 revision = (await self.align()).revision
 
     async def _follow_once(self, revision: int) -> None:
+        """Applies the changes of one watch. Returns on `stop`, or once the copy needs an `align`."""
         endpoint = self._etcd.endpoint
         async with aclosing(self._etcd.changes(self._start, self._end, revision)) as changes:
             while True:
@@ -136,12 +137,14 @@ class Copy:
                 await self._write(changed)
 
     async def _wait_until_behind(self, endpoint: str) -> None:
-        """Returns once keys were lost, or the watched member has failed. A frozen one just stays silent."""
+        """Returns once keys were lost, or the member at `endpoint` has failed.
+
+        The watch of a frozen member just stays silent. A request to that member times out, though, which
+        makes `Etcd` turn to another endpoint.
+        """
         while self._etcd.endpoint == endpoint and not self._has_lost_keys:
             await asyncio.sleep(PROBE_SECONDS)
             await self._etcd.revision(self._start, self._end)
-
-    # --- writing -----------------------------------------------------------------------------------
 
     async def _write(self, pairs: Sequence[Pair]) -> None:
         """Writes the pairs in order. Raises ClientError."""
@@ -149,8 +152,9 @@ class Copy:
         operations = [_operation(pair, ended) for pair in pairs]
 
         def check(result: LineResult) -> None:
-            if isinstance(result.error, NotFound) and (lease := pairs[result.number - 1].lease):
-                self._lose(lease)
+            lease = pairs[result.number - 1].lease
+            if isinstance(result.error, NotFound) and lease != NO_LEASE:
+                self._note_lost_lease(lease)
             elif result.error is not None:
                 raise result.error
 
@@ -172,11 +176,10 @@ class Copy:
             self._leases[lease] = seconds
         return ended
 
-    # --- leases ------------------------------------------------------------------------------------
-
     async def _keep_leases(self) -> None:
+        """Renews each lease a few times in its TTL, until it is cancelled."""
         loop = asyncio.get_running_loop()
-        due: dict[int, float] = {}
+        due: dict[int, float] = {}  # the time of each lease's next renewal
         while True:
             now = loop.time()
             for lease, seconds in self._leases.items():
@@ -197,7 +200,7 @@ class Copy:
                 try:
                     await self._client.keep_lease(f"{lease:x}")
                 except NotFound:  # One of the stores was unavailable for longer than the TTL.
-                    self._lose(lease)
+                    self._note_lost_lease(lease)
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -206,7 +209,7 @@ class Copy:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    def _lose(self, lease: int) -> None:
+    def _note_lost_lease(self, lease: int) -> None:
         self._leases.pop(lease, None)
         self._has_lost_keys = True
 

@@ -27,7 +27,8 @@ GATEWAY_ADVICE: Final = (
     "The copy uses etcd's JSON gateway, which does not work with these certificates: move by snapshot "
     "instead, as docs/moving-from-etcd.md describes"
 )
-_IDS: Final = 1 << 64  # lease ids are signed in etcd, and unsigned in raftkv
+NO_LEASE: Final = 0
+_LEASE_IDS: Final = 1 << 64  # their number; lease ids are signed in etcd, and unsigned in raftkv
 
 Json = dict[str, Any]
 
@@ -46,7 +47,7 @@ class Pair:
 
     key: bytes
     value: bytes | None
-    lease: int
+    lease: int  # unsigned, or NO_LEASE
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,15 +70,13 @@ class Etcd:
         self._endpoint = next(self._endpoints)
         self._user = user
         self._timeout_s = timeout_s
-        self._headers: dict[str, str] = {}  # has the token while the user is signed in, and is else empty
+        self._token: str | None = None  # None until the user has signed in, and once etcd has rejected it
         self._known: tuple[str, int] | None = None  # the cluster's id, and its newest revision
         connector = aiohttp.TCPConnector(ssl=tls or system_context())
         self._session = aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20)
 
     async def close(self) -> None:
         await self._session.close()
-
-    # --- reading -----------------------------------------------------------------------------------
 
     async def revision(self, start: bytes, end: bytes | None) -> int:
         """Returns the current revision by reading this range, which may be all that the user can read. Raises
@@ -95,27 +94,26 @@ class Etcd:
         return revision
 
     async def pages(self, start: bytes, end: bytes | None, revision: int) -> AsyncIterator[Page]:
-        """Yields the range page by page, as of the revision. Raises Compacted."""
+        """Yields the range as of the revision, in pages that cover it without a gap. Raises Compacted."""
         limit = PAGE_KEYS_FIRST
         while True:
             request = {**_range(start, end), "limit": str(limit), "revision": str(revision)}
             response = await self._call("/v3/kv/range", request)
             pairs = [_pair(kv) for kv in response.get("kvs", ())]
-            following = pairs[-1].key + b"\0" if response.get("more") else end
-            yield Page(start, following, pairs)
             if not response.get("more"):
+                yield Page(start, end, pairs)
                 return
-            assert following is not None
-            start = following
-            size = sum(len(pair.value or b"") for pair in pairs)
-            limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES * len(pairs) // max(1, size)))
+            following = pairs[-1].key + b"\0"
+            yield Page(start, following, pairs)
+            start, limit = following, _next_page_keys(pairs)
 
     async def lease_seconds(self, lease: int) -> int:
         """Returns the lease's granted TTL, or 0 if it has expired. etcd rounds the remaining time down, so a
         lease with none left is still alive."""
-        signed = lease if lease < 1 << 63 else lease - _IDS
+        signed = lease if lease < _LEASE_IDS // 2 else lease - _LEASE_IDS
         response = await self._call("/v3/lease/timetolive", {"ID": str(signed)})
-        return int(response.get("grantedTTL", 0)) if int(response.get("TTL", 0)) >= 0 else 0
+        has_expired = int(response.get("TTL", 0)) < 0
+        return 0 if has_expired else int(response.get("grantedTTL", 0))
 
     async def changes(self, start: bytes, end: bytes | None, after: int) -> AsyncGenerator[list[Pair]]:
         """Yields the changes after that revision until the connection closes. Raises Compacted."""
@@ -135,8 +133,6 @@ class Etcd:
                 if "events" in result:
                     yield [_changed(event) for event in result["events"]]
 
-    # --- requests ----------------------------------------------------------------------------------
-
     async def _call(self, path: str, request: Json) -> Json:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout_s
@@ -154,17 +150,21 @@ class Etcd:
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _call_once(self, path: str, request: Json, remaining_s: float) -> Json:
-        attempt_s = max(0.1, remaining_s / self._endpoint_count)
-        if self._user and not self._headers:
+        """Raises aiohttp.ClientError, OSError or TimeoutError if another attempt may succeed."""
+        attempt_s = max(
+            0.1, remaining_s / self._endpoint_count
+        )  # A frozen member must leave time for others.
+        if self._user and self._token is None:
             await self._sign_in(self._user, attempt_s)
-        token = self._headers.get("Authorization")
+        token = self._token
         async with self._send(path, request, timeout_s=attempt_s) as response:
             if response.status == 200:
                 return msgspec.json.decode(await response.read(), type=Json)
             if response.status == 401 and token:  # etcd's tokens end after 5 minutes, or with a restart.
-                if self._headers.get("Authorization") == token:  # Another call may have signed in already.
-                    self._headers.clear()
+                if self._token == token:  # Another call may have signed in already.
+                    self._token = None
                 raise aiohttp.ClientError("the token has expired")
+            # A TLS error between the gateway and its own member would only happen again.
             if response.status >= 500 and b"remote error: tls" not in await response.read():
                 raise aiohttp.ClientError(f"status {response.status}")
             raise await self._refusal(response)
@@ -175,12 +175,13 @@ class Etcd:
         async with self._send("/v3/auth/authenticate", credentials, timeout_s=timeout_s) as response:
             if response.status != 200:
                 raise await self._refusal(response)
-            self._headers["Authorization"] = (await response.json())["token"]
+            self._token = (await response.json())["token"]
 
     def _send(self, path: str, request: Json, *, timeout_s: float | None) -> Any:
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=self._timeout_s)
+        headers = {} if self._token is None else {"Authorization": self._token}
         return self._session.post(
-            self._endpoint + path, data=msgspec.json.encode(request), headers=self._headers, timeout=timeout
+            self._endpoint + path, data=msgspec.json.encode(request), headers=headers, timeout=timeout
         )
 
     async def _refusal(self, response: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
@@ -202,6 +203,13 @@ class Etcd:
         self._endpoint = next(self._endpoints)
 
 
+def _next_page_keys(previous: Sequence[Pair]) -> int:
+    """Returns how many keys make PAGE_BYTES, if their values are like those of the previous page."""
+    size = sum(len(pair.value or b"") for pair in previous)
+    fitting = PAGE_BYTES * len(previous) // max(1, size)
+    return max(1, min(PAGE_KEYS_MAX, fitting))
+
+
 def _range(start: bytes, end: bytes | None) -> Json:
     """In etcd, a zero byte is the lowest key, and as `range_end` means no upper bound."""
     return {"key": _encoded(start or b"\0"), "range_end": _encoded(end or b"\0")}
@@ -212,13 +220,13 @@ def _encoded(key: bytes) -> str:
 
 
 def _pair(kv: Mapping[str, str]) -> Pair:
-    lease = int(kv.get("lease", 0)) % _IDS
+    lease = int(kv.get("lease", 0)) % _LEASE_IDS
     return Pair(b64decode(kv["key"]), b64decode(kv.get("value", "")), lease)
 
 
 def _changed(event: Json) -> Pair:
     pair = _pair(event["kv"])
-    return Pair(pair.key, None, 0) if event.get("type") == "DELETE" else pair
+    return Pair(pair.key, None, NO_LEASE) if event.get("type") == "DELETE" else pair
 
 
 async def _lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:

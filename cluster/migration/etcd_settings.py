@@ -24,15 +24,19 @@ _FLAG = re.compile(r"\s*--?[a-z]")
 
 def from_flags(words: Sequence[str]) -> EtcdSettings:
     """`words` may begin with the program. etcd has only flags, so a word after a flag is its value."""
-    settings, name = {}, None
-    for number, word in enumerate(words):
+    if words and not _FLAG.match(words[0]) and words[0].endswith("etcd"):
+        words = words[1:]
+    settings: EtcdSettings = {}
+    awaiting_value = None  # the previous word's flag, unless that had its value after "="
+    for word in words:
         if _FLAG.match(word):
             flag, equals, value = word.lstrip("-").partition("=")
             settings[_name(flag)] = value if equals else "true"
-            name = None if equals else _name(flag)
-        elif name is not None:
-            settings[name], name = word, None
-        elif number or not word.endswith("etcd"):
+            awaiting_value = None if equals else _name(flag)
+        elif awaiting_value is not None:
+            settings[awaiting_value] = word
+            awaiting_value = None
+        else:
             raise ValueError(f"{word!r} is neither a flag of etcd nor the value of one")
     return settings
 
@@ -62,6 +66,7 @@ def _is_for_etcd(variable: str) -> bool:
 
 
 def _from_variables_file(text: str) -> EtcdSettings:
+    """Reads a file such as /etc/default/etcd. Rejects what only etcd's unit or a shell could interpret."""
     text = re.sub(r"(?m)^\s*[#;].*", "", text).replace("\\\n", "")  # systemd's comments and continued lines
     variables = dotenv_values(stream=io.StringIO(text), interpolate=False)
     for variable, value in variables.items():

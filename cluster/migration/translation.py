@@ -21,7 +21,8 @@ from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.system.etcd_directory import SUFFIX
 
-CLIENT_URL: Final = "http://localhost:2379"  # etcd's defaults
+# etcd's defaults.
+CLIENT_URL: Final = "http://localhost:2379"
 PEER_URL: Final = "http://localhost:2380"
 AUTH_TOKEN_TTL: Final = "300"
 STREAMS_MAX: Final = "4294967295"
@@ -43,6 +44,7 @@ _REVOKED = "raftkv reads no revocation list, so revoked certificates would work 
 _ALLOWED = "raftkv accepts every client certificate of the CA. Use a CA that has signed only the allowed ones"
 _PEERS = "raftkv checks a member's certificate against its name or host, and not against this list"
 _GENERATED = "raftkv does not generate its certificates. Create some, for example with `raftkv init`"
+# Protections of etcd that raftkv lacks.
 _RISKS: Final = {
     "auto-tls": _GENERATED,
     "cert-allowed-hostname": _ALLOWED,
@@ -56,6 +58,7 @@ _RISKS: Final = {
 }
 # A setting that this module doesn't know may be a newer protection.
 _MAY_PROTECT: Final = re.compile(r"tls|cert|crl|auth|cipher|allow|(^|-)(ca|key)-")
+# Settings that are safe to leave out, and what takes their place.
 _REMARKS: Final = {
     "client-cert-file": "raftkv never calls its own API port",
     "client-key-file": "raftkv never calls its own API port",
@@ -115,6 +118,7 @@ class _Translator:
         self._own_peer = _urls(self._etcd.get("initial-advertise-peer-urls", PEER_URL))[0]
 
     def _take(self, name: str, default: str = "") -> str:
+        """Returns a setting of etcd, and marks it as handled, so that `rest` doesn't report it."""
         return self._etcd.pop(name, default)
 
     def _set(self, source: str, key: str, value: str | list[str]) -> bool:
@@ -136,7 +140,7 @@ class _Translator:
         joins = self._take("initial-cluster-state") == "existing"
         if member_list is not None:
             members = _listed_members(member_list)
-        elif any(setting.startswith("discovery") and "fallback" not in setting for setting in self._etcd):
+        elif self._uses_discovery():
             raise ValueError("etcd finds its members by discovery, so name them with --member-list")
         else:
             members = self._initial_members(initial or f"{name}={self._own_peer.geturl()}", client)
@@ -153,8 +157,15 @@ class _Translator:
             f"{member}={peer.netloc},{url.geturl()}" for member, (peer, url) in sorted(members.items())
         ]
 
+    def _uses_discovery(self) -> bool:
+        return any(name.startswith("discovery") and "fallback" not in name for name in self._etcd)
+
     def _initial_members(self, initial: str, client: SplitResult) -> dict[str, _MemberUrls]:
-        """etcd's settings have only this member's client URL. The others are taken to be like it."""
+        """Parses `initial-cluster`, which has only peer URLs. `client` is this member's client URL.
+
+        The other members are assumed to serve clients with the same scheme and port, on the host of their
+        peer URL. That is plausible only if this member does so, and if no two members share a host.
+        """
         peers: dict[str, SplitResult] = {}
         for entry in initial.split(","):
             name, _, url = entry.strip().partition("=")
@@ -166,18 +177,17 @@ class _Translator:
             raise ValueError(
                 "the other members' client URLs can't be inferred, so name them with --member-list"
             )
-        return {
-            name: _MemberUrls(peer, client._replace(netloc=f"{peer.netloc.rpartition(':')[0]}:{client.port}"))
-            for name, peer in peers.items()
-        }
+        return {name: _MemberUrls(peer, _on_host_of(peer, client)) for name, peer in peers.items()}
 
     def client_port(self) -> None:
         urls = self._listen_urls("listen-client-urls", CLIENT_URL)
         urls += self._listen_urls("listen-client-http-urls")
         cert, key, ca = self._take("cert-file"), self._take("key-file"), self._take("trusted-ca-file")
         names_users = self._take("client-cert-auth").lower() not in _OFF
-        if secure := [url for url in urls if url.scheme == "https"]:
-            if plain := [url.geturl() for url in urls if url not in secure]:
+        secure = [url for url in urls if url.scheme == "https"]
+        plain = [url.geturl() for url in urls if url not in secure]
+        if secure:
+            if plain:
                 self.result.left_out["listen-client-urls"] = (
                     f"{', '.join(plain)}: a node has TLS on all of its addresses, or on none"
                 )
@@ -195,8 +205,10 @@ class _Translator:
             )
         if names_users and not ca:
             raise ValueError("client-cert-auth has no trusted-ca-file: name the CA of the clients")
-        self._settings |= {"tls_cert": cert, "tls_key": key} | ({"tls_client_ca": ca} if ca else {})
-        self._etcd.pop("auto-tls", None)  # etcd ignores it when it has a certificate
+        self._settings |= {"tls_cert": cert, "tls_key": key}
+        if ca:
+            self._settings["tls_client_ca"] = ca
+        self._take("auto-tls")  # etcd ignores it when it has a certificate
         if ca and not names_users:
             self.result.risks["trusted-ca-file"] = (
                 "without client-cert-auth, etcd also asks for a password, but raftkv signs in the user "
@@ -212,19 +224,22 @@ class _Translator:
         self._settings["raft"] = url.netloc
         if len(urls) > 1:
             self.result.left_out["listen-peer-urls"] = f"a node has one address for members, {url.netloc}"
-        files = [self._take(f"peer-{name}-file") for name in ("cert", "key", "trusted-ca")]
+        cert, key, ca = (self._take(f"peer-{name}-file") for name in ("cert", "key", "trusted-ca"))
         self._take("peer-client-cert-auth")  # Members always verify each other.
         if url.scheme == "https":
-            if not all(files):
-                raise ValueError(
-                    "members connect with TLS, which needs peer-cert-file, peer-key-file and "
-                    f"peer-trusted-ca-file: {_GENERATED}"
-                )
-            self._settings |= zip(("peer_tls_cert", "peer_tls_key", "peer_tls_ca"), files, strict=True)
-            self._etcd.pop("peer-auto-tls", None)
-            for part in ("cert", "key"):
-                if file := self._take(f"peer-client-{part}-file"):
-                    self._settings[f"peer_tls_client_{part}"] = file
+            self._peer_tls(cert, key, ca)
+
+    def _peer_tls(self, cert: str, key: str, ca: str) -> None:
+        if not (cert and key and ca):
+            raise ValueError(
+                "members connect with TLS, which needs peer-cert-file, peer-key-file and "
+                f"peer-trusted-ca-file: {_GENERATED}"
+            )
+        self._settings |= {"peer_tls_cert": cert, "peer_tls_key": key, "peer_tls_ca": ca}
+        self._take("peer-auto-tls")
+        for part in ("cert", "key"):
+            if file := self._take(f"peer-client-{part}-file"):
+                self._settings[f"peer_tls_client_{part}"] = file
 
     def metrics_port(self) -> None:
         urls = self._listen_urls("listen-metrics-urls")
@@ -237,6 +252,7 @@ class _Translator:
             )
 
     def _listen_urls(self, name: str, default: str = "") -> list[SplitResult]:
+        """Takes a list of URLs, without its Unix sockets. A setting with a `default` must keep one."""
         entries = [entry.strip() for entry in self._take(name, default).split(",") if entry.strip()]
         if sockets := [entry for entry in entries if entry.startswith("unix")]:
             self.result.warnings.append(f"{name} has {', '.join(sockets)}, but raftkv has no Unix sockets")
@@ -299,6 +315,7 @@ class _Translator:
             self._set("log-format", "log_format", "text" if log_format == "console" else log_format)
 
     def _election_timeouts(self) -> None:
+        """Keeps raftkv's defaults, unless etcd's timing was tuned or its transactions need more time."""
         is_tuned = "heartbeat_ms" in self._settings or "election-timeout" in self._etcd
         timeout_ms = _number("election-timeout", self._take("election-timeout", "1000"))
         pause_ms = transaction_pause_ms(self._settings.get("transaction_operations_max", 0))
@@ -342,11 +359,11 @@ class _Translator:
     def rest(self) -> None:
         for name, value in self._etcd.items():
             is_on = value.lower() not in _OFF
-            if name in _RISKS or (name not in _REMARKS and _MAY_PROTECT.search(name)):
-                if is_on:
-                    self.result.risks[name] = _RISKS.get(name, "it is unknown, and may protect something")
-            else:
+            may_protect = name in _RISKS or (name not in _REMARKS and _MAY_PROTECT.search(name))
+            if not may_protect:
                 self.result.left_out[name] = _REMARKS.get(name, "raftkv has no equivalent")
+            elif is_on:
+                self.result.risks[name] = _RISKS.get(name, "it is unknown, and may protect something")
 
 
 def _listed_members(text: str) -> dict[str, _MemberUrls]:
@@ -372,6 +389,12 @@ def _urls(text: str) -> list[SplitResult]:
     if not all(url.scheme in ("http", "https") and url.hostname and url.port for url in urls):
         raise ValueError(f"{text!r} is not a list of URLs of the form http(s)://HOST:PORT")
     return urls
+
+
+def _on_host_of(peer: SplitResult, client: SplitResult) -> SplitResult:
+    """Returns `client` with the host of `peer`. Unlike `hostname`, `netloc` keeps the brackets of IPv6."""
+    host, _, _ = peer.netloc.rpartition(":")
+    return client._replace(netloc=f"{host}:{client.port}")
 
 
 def _is_loopback(url: SplitResult) -> bool:
