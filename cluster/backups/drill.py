@@ -18,6 +18,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import zip_longest
 from pathlib import Path
+from typing import NamedTuple
 
 from cluster.backups.comparison import items_of, same_content, stored
 from cluster.backups.restore import local_members, restore_from
@@ -65,6 +66,8 @@ def drill(
     disk_keys = DiskKeys(tuple(keys), encrypts=bool(keys))
     base_port = find_base_port(nodes)
     values = Destination(own_store(directory).as_uri())
+    # This one starts nothing. The nodes' arguments depend on the backup, but the restore needs their
+    # addresses.
     with LocalCluster(directory, nodes=nodes, base_port=base_port) as cluster:
         directories = {name: cluster.node_dir(name) for name in cluster.names}
         members = local_members(cluster)
@@ -87,7 +90,7 @@ def drill(
     checks = [*_check_files(recovered, restored)]
     expected = _replay_new_entries(recovered.machine, directories.values(), disk_keys)
     for name, observation in observations.items():
-        checks += _check_node(name, observation, expected)
+        checks += _check_node(name, observation, expected[observation.index])
     report(
         f"restored in {restored_at - started_at:.1f} s, ready after {ready_at - restored_at:.1f} s more, "
         f"compared in {compared_at - ready_at:.1f} s"
@@ -107,6 +110,7 @@ def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
     manifest, written = recovered.snapshot, restored.manifest
     if manifest is None or recovered.entries:
         return
+    # The digests are comparable only if both snapshots cut the state into pages in the same way.
     if manifest.cutting == written.cutting:
         # A restore writes at the lowest possible level, which may have another layout.
         alike = written if written.layout is manifest.layout else manifest_like(manifest, recovered.machine)
@@ -118,15 +122,18 @@ def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
     yield Check("state hash", manifest.state_hash, written.state_hash)
 
 
-@dataclass(frozen=True, slots=True)
-class _Observation:
-    """A node's state after the log entry `index`. `differs` describes the first mismatch in its
-    keys, if any."""
+class _Summary(NamedTuple):
+    """What a node's status reveals about its state."""
 
-    index: int
     keys: int
     state_hash: str
-    differs: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Observation:
+    index: int  # of the last log entry that the node had applied
+    summary: _Summary  # after that entry
+    differs: str  # the first mismatch between its keys and the backup's, or ""
 
 
 def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation:
@@ -135,30 +142,28 @@ def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation
         raise NodeFailed(f"{name} does not report its status")
     with SyncClient((cluster.api_url(name),), timeout_s=CLIENT_SECONDS_MAX) as client:
         differs = _first_difference(machine, client)
-    return _Observation(status["applied_index"], status["keys"], status["agreement"]["hash"], differs)
+    summary = _Summary(status["keys"], status["agreement"]["hash"])
+    return _Observation(status["applied_index"], summary, differs)
 
 
 def _replay_new_entries(
     machine: Machine, directories: Iterable[Path], keys: DiskKeys
-) -> Mapping[int, tuple[int, str]]:
-    """Applies the entries that the nodes appended. Returns the key count and state hash after each one."""
-    states = {machine.applied_index: (machine.keys, machine.state_hash.hex())}
+) -> Mapping[int, _Summary]:
+    """Applies to `machine` the entries that the nodes appended. Returns its summary after each, by index."""
+    states = {machine.applied_index: _Summary(machine.keys, machine.state_hash.hex())}
     for directory in directories:
         with closing(OsDisk(directory / "journal")) as disk:
             entries = read_all(disk, keys).entries
         for payload, index, _ in entries:
             if index > machine.applied_index:
                 apply_entry(machine, index, payload)
-                states[index] = machine.keys, machine.state_hash.hex()
+                states[index] = _Summary(machine.keys, machine.state_hash.hex())
     return states
 
 
-def _check_node(
-    name: str, observed: _Observation, expected: Mapping[int, tuple[int, str]]
-) -> Iterator[Check]:
-    keys, state_hash = expected[observed.index]
-    yield Check(f"{name}: keys", keys, observed.keys)
-    yield Check(f"{name}: state hash", state_hash, observed.state_hash)
+def _check_node(name: str, observed: _Observation, expected: _Summary) -> Iterator[Check]:
+    yield Check(f"{name}: keys", expected.keys, observed.summary.keys)
+    yield Check(f"{name}: state hash", expected.state_hash, observed.summary.state_hash)
     yield Check(f"{name}: every key, value and revision", "equal", observed.differs or "equal")
 
 

@@ -62,9 +62,20 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     _warn_of_unwritable_items(machine, report)
     keys, leases = count_survivors(machine, report)
     report(f"etcd snapshot: revision {machine.revision}, {keys} keys, {leases} leases")
-    # With etcd's own file, this release begins the data's life in raftkv, so it can give short revisions.
+    # A file that etcd wrote has no protocol level. Its data is new to raftkv, so it counts as this release's,
+    # and can get short revisions (`choose_revisions`).
     level = PROTOCOL if loaded.level is None else loaded.level
-    return Recovered(machine, 1, snapshot_file.SOURCE, None, 0, 0, 0, target, level)
+    return Recovered(
+        machine,
+        term=1,
+        cluster=snapshot_file.SOURCE,
+        snapshot=None,
+        entries=0,
+        ranges=0,
+        time_ms=0,
+        target=target,
+        source_level=level,
+    )
 
 
 def _warn_of_unwritable_items(machine: Machine, report: Callable[[str], None]) -> None:

@@ -7,13 +7,19 @@ the node that sent the manifest: without a shared store, no other node has them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from raftkv.client import ClientError, NotFound, SyncClient
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.snapshot.codec import Manifest, decode_manifest
 
 T = TypeVar("T")
+
+
+class _Chunk(NamedTuple):
+    snapshot: str
+    number: int
+    data: bytes
 
 
 class NodeReader:
@@ -24,9 +30,9 @@ class NodeReader:
 
     def __init__(self, client: SyncClient) -> None:
         self._client = client
-        self._node: str | None = None
-        self._manifest: Manifest | None = None
-        self._last: tuple[str, int, bytes] = ("", 0, b"")  # a chunk is read in parts, but sent whole
+        self._manifest: Manifest | None = None  # the last one that was fetched
+        self._node: str | None = None  # the URL of the node that sent it
+        self._chunk: _Chunk | None = None  # the last one; a chunk is read in parts, but sent whole
 
     def location(self, name: str) -> str:
         return f"{name} of {self._node or self._client.node}"
@@ -45,10 +51,13 @@ class NodeReader:
         return manifest
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
-        if self._last[:2] != (snapshot, number) or not offset:
+        """A read from the start always fetches the chunk, so that a retry doesn't get the same bad copy."""
+        chunk = self._chunk
+        if offset == 0 or chunk is None or (chunk.snapshot, chunk.number) != (snapshot, number):
             data = _call_node(lambda: self._client.snapshot_chunk(snapshot, number, self._node))
-            self._last = (snapshot, number, data)
-        return self._last[2][offset : None if size is None else offset + size]
+            chunk = self._chunk = _Chunk(snapshot, number, data)
+        end = None if size is None else offset + size
+        return chunk.data[offset:end]
 
 
 def _call_node(call: Callable[[], T]) -> T:

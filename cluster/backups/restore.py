@@ -1,5 +1,13 @@
-"""Creates a new cluster from a backup store or an etcd snapshot, for `raftkv backup restore`,
-`raftkv up --restore-from` and `raftkv backup drill`."""
+"""Creates a new cluster from a backup store or an etcd snapshot.
+
+`raftkv backup restore`, `raftkv up --restore-from` and `raftkv backup drill` all call `restore_from`, which
+
+    1. reads the chosen state into memory, and verifies it;
+    2. copies any values that the state refers to into the new cluster's store;
+    3. writes a data directory for each member (`raftkv/node/restore.py`).
+
+The directories come last, so that no node can start before its values are there.
+"""
 
 from __future__ import annotations
 
@@ -68,19 +76,21 @@ def restore_from(
     revisions: Revisions = "auto",
     report: Callable[[str], None],
 ) -> tuple[Recovered, Restored]:
-    """`keys` decrypt the store, and determine how the directories are encrypted. `report` receives reports of
-    what was read and how long it took. A terminal also shows a progress bar. Raises RaftkvError.
+    """Restores `target` from `url` into `directories`, for some or all of `members`. Raises RaftkvError.
 
-    With `new_cluster`, other machines may restore other members of the same cluster. A store therefore
-    holds a shared plan, and records which members have been restored (`restore_plan`).
-
-    `values` names the new cluster's store, by default the one at `url`.
+    - `keys` decrypt the store, and determine how the directories are encrypted.
+    - `new_cluster` is the id that the user chose, or "" for a random one. With a chosen id, other machines
+      may restore other members. A store then holds a shared plan, and records which members have been
+      restored (`restore_plan`).
+    - `values` names the new cluster's store, by default the one at `url`.
+    - `report` is told what was read and how long that took. A terminal also shows a progress bar.
     """
     for directory in directories.values():  # fail before spending minutes on reading
         refuse_unless_empty(directory, alone=len(directories) == 1)
     if not directories:
         raise Fatal("no member to restore")
-    if (path := snapshot_path(url)) is not None:
+    path = snapshot_path(url)
+    if path is not None:
         with ProgressBar(report) as bar:
             recovered = read_snapshot(path, target, bar.report)
             choose_revisions(recovered, bar.report, revisions)
@@ -133,8 +143,11 @@ def prepare_store(
 
 
 def _id_for_state(new_cluster: str, recovered: Recovered) -> str:
-    """A file can't hold a restore plan. With this id, members that were restored from different files reject
-    each other."""
+    """Derives the cluster's id from the chosen one and from the state.
+
+    A snapshot file can't hold a restore plan, so nothing ensures that all machines restore the same file.
+    With this id, members that were restored from different files reject each other.
+    """
     return hashlib.sha256(new_cluster.encode() + recovered.machine.state_hash).hexdigest()[:32]
 
 
@@ -154,7 +167,7 @@ def _read_as_planned(
             _refuse_used_id(BackupStore(new_store), membership.cluster)
         recovered = _read(remote, requested, bar)
         plan = restore_plan.make_plan(records, membership, requested, recovered)
-        if plan.target == recovered.target:
+        if plan.target == recovered.target:  # Otherwise another machine has stored its plan meanwhile.
             return recovered
     bar.report("another machine is also restoring this cluster: reading the state that it found")
     recovered = _read(remote, plan.target, bar)

@@ -1,4 +1,8 @@
-"""The commands' access to values that a backup only refers to (`--values-in-store`)."""
+"""The commands' access to values that a backup only refers to (`--values-in-store`).
+
+A snapshot has only a reference to such a value, whose bytes are in an object of the cluster that wrote it.
+Each cluster deletes the objects that it no longer needs, so a restored cluster must get its own copy.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +88,8 @@ def copy_to_cluster(
     except BaseException:
         if not shared:
             with suppress(RaftkvError):
-                target.forget(cluster, (name for entry in sizes.items() for name in new.part_names(*entry)))
+                parts = (name for number, size in sizes.items() for name in new.part_names(number, size))
+                target.forget(cluster, parts)
         raise
     bar.report(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
 
