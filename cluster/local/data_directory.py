@@ -56,9 +56,13 @@ def shape_of(
     tls: bool | None = None,
     auth: bool | None = None,
 ) -> Shape:
-    """Returns the saved settings. The arguments override them only until a node has first started there."""
+    """Returns the settings to run with. An argument is None if the user did not give its flag.
+
+    Until the directory has members, the arguments override the saved settings, and are saved in turn. After
+    that, the members have recorded their addresses, so an argument that differs raises UsageError.
+    """
     record = data_dir / "up.json"
-    saved = _recorded(record) or Shape(3, 8400, tls=False, auth=False)
+    saved = _recorded(record) or Shape(nodes=3, base_port=8400, tls=False, auth=False)
     if not has_members(data_dir):
         shape = Shape(
             nodes or saved.nodes,
@@ -109,8 +113,7 @@ def refuse_taken_ports(base_port: int, nodes: int) -> None:
         if not port_is_free("127.0.0.1", port):
             description = "a process that is not visible in /proc"
             if owner := port_owner(port):
-                pid, command = owner
-                description = f"pid {pid}: {command[:120]}"
+                description = f"pid {owner.pid}: {owner.command[:120]}"
             raise click.ClickException(
                 f"port {port} on 127.0.0.1 is in use by {description}; stop that, or choose another "
                 "--base-port (and --data-dir, where this one's cluster has formed)"

@@ -42,7 +42,9 @@ POLL_SECONDS = 0.05
 STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, not down
 STOP_TIMEOUT_SECONDS = 30.0  # until SIGKILL; a node exits within 10 s of SIGTERM unless the machine is busy
 READY_TIMEOUT_SECONDS = 120.0  # guards against hangs; startup takes a second or two
-_PR_SET_PDEATHSIG = 1
+LOG_TAIL_BYTES = 64 << 10
+NO_RESPONSE = 0  # in place of an HTTP status
+_PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -51,17 +53,21 @@ class NodeFailed(Exception):
 
 
 class Reply(NamedTuple):
-    status: int  # 0 if the node did not respond
+    status: int  # or NO_RESPONSE
     body: bytes
 
 
 class LocalCluster:
     """Starts, stops, kills, pauses and queries the nodes. Threads may not act on the same node concurrently.
 
-    `hosts` overrides a node's address, by default 127.0.0.1. `command_prefix` is prepended to a node's
-    command line, and must exec it (`ip netns exec …`). `extra_args` go to every `raftkv serve`. `tls` applies
-    to both client and peer connections. `founders` is the number of nodes that bootstrap the cluster, by
-    default all. The others join once they are started and added.
+    Creating one starts nothing. Closing it kills whatever still runs.
+
+    - `hosts` overrides a node's address, by default 127.0.0.1.
+    - `command_prefix` is prepended to a node's command line, and must exec it (`ip netns exec …`).
+    - `extra_args` and `env` go to every `raftkv serve`.
+    - `tls` applies to both client and peer connections, and `auth` makes the nodes require tokens.
+    - `founders` is the number of nodes that bootstrap the cluster, by default all. The others join once they
+      are started and added.
     """
 
     def __init__(
@@ -88,7 +94,7 @@ class LocalCluster:
         self._extra_args = tuple(extra_args)
         self.tls = tls
         self.auth = auth
-        self._context: ssl.SSLContext | None = None
+        self._context: ssl.SSLContext | None = None  # for `client_tls`, created on first use
         # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide.
         self._environment = {**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest of each node, alive or not
@@ -102,8 +108,6 @@ class LocalCluster:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    # --- addresses and paths ------------------------------------------------------------------------
 
     def host(self, name: str) -> str:
         return self._hosts.get(name, "127.0.0.1")
@@ -173,30 +177,33 @@ class LocalCluster:
     def last_log_lines(self, name: str, count: int = 10) -> list[str]:
         try:
             with self.log_path(name).open("rb") as log:
-                log.seek(max(0, log.seek(0, os.SEEK_END) - 64 * 1024))
+                size = log.seek(0, os.SEEK_END)
+                log.seek(max(0, size - LOG_TAIL_BYTES))
                 return log.read().decode(errors="replace").splitlines()[-count:]
         except FileNotFoundError:
             return []
 
-    # --- starting and stopping ----------------------------------------------------------------------
-
     def command(self, name: str) -> list[str]:
-        known = self.founders if name in self.founders else (*self.founders, name)
-        members = (f"{member}={self.raft_address(member)},{self.api_url(member)}" for member in known)
-        return [
+        """Returns the node's command line. A node that joins is told only of the founders and itself."""
+        words = [
             *self._command_prefix.get(name, ()),
             *(sys.executable, "-P", "-m", "raftkv", "serve"),  # -P: no module from the current directory
             *("--name", name),
             *("--data-dir", str(self.node_dir(name))),
             *("--api", f"{self.host(name)}:{self.api_port(name)}"),
             *("--raft", self.raft_address(name)),
-            *(word for member in members for word in ("--member", member)),
-            *("--secret-file", str(self.secret_path)),
-            *(("--join",) if name in self.joining else ()),
-            *(self._tls_arguments(name) if self.tls else ()),
-            *(("--auth", "tokens", "--bootstrap-token-file", str(self.token_path)) if self.auth else ()),
-            *self._extra_args,
         ]
+        known = self.founders if name in self.founders else (*self.founders, name)
+        for member in known:
+            words += ["--member", f"{member}={self.raft_address(member)},{self.api_url(member)}"]
+        words += ["--secret-file", str(self.secret_path)]
+        if name in self.joining:
+            words.append("--join")
+        if self.tls:
+            words += self._tls_arguments(name)
+        if self.auth:
+            words += ["--auth", "tokens", "--bootstrap-token-file", str(self.token_path)]
+        return [*words, *self._extra_args]
 
     def _tls_arguments(self, name: str) -> list[str]:
         cert, key, ca = (str(self.tls_dir / file) for file in (f"{name}.pem", f"{name}.key", "ca.pem"))
@@ -254,10 +261,13 @@ class LocalCluster:
         self._paused.discard(name)
 
     def stop_all(self) -> None:
-        """Stops the leader last, so that leadership does not move from one node to the next."""
-        leader = self.leader()
-        for name in sorted(self.names, key=lambda name: name == leader):
+        for name in self.stopping_order():
             self.stop(name)
+
+    def stopping_order(self) -> list[str]:
+        """Puts the leader last, so that leadership does not move from one node to the next."""
+        leader = self.leader()
+        return sorted(self.names, key=lambda name: name == leader)
 
     def kill_all(self) -> None:
         """Sends every SIGKILL before it waits for the first process."""
@@ -270,8 +280,6 @@ class LocalCluster:
         """Kills every process that still runs."""
         self.kill_all()
         self._forker.shutdown()
-
-    # --- queries ------------------------------------------------------------------------------------
 
     def status(self, name: str) -> dict[str, Any] | None:
         """Returns the node's /v1/status, or None if it does not respond."""
@@ -324,8 +332,6 @@ class LocalCluster:
                 raise NodeFailed(f"no leader after {timeout_s} s")
             time.sleep(POLL_SECONDS)
         return name
-
-    # --- internals ----------------------------------------------------------------------------------
 
     def _make_directories(self, name: str) -> None:
         self.node_dir(name).mkdir(parents=True, exist_ok=True)
@@ -404,6 +410,6 @@ def get(
         response = connection.getresponse()
         return Reply(response.status, response.read())
     except (OSError, http.client.HTTPException):
-        return Reply(0, b"")
+        return Reply(NO_RESPONSE, b"")
     finally:
         connection.close()

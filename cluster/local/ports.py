@@ -6,19 +6,30 @@ import contextlib
 import random
 import socket
 from pathlib import Path
+from typing import NamedTuple
 
 PORTS_PER_NODE = 10  # the API and raft ports, and spare ones for later
+BASE_PORTS = range(10_000, 26_000, PORTS_PER_NODE)  # below the ranges of ceph-dev.sh and the kernel
+ATTEMPTS_MAX = 200
+_LISTENING = "0A"  # TCP_LISTEN, as /proc/net/tcp shows a socket's state
+
+
+class Process(NamedTuple):
+    pid: int
+    command: str
 
 
 def find_base_port(nodes: int = 3) -> int:
-    """Returns a base port with free ports for all nodes, below the ranges of ceph-dev.sh and the kernel. The
-    ports are reserved against other callers until this process exits, so a node can be restarted."""
+    """Returns a base port with free ports for all nodes. Raises OSError.
+
+    The ports are reserved against other callers until this process exits, so a node can be restarted.
+    """
     numbers = random.SystemRandom()
-    for _ in range(200):
-        base = numbers.randrange(10_000, 26_000, PORTS_PER_NODE)
+    for _ in range(ATTEMPTS_MAX):
+        base = numbers.choice(BASE_PORTS)
         if all(port_is_free("127.0.0.1", port) for port in ports_of(base, nodes)) and _reserve(base, nodes):
             return base
-    raise OSError(f"found no {nodes} pairs of free ports between 10000 and 26000")
+    raise OSError(f"found no {nodes} pairs of free ports between {BASE_PORTS.start} and {BASE_PORTS.stop}")
 
 
 def _reserve(base_port: int, nodes: int) -> bool:
@@ -31,11 +42,12 @@ def _reserve(base_port: int, nodes: int) -> bool:
             except OSError:
                 return False
         for port in spare:
-            port.detach()
+            port.detach()  # The descriptor stays open when the block ends.
     return True
 
 
 def ports_of(base_port: int, nodes: int) -> list[int]:
+    """Returns the API port and the Raft port of each node, in ascending order."""
     return [base_port + PORTS_PER_NODE * number + offset for number in range(nodes) for offset in (0, 1)]
 
 
@@ -49,27 +61,34 @@ def port_is_free(host: str, port: int) -> bool:
     return True
 
 
-def port_owner(port: int) -> tuple[int, str] | None:
-    """Returns the pid and command line of the process that listens on the TCP port, if /proc shows it."""
+def port_owner(port: int) -> Process | None:
+    """Returns the process that listens on the TCP port, if /proc shows it."""
     inodes = _listening_inodes(port)
-    for directory in Path("/proc").glob("[0-9]*/fd") if inodes else ():
-        with contextlib.suppress(OSError):
-            for link in directory.iterdir():
-                with contextlib.suppress(OSError):
-                    if link.readlink().name in inodes:
-                        command = (directory.parent / "cmdline").read_bytes().replace(b"\0", b" ")
-                        return int(directory.parent.name), command.decode(errors="replace").strip()
+    if not inodes:
+        return None
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # It has exited, or belongs to another user.
+            if not inodes.isdisjoint(_open_files(process)):
+                command = (process / "cmdline").read_bytes().replace(b"\0", b" ")
+                return Process(int(process.name), command.decode(errors="replace").strip())
     return None
+
+
+def _open_files(process: Path) -> set[str]:
+    names = set()
+    for link in (process / "fd").iterdir():
+        with contextlib.suppress(OSError):  # It was closed meanwhile.
+            names.add(link.readlink().name)
+    return names
 
 
 def _listening_inodes(port: int) -> set[str]:
     """Returns the sockets that listen on `port`, in the form of /proc/PID/fd links."""
-    listening = "0A"
     inodes: set[str] = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(OSError):
             for line in Path(table).read_text().splitlines()[1:]:
-                columns = line.split()
-                if columns[3] == listening and int(columns[1].rpartition(":")[2], 16) == port:
-                    inodes.add(f"socket:[{columns[9]}]")
+                _, local_address, _, state, _, _, _, _, _, inode, *_ = line.split()
+                if state == _LISTENING and local_address.endswith(f":{port:04X}"):
+                    inodes.add(f"socket:[{inode}]")
     return inodes

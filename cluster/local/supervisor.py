@@ -24,7 +24,7 @@ from typing import Any
 
 import click
 
-from cluster.local.nodes import LocalCluster
+from cluster.local.nodes import NO_RESPONSE, LocalCluster
 
 POLL_SECONDS = 0.5
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
@@ -54,19 +54,21 @@ class _View:
 
     leader: str | None = None
     term: int = 0
-    ready: bool = False
-    reported_waiting: dict[str, str] = field(default_factory=dict)
+    ready: bool = False  # "ready" was printed, and since then no node has died and there was always a leader
+    reported_waiting: dict[str, str] = field(default_factory=dict)  # why each node was not ready, by name
 
 
 class Supervisor:
+    """Polls the nodes from the main thread. With `values_in_store`, it also waits for their store."""
+
     def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
         self._cluster = cluster
         self._values_in_store = values_in_store
         self._stop = threading.Event()
-        self._interrupts = 0
+        self._interrupts = 0  # The first Ctrl-C stops the nodes in order, and the second kills them.
         self._nodes = {name: _NodeState() for name in cluster.names}
         self._view = _View()
-        self._leader_pid = cluster.data_dir / "leader.pid"
+        self._leader_pid = cluster.data_dir / "leader.pid"  # for the printed example of a failover
 
     def run(self) -> int:
         """Runs until a signal arrives, or every node is permanently down. Returns the exit code."""
@@ -115,7 +117,7 @@ class Supervisor:
         assert code is not None
         node.deaths = 1 if now - node.started_at > STEADY_SECONDS else node.deaths + 1
         self._view.ready = False
-        if code > 0:
+        if code > 0:  # A signal gives a negative code.
             node.phase = _Phase.GIVEN_UP
             report(f"{name} FAILED (exit code {code}) and is not restarted. Its log ends:")
         elif node.deaths > RESTARTS_MAX:
@@ -129,8 +131,7 @@ class Supervisor:
             click.echo(f"    {line}")
 
     def _stop_in_order(self) -> None:
-        leader = self._cluster.leader()
-        order = sorted(self._cluster.names, key=lambda name: name == leader)
+        order = self._cluster.stopping_order()
         report(f"stopping {', '.join(filter(self._cluster.alive, order))} (Ctrl-C again kills them)")
         for name in order:
             if self._cluster.alive(name):
@@ -160,14 +161,17 @@ class Supervisor:
             view.leader, view.term = leader, term
             pid = self._cluster.pid(leader) if leader else None
             self._leader_pid.write_text(f"{pid or ''}\n")
-            view.ready = view.ready and leader is not None
+            if leader is None:
+                view.ready = False
         self._report_waiting()
 
     def _report_waiting(self) -> None:
         """Reports why nodes are not ready, and reports once when all are."""
         if self._view.ready:
             return
-        reasons = {name: self._reason(name) for name in self._cluster.names if self._cluster.alive(name)}
+        reasons = {
+            name: self._why_not_ready(name) for name in self._cluster.names if self._cluster.alive(name)
+        }
         for name, reason in reasons.items():
             if reason == _SILENT and time.monotonic() - self._nodes[name].started_at < SILENCE_SECONDS:
                 continue
@@ -176,12 +180,13 @@ class Supervisor:
                 report(f"{name} waits: {reason}")
             self._view.reported_waiting[name] = kind
         has_leader = self._view.leader is not None  # the nodes may have become ready after the status poll
-        if has_leader and len(reasons) == len(self._nodes) and not any(reasons.values()):
+        all_alive = len(reasons) == len(self._nodes)
+        if has_leader and all_alive and not any(reasons.values()):
             self._view.ready = True
             report(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
             self._print_examples()
 
-    def _reason(self, name: str) -> str:
+    def _why_not_ready(self, name: str) -> str:
         """Returns why the node is not ready, or "" if it is."""
         code, body = self._cluster.get(name, "/readyz")
         if code == 200:
@@ -192,13 +197,9 @@ class Supervisor:
             if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
                 return "the store is not set up yet"
             return ""
-        if code == 0:
+        if code == NO_RESPONSE:
             return _SILENT
-        with contextlib.suppress(ValueError):
-            problem = json.loads(body)
-            if isinstance(problem, dict):
-                return str(problem.get("detail") or problem.get("code") or code)
-        return body.decode(errors="replace").strip().partition("\n")[0][:200] or str(code)
+        return _describe_response(code, body)
 
     def _environment(self) -> Iterator[str]:
         """Yields the variables that point commands and clients at this cluster."""
@@ -224,6 +225,16 @@ class Supervisor:
         if len(urls) > 2:
             click.echo("  to see a failover, kill the leader; it is restarted:")
             click.echo(f"    kill -9 $(cat {quoted(self._leader_pid)})")
+
+
+def _describe_response(code: int, body: bytes) -> str:
+    """Returns the detail of a JSON error, or else the start of the body, or else the status."""
+    with contextlib.suppress(ValueError):
+        problem = json.loads(body)
+        if isinstance(problem, dict):
+            return str(problem.get("detail") or problem.get("code") or code)
+    first_line, _, _ = body.decode(errors="replace").strip().partition("\n")
+    return first_line[:200] or str(code)
 
 
 def report(text: str) -> None:
