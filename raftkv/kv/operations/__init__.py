@@ -14,7 +14,7 @@ needs, and how much it can grow the data.
     tokens.py       create and remove tokens and roles
     users.py        users, key ranges and `auth enable`, for etcd's API
     history.py      configure and compact the history
-    values.py       move values into the store and back, and collect its garbage
+    values/         move values into the store and back, and collect its garbage
     forwarded.py    marks the commands that a follower has forwarded
 
 To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. It is

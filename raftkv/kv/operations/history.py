@@ -106,7 +106,13 @@ class Compact(ClusterOperation, frozen=True, tag="c"):
         history = machine.open_history
         if 0 <= self.revision <= machine.revision:
             history.note_compactor(self.revision, machine.log_time_ms)
-        if history.window is None or not history.has(self.revision) or self.revision > machine.revision:
+        if not can_compact(machine, self.revision):
             return NotInHistory(self.revision, history.floor, machine.revision)
         history.compact(self.revision)
         return HistoryKept(self.revision)
+
+
+def can_compact(machine: Machine, revision: int) -> bool:
+    """Whether a history is kept, and has this revision."""
+    history = machine.open_history
+    return history.window is not None and history.has(revision) and revision <= machine.revision

@@ -15,7 +15,8 @@ from raftkv.etcd import grpc_streams, keys, ranges, watching
 from raftkv.http import http1_connection
 from raftkv.journal import reserve
 from raftkv.kv import history
-from raftkv.kv.operations import transaction, values
+from raftkv.kv.operations import transaction
+from raftkv.kv.operations.values import moves
 from raftkv.node import disk_space, witness
 from raftkv.peers import inbound, known_members, transport
 from raftkv.raft import (
@@ -404,10 +405,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "move-overwrites-a-newer-value",
         "a move points a key at its pack although the key was written meanwhile",
-        (
-            Edit(values, "_movable", "not record.mod_revision(stored) == revision <=", "not revision <="),
-            Edit(values, "_movable", "record.value_length(stored) == length > 0", "length > 0"),
-        ),
+        (Edit(moves, "_movable", "if is_unchanged and", "if"),),
         exposed_by=lambda shape: shape.values,
     ),
 )

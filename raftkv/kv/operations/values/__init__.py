@@ -1,0 +1,85 @@
+"""The commands that keep values in the store (`--values-in-store`).
+
+The store holds objects. An object is either one **large** value, or a **pack** of smaller values that were
+moved out of memory, which are then called **cold**. `kv/objects.py` describes the life of an object.
+
+No command reads or writes the store: whoever proposes one has done the I/O before.
+
+    settings.py   switch the feature on and off, and share each member's settings
+    uploads.py    reserve an object, and put a large value
+    moves.py      move values into packs and back, and supply cold values to a command
+    garbage.py    retire unused objects, and permit their deletion
+"""
+
+from raftkv.kv.operations.values.base import ObjectsChanged, ReservationLost
+from raftkv.kv.operations.values.garbage import CondemnObjects, ForgetObjects, HoldObjects, RetireObjects
+from raftkv.kv.operations.values.moves import Move, MoveValues, RecallValues, TrimHistory, WithValues
+from raftkv.kv.operations.values.settings import (
+    NameMirror,
+    NameRetention,
+    NominateStore,
+    SetMarks,
+    SetValueMode,
+)
+from raftkv.kv.operations.values.uploads import (
+    NONCE_BITS,
+    AbandonObject,
+    AbandonUpload,
+    ExtendReservation,
+    ObjectReserved,
+    PutReference,
+    ReserveObject,
+    ReserveUniqueObject,
+    ValuesNotInStore,
+)
+
+__all__ = [
+    "NONCE_BITS",
+    "AbandonObject",
+    "AbandonUpload",
+    "CondemnObjects",
+    "ExtendReservation",
+    "ForgetObjects",
+    "HoldObjects",
+    "Move",
+    "MoveValues",
+    "NameMirror",
+    "NameRetention",
+    "NominateStore",
+    "ObjectReserved",
+    "ObjectsChanged",
+    "PutReference",
+    "RecallValues",
+    "ReservationLost",
+    "ReserveObject",
+    "ReserveUniqueObject",
+    "RetireObjects",
+    "SetMarks",
+    "SetValueMode",
+    "TrimHistory",
+    "ValueCommands",
+    "ValuesNotInStore",
+    "WithValues",
+]
+
+ValueCommands = (
+    SetValueMode
+    | ReserveObject
+    | ReserveUniqueObject
+    | NominateStore
+    | NameMirror
+    | NameRetention
+    | ExtendReservation
+    | AbandonObject
+    | AbandonUpload
+    | PutReference
+    | SetMarks
+    | MoveValues
+    | RecallValues
+    | TrimHistory
+    | WithValues
+    | HoldObjects
+    | RetireObjects
+    | CondemnObjects
+    | ForgetObjects
+)

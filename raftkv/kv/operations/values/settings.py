@@ -1,0 +1,113 @@
+"""The commands that switch values in the store on and off, and that share each member's settings.
+
+Each member is started with its own flags, but some decisions must respect the flags of all members. So each
+member writes those settings to the log, and the table of objects keeps them under its name.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from raftkv.kv import record
+from raftkv.kv.machine import Machine
+from raftkv.kv.objects import Mode, ObjectTable
+from raftkv.kv.operations.operation import (
+    Idempotency,
+)
+from raftkv.kv.operations.values.base import ObjectsChanged, ValueCommand
+from raftkv.levels import WITH_NAMED_STORES, WITH_STORE_LIST, WITH_STORED_VALUES
+from raftkv.model import Unsigned
+
+
+class SetValueMode(ValueCommand, frozen=True, tag="Vm"):
+    """Sets whether the cluster keeps values in the store.
+
+    With `initial`, the command does nothing if the mode was set before, so that a node's flag does not
+    overrule an administrator. The mode becomes "off" only after draining, when no key refers to the store.
+    """
+
+    mode: Mode
+    initial: bool = False
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        if not (_has_object_table(machine) and self._takes_effect(machine.objects)):
+            return ObjectsChanged(0)
+        machine.objects.set_mode(self.mode)
+        machine.items.extra_bytes = record.cold_bytes
+        return ObjectsChanged(1)
+
+    def _takes_effect(self, objects: ObjectTable) -> bool:
+        if self.initial and objects.is_configured:
+            return False
+        if self.mode == "off":
+            return objects.mode == "draining" and objects.live_bytes == 0
+        return self.mode != objects.mode
+
+
+class SetMarks(ValueCommand, frozen=True, tag="Vk"):
+    """Tells the other members how much data `member` can hold in memory."""
+
+    member: str
+    move: Unsigned  # From this many bytes on, values should move to the store.
+    stall: Unsigned  # From this many bytes on, writes should slow down.
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        machine.objects.set_marks(self.member, self.move, self.stall)
+        return ObjectsChanged(1)
+
+
+class NominateStore(ValueCommand, frozen=True, tag="Vn"):
+    """Tells the leader which store `member` was started with. A majority can move the cluster there."""
+
+    since: ClassVar[int] = WITH_NAMED_STORES
+
+    member: str
+    url: str
+    store_id: str = ""  # of the store that it finds there, if there is one yet
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        if not _has_object_table(machine):
+            return ObjectsChanged(0)
+        machine.objects.nominate(self.member, self.url, self.store_id)
+        return ObjectsChanged(1)
+
+
+class NameMirror(ValueCommand, frozen=True, tag="Vy"):
+    """Tells the other members which mirror `member` was started with, so that they notice if they lack it."""
+
+    since: ClassVar[int] = WITH_NAMED_STORES
+
+    member: str
+    url: str  # empty for none
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        if not _has_object_table(machine):
+            return ObjectsChanged(0)
+        machine.objects.name_mirror(self.member, self.url)
+        return ObjectsChanged(1)
+
+
+class NameRetention(ValueCommand, frozen=True, tag="Vz"):
+    """Tells the other members which backups `member` keeps, so that none of them deletes those."""
+
+    since: ClassVar[int] = WITH_STORE_LIST
+
+    member: str
+    seconds: float  # how far back it keeps backups; with a `count`, their greatest age
+    count: Unsigned = 0  # how many snapshots it keeps, or 0 if only `seconds` decides
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
+        if not _has_object_table(machine):
+            return ObjectsChanged(0)
+        machine.objects.name_retention(self.member, self.seconds, self.count)
+        return ObjectsChanged(1)
+
+
+def _has_object_table(machine: Machine) -> bool:
+    """The snapshots of older levels have no table of objects, and would lose whatever is stored in it."""
+    return machine.level >= WITH_STORED_VALUES
