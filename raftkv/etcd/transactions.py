@@ -21,8 +21,9 @@ from raftkv.etcd.responses import MESSAGE, header_field
 from raftkv.etcd.transaction_responses import Past, transaction_response
 from raftkv.kv import operations
 from raftkv.kv.operations import Get, GetRange, RangeCompare, RangeTransaction, Step
+from raftkv.kv.operations.compare import CompareOperator, RangeTarget
 from raftkv.kv.operations.get import GotRange
-from raftkv.kv.operations.transaction import CompareOperator, RangeTarget, TransactionDone
+from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import Item
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.scans import KEYS_PER_STEP

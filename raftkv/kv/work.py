@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import DeleteRange, RangeCompare, RangeTransaction, Step, Transaction
-from raftkv.kv.operations.transaction import Extremes
+from raftkv.kv.operations.compare import Extremes
 from raftkv.kv.table import Block
 
 

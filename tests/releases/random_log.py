@@ -12,7 +12,7 @@ import hashlib
 import random
 import sys
 from collections.abc import Iterator
-from typing import get_args
+from typing import get_args, get_type_hints
 
 from msgspec.structs import replace
 
@@ -22,11 +22,12 @@ from raftkv.kv import operations as op
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.get import Order
 from raftkv.kv.operations.operation import ALL_KEYS
-from raftkv.kv.operations.transaction import CompareOperator, RangeTarget
 from raftkv.snapshot.codec import decode_pages, encode_page
 
 ENTRIES = 80
 LEASES = (1, 2)
+TARGETS = get_args(get_type_hints(op.RangeCompare)["target"])
+OPERATORS = get_args(get_type_hints(op.RangeCompare)["operator"])
 
 
 class Commands:
@@ -93,7 +94,7 @@ class Commands:
 
     def compare(self) -> op.RangeCompare:
         rng = self.rng
-        target, operator = rng.choice(get_args(RangeTarget)), rng.choice(get_args(CompareOperator))
+        target, operator = rng.choice(TARGETS), rng.choice(OPERATORS)
         value = rng.choice((self.past(), self.past(), rng.randrange(4), rng.random() < 0.5, self.value()))
         return op.RangeCompare(*self.range(), target, operator, value)
 

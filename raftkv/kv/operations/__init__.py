@@ -7,7 +7,7 @@ needs, and how much it can grow the data.
     increment.py    add to a number
     touch.py        change a key's time to live
     get.py          read within a transaction
-    transaction.py  several operations, atomically and conditionally
+    transaction.py  several operations, atomically; `compare.py` has their conditions
     fenced.py       any operation, only while a lock is held
     leases.py       grant, renew and end leases
     locks.py        join and leave the queue of a lock
@@ -23,6 +23,7 @@ method to the client. Older releases stop at a log entry that they don't know: s
 """
 
 from raftkv.kv.operations.append import Append
+from raftkv.kv.operations.compare import Compare, RangeCompare
 from raftkv.kv.operations.delete import Delete, DeletePrefix, DeleteRange
 from raftkv.kv.operations.fenced import Fenced
 from raftkv.kv.operations.forwarded import Forwarded
@@ -42,7 +43,7 @@ from raftkv.kv.operations.tokens import (
     TokenCommand,
 )
 from raftkv.kv.operations.touch import Touch
-from raftkv.kv.operations.transaction import Compare, RangeCompare, RangeTransaction, Transaction
+from raftkv.kv.operations.transaction import RangeTransaction, Transaction
 from raftkv.kv.operations.values import ValueCommands
 
 __all__ = [

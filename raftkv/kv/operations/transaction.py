@@ -1,18 +1,28 @@
-"""`txn`: applies one of two lists of operations atomically, in one revision, depending on comparisons."""
+"""`txn`: applies one of two lists of operations atomically, in one revision, depending on comparisons.
+
+The two lists are the **branches**, and their operations are **steps**. A step may be another transaction.
+Applying a transaction has two phases. First the comparisons, also the nested ones, choose their branches, so
+they all see the state before the transaction. Then the chosen steps run in order, and each sees the writes
+of those before it. If a step is refused, all of them are undone.
+
+Permissions and costs are checked before the transaction enters the log, when its branch is not known yet. So
+permissions cover both branches, and a cost is that of the more expensive one.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable
-from itertools import chain, islice
-from typing import Any, ClassVar, Final, Literal, Self, assert_never
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import chain
+from typing import ClassVar, Final, Literal, Self
 
 import msgspec
 
-from raftkv.kv import operations, record
-from raftkv.kv.columns import Field, Heads, Items
+from raftkv.kv import operations
+from raftkv.kv.columns import Items
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.append import Append
+from raftkv.kv.operations.compare import Compare, Extremes, RangeCompare, holds_for, orders_values
 from raftkv.kv.operations.delete import RangeDeleted
 from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.operation import (
@@ -26,90 +36,11 @@ from raftkv.kv.operations.operation import (
     references,
 )
 from raftkv.kv.operations.put import Written
-from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block, Table
 from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Reference, Refused, Result
 
-CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "exists"]
-RangeTarget = Literal["value", "mod_revision", "create_revision", "version", "exists", "lease"]
-CompareOperator = Literal["==", "!=", "<", ">"]
-
 RESPONSE_BYTES_MAX: Final = 256 << 20  # the total size of the values in one response
 VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default in releases of level 1
-NUMBERS_COMPARED_PER_KEY: Final = 5  # Comparing so many revisions takes as long as reading or deleting a key.
-
-Plan = tuple[bool, list[Any]]  # (succeeded, operations and the plans of nested transactions)
-
-
-class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`value` is bytes for `value`, bool for `exists`, int for the others. Absent keys: numbers are 0,
-    and every comparison of `value` with an absent key is false except `!=`."""
-
-    key: Key
-    target: CompareTarget
-    operator: CompareOperator
-    value: bytes | bool | int
-
-
-class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Holds if it holds for every key in [start, end). An empty range compares like an absent key."""
-
-    start: Key
-    end: Key | None
-    target: RangeTarget
-    operator: CompareOperator
-    value: bytes | bool | int
-
-    def holds(self, blocks: Iterable[Block], machine: Machine, extremes: Extremes) -> bool:
-        """`blocks` are those of its range. It reads them only until the result is known."""
-        is_empty = True
-        for block in blocks:
-            is_empty = False
-            for stored in self._deciding(block, extremes):
-                if not _compares(self, stored, machine):
-                    return False
-        return not is_empty or _compares(self, None, machine)
-
-    def range_keys(self, machine: Machine) -> int:
-        return self.weighted(machine.items.count_within(self.start, self.end))
-
-    def weighted(self, keys: int) -> int:
-        """Returns how many keys could be read in the time that it takes to compare this many."""
-        return keys if self.target in ("value", "lease") else math.ceil(keys / NUMBERS_COMPARED_PER_KEY)
-
-    def _deciding(self, block: Block, extremes: Extremes) -> Iterable[Record]:
-        """Returns some of the block's records. If the comparison holds for them, it holds for all."""
-        target, records = self.target, block.values()
-        if target == "value" or len(block) <= 2:  # Two records are their own extremes.
-            return records
-        if target == "exists":
-            return islice(records, 1)
-        if target == "lease":
-            return islice(records, 1) if Heads(records).are_plain else records
-        if self.operator == "!=":
-            return records if self.value in Heads(records).column(target) else ()
-        return extremes.of(block, target)
-
-
-class Extremes:
-    """Finds the two records of a block with the lowest and the highest value of a field. It remembers them,
-    so further comparisons of a range cost a step for each block. It is valid until the table changes."""
-
-    def __init__(self, items: Table) -> None:
-        self._items = items
-        self._known: dict[tuple[int, Field], tuple[Record, Record]] = {}
-
-    def of(self, block: Block, field: Field) -> tuple[Record, Record]:
-        found = self._known.get((id(block), field))
-        if found is None:
-            records = tuple(block.values())
-            numbers = Heads(records).column(field).tolist()
-            found = records[numbers.index(min(numbers))], records[numbers.index(max(numbers))]
-            # The partial blocks at the ends of a range are temporary, so their ids are used again.
-            if self._items.locate(next(iter(block))) is block:
-                self._known[id(block), field] = found
-        return found
 
 
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):
@@ -131,9 +62,34 @@ class TooMuchToRead(Refused, frozen=True, gc=False, tag="m!"):
     limit: int
 
 
+class Plan(msgspec.Struct, gc=False):
+    """The branch that a transaction has chosen. Each nested transaction in it is replaced by its own plan."""
+
+    succeeded: bool
+    steps: Sequence[operations.Step | Plan]
+
+    def apply(self, machine: Machine, revision: int) -> Result:
+        """Stops at the first refusal. The caller then rolls back the steps before it."""
+        responses: list[Result] = []
+        size = 0
+        for step in self.steps:
+            response = step.apply(machine, revision)
+            if isinstance(response, Refused):
+                return response
+            responses.append(response)
+            if type(response) is not Written:  # saves a call for the most common step
+                size += _size_of(response)
+                if size > RESPONSE_BYTES_MAX:
+                    return TooMuchToRead("bytes", RESPONSE_BYTES_MAX)
+        return TransactionDone(self.succeeded, machine.revision, tuple(responses))
+
+
 class Transaction(Operation, frozen=True, tag="t"):
-    """Most transactions have one or two operations. The methods that run for each request use plain loops and
-    comparisons, since a generator or `max` would cost more than the work."""
+    """Applies `success` if all comparisons hold, and otherwise `failure`.
+
+    Most transactions have one or two steps. The methods that run for each request use plain loops and
+    comparisons, since a generator or `max` would cost more than the work.
+    """
 
     compare: tuple[Compare, ...]
     success: tuple[operations.Step, ...]
@@ -141,7 +97,6 @@ class Transaction(Operation, frozen=True, tag="t"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        """Chooses every branch, including nested ones, before applying any operation."""
         level = machine.level
         if level < WITH_UNLIMITED_KEYS and self.searched(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
@@ -154,16 +109,19 @@ class Transaction(Operation, frozen=True, tag="t"):
             if result.failed:
                 return result
             return TransactionDone(succeeded, machine.revision, (result,))
-        plan = succeeded, _planned(branch, machine)
-        return machine.atomically(lambda: _apply_plan(plan, machine, revision))
+        return machine.atomically(partial(self._plan(machine, succeeded).apply, machine, revision))
 
-    def plan(self, machine: Machine) -> Plan:
-        succeeded = self.holds(machine)
-        return succeeded, _planned(self.success if succeeded else self.failure, machine)
+    def _plan(self, machine: Machine, succeeded: bool) -> Plan:
+        branch = self.success if succeeded else self.failure
+        steps = [
+            step._plan(machine, step.holds(machine)) if isinstance(step, Transaction) else step
+            for step in branch
+        ]
+        return Plan(succeeded, steps)
 
     def holds(self, machine: Machine) -> bool:
         for compare in self.compare:  # noqa: SIM110  # a loop avoids a generator on the hot path
-            if not _compares(compare, machine.lookup(compare.key), machine):
+            if not holds_for(compare, machine.lookup(compare.key), machine):
                 return False
         return True
 
@@ -177,21 +135,20 @@ class Transaction(Operation, frozen=True, tag="t"):
         """Covers both branches."""
         needed: list[Reference] = []
         for compare in self.compare:
-            if compare.target == "value" and _orders_values(compare):
+            if compare.target == "value" and orders_values(compare):
                 needed += references([machine.lookup(compare.key)])
         for step in self.success + self.failure:
             needed += step.needs(machine)
         return needed
 
     def growth(self, sizes: Sizes) -> int:
-        success, failure = sizes.for_branch(), sizes.for_branch()
-        branches = ((self.success, success), (self.failure, failure))
-        branch_growth = max(
-            sum(step.growth(branch_sizes) for step in branch) for branch, branch_sizes in branches
-        )
-        for key in {**success, **failure}:  # an outer transaction may continue from either branch
-            sizes[key] = min(success[key], failure[key], key=lambda size: -1 if size is None else size)
-        return branch_growth
+        after_success, after_failure = sizes.for_branch(), sizes.for_branch()
+        success = sum(step.growth(after_success) for step in self.success)
+        failure = sum(step.growth(after_failure) for step in self.failure)
+        # An outer transaction may continue from either branch. Its writes grow the smaller size the most.
+        for key in after_success | after_failure:
+            sizes[key] = _smaller(after_success[key], after_failure[key])
+        return max(success, failure)
 
     def response_bytes(self, incoming: Incoming) -> int:
         success = failure = 0
@@ -230,7 +187,8 @@ class Transaction(Operation, frozen=True, tag="t"):
     def level(self) -> int:
         level = self.since
         for step in self.success + self.failure:
-            if (needed := step.level) > level:
+            needed = step.level
+            if needed > level:
                 level = needed
         return level
 
@@ -258,7 +216,7 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
     def needs(self, machine: Machine) -> list[Reference]:
         needed, items = super().needs(machine), machine.items
         for key_range in self.ranges:
-            if _orders_values(key_range):
+            if orders_values(key_range):
                 _, records, _ = items.read(key_range.start, key_range.end, items.count)
                 needed += references(records)
         return needed
@@ -289,30 +247,13 @@ def _as_requested(step: operations.Step) -> operations.Step:
     return step.as_requested()
 
 
-def _planned(branch: tuple[operations.Step, ...], machine: Machine) -> list[Any]:
-    return [step.plan(machine) if isinstance(step, Transaction) else step for step in branch]
-
-
-def _apply_plan(plan: Plan, machine: Machine, revision: int) -> Result:
-    """Stops at the first refusal. The caller then rolls back the steps before it."""
-    succeeded, steps = plan
-    responses: list[Result] = []
-    size = 0
-    for step in steps:
-        is_nested = isinstance(step, tuple)
-        response = _apply_plan(step, machine, revision) if is_nested else step.apply(machine, revision)
-        if isinstance(response, Refused):
-            return response
-        responses.append(response)
-        if type(response) is not Written:
-            size += _size_of(response)
-            if size > RESPONSE_BYTES_MAX:
-                return TooMuchToRead("bytes", RESPONSE_BYTES_MAX)
-    return TransactionDone(succeeded, machine.revision, tuple(responses))
+def _smaller(one: int | None, other: int | None) -> int | None:
+    """Returns the smaller of two sizes of a key, where None means that the key is absent."""
+    return None if one is None or other is None else min(one, other)
 
 
 def _size_of(response: Result) -> int:
-    """Returns the total size of the values in the response."""
+    """Returns the total size of the values in the response's ranges."""
     match response:
         case GotRange(items=items) | RangeDeleted(previous=items):
             assert isinstance(items, Items)
@@ -321,45 +262,3 @@ def _size_of(response: Result) -> int:
             return sum(map(_size_of, responses))
         case _:
             return 0  # at most one value per operation, and their number is limited
-
-
-def _orders_values(compare: Compare | RangeCompare) -> bool:
-    """Only such a comparison needs the bytes of a cold value. Its digest is enough to test equality."""
-    return compare.target == "value" and compare.operator in ("<", ">") and type(compare.value) is bytes
-
-
-def _compares(compare: Compare | RangeCompare, stored: Record | None, machine: Machine) -> bool:
-    expected, operator = compare.value, compare.operator
-    actual: bytes | bool | int
-    match compare.target:
-        case "value":
-            if stored is None or not isinstance(expected, bytes):
-                return operator == "!="
-            if operator in ("==", "!="):
-                return record.has_value(stored, expected) == (operator == "==")
-            actual = machine.value(stored)
-        case "exists":
-            actual = stored is not None
-        case "create_revision":
-            actual = 0 if stored is None else record.create_revision(stored)
-        case "mod_revision":
-            actual = 0 if stored is None else record.mod_revision(stored)
-        case "version":
-            actual = 0 if stored is None else record.version(stored)
-        case "lease":
-            actual = 0 if stored is None else record.lease(stored)
-        case _:
-            assert_never(compare.target)
-    if type(expected) is not type(actual):
-        return operator == "!="  # values of different types are unequal and unordered
-    match operator:
-        case "==":
-            return actual == expected
-        case "!=":
-            return actual != expected
-        case "<":
-            return actual < expected  # type: ignore[operator]  # of one type, as checked above
-        case ">":
-            return actual > expected  # type: ignore[operator]  # likewise
-        case _:
-            assert_never(operator)
