@@ -69,6 +69,7 @@ class Append(KeyWrite, frozen=True, tag="a"):
         return Appended(revision, size)
 
     def needs(self, machine: Machine) -> list[Reference]:
+        """A value that would become too long is not needed, because its length is enough to refuse."""
         room = self.value_bytes_max - len(self.value)
         return [reference for reference in references([machine.lookup(self.key)]) if reference.length <= room]
 
@@ -77,9 +78,9 @@ class Append(KeyWrite, frozen=True, tag="a"):
         return super().growth(sizes) + sum(reference.length for reference in self.needs(sizes.machine))
 
     def size_after(self, before: int | None) -> int:
-        return (
-            size_of(self.key, self.value, self.content_type) if before is None else before + len(self.value)
-        )
+        if before is None:
+            return size_of(self.key, self.value, self.content_type)
+        return before + len(self.value)
 
     def as_requested(self) -> Self:
         return msgspec.structs.replace(self, value_bytes_max=0)

@@ -37,7 +37,7 @@ class Deleted(Result, frozen=True, gc=False, tag="d"):
 
     revision: int
     deleted: int
-    more: bool = False
+    more: bool = False  # The limit was reached, and keys with the prefix remain.
     previous: Item | None = None
 
 
@@ -76,7 +76,8 @@ class Delete(KeyWrite, frozen=True, tag="d"):
 
 
 class DeletePrefix(Operation, frozen=True, tag="x"):
-    """Deletes the first `limit` keys with the prefix, in key order, in one revision; none below 1."""
+    """Deletes the first `limit` keys with the prefix, in key order, in one revision. A `limit` below 1
+    deletes nothing."""
 
     prefix: Key
     limit: int
@@ -120,19 +121,25 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         return cls(start, end, given["limit"], given["prev"])
 
     def apply(self, machine: Machine, revision: int) -> RangeDeleted:
-        limit = self.limit
-        if self.return_previous and not (limit >= ALL_KEYS and machine.level >= WITH_UNLIMITED_KEYS):
-            fitting, _, _ = machine.items.read(self.start, self.end, limit, PREVIOUS_BYTES_MAX)
-            limit = len(fitting)
+        limit = self._keys_max(machine)
         runs = machine.remove_range(self.start, self.end, limit, revision)
         deleted = sum(len(run.keys) for run in runs)
         more = deleted >= limit and any(machine.items.blocks(self.start, self.end))
         keys: list[Key] = []
         olds: list[Record] = []
-        for run in runs if self.return_previous else ():
-            keys += run.keys
-            olds += run.olds
+        if self.return_previous:
+            for run in runs:
+                keys += run.keys
+                olds += run.olds
         return RangeDeleted(machine.revision, deleted, more, Items(keys, olds))
+
+    def _keys_max(self, machine: Machine) -> int:
+        """Returns `limit`, lowered if the previous items would not fit into the result."""
+        must_delete_all = self.limit >= ALL_KEYS and machine.level >= WITH_UNLIMITED_KEYS
+        if must_delete_all or not self.return_previous:
+            return self.limit
+        fitting, _, _ = machine.items.read(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
+        return len(fitting)
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("write", self.start, self.end)
@@ -143,8 +150,8 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         if not self.return_previous:
             return 0
         if self.limit < ALL_KEYS:
-            return incoming.first_of(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
-        size = incoming.first_of(self.start, self.end, self.limit, None)
+            return incoming.range_bytes(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
+        size = incoming.range_bytes(self.start, self.end, self.limit, None)
         if incoming.machine.level < WITH_UNLIMITED_KEYS and size >= PREVIOUS_BYTES_MAX:
             return TOO_MUCH  # `apply` could stop early, although the whole range was requested.
         return size

@@ -1,4 +1,9 @@
-"""A command that is applied only while the caller holds a lock."""
+"""A command that is applied only while the caller holds a lock.
+
+A client can lose its lock without noticing, for example while it is paused. So it sends its fencing token,
+which is the create revision of its claim. The token is checked when the command is applied, so the lock can't
+change hands between the check and the write.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +39,13 @@ class Fenced(Operation, frozen=True, tag="f"):
 
     def apply(self, machine: Machine, revision: int) -> Result:
         holder = machine.holder(self.lock)
-        return self.command.apply(machine, revision) if holder and holder == self.token else LockLost(holder)
+        if not holder or holder != self.token:
+            return LockLost(holder)
+        return self.command.apply(machine, revision)
 
     def permit(self, caller: Rights) -> None:
-        if not caller.may_all("write", self.lock):  # a caller that may hold the lock may know its token
+        """`LockLost` reveals the holder's token, so the caller must be allowed to take or read the lock."""
+        if not caller.may_all("write", self.lock):
             caller.check_range("read", self.lock)
         self.command.permit(caller)
 

@@ -1,4 +1,12 @@
-"""`get`: reads one key, or items of a range, within a transaction."""
+"""`get`: reads one key, or items of a range, within a transaction.
+
+A range is read in three stages: filter by revision, sort, and cut at the limits. `service/scans.py` uses the
+first two for ranges outside of transactions too.
+
+A long range is read on a thread, which must not keep the event loop waiting for the interpreter's lock. So no
+single call of a built-in function gets all keys, and long lists are hidden from the garbage collector and
+freed in steps (`kv/collector.py`).
+"""
 
 from __future__ import annotations
 
@@ -35,6 +43,8 @@ from raftkv.model import Item, Reference, Result
 
 Order = Literal["key", "value", "version", "create_revision", "mod_revision"]
 
+ANY_REVISION: Final = (0, 0)  # the bounds that filter out nothing
+_ABOVE_ALL_REVISIONS: Final = 1 << 64
 SORTED_AT_ONCE: Final = 50_000  # One call of `sorted` holds the GIL, for about 15 ms with this many.
 
 
@@ -65,7 +75,7 @@ class Get(KeyOperation, frozen=True, tag="g"):
         caller.check_key("read", self.key)
 
     def response_bytes(self, incoming: Incoming) -> int:
-        return incoming.held(self.key)
+        return incoming.key_bytes(self.key)
 
     @property
     def only_reads(self) -> bool:
@@ -92,13 +102,20 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     order: Order = "key"
     descending: bool = False
     keys_only: bool = False
-    create_revisions: tuple[int, int] = (0, 0)  # the minimum and the maximum, both inclusive
-    mod_revisions: tuple[int, int] = (0, 0)
+    create_revisions: tuple[int, int] = ANY_REVISION  # the minimum and the maximum, both inclusive
+    mod_revisions: tuple[int, int] = ANY_REVISION
 
     @classmethod
     def of(cls, start: Key, end: Key | None, given: Given, settings: Settings) -> Self:
-        options = (given["order"], given["descending"], given["keys_only"])
-        return cls(start, end, given["limit"], settings.list_bytes_max, *options)
+        return cls(
+            start,
+            end,
+            limit=given["limit"],
+            bytes_max=settings.list_bytes_max,
+            order=given["order"],
+            descending=given["descending"],
+            keys_only=given["keys_only"],
+        )
 
     def apply(self, machine: Machine, revision: int) -> GotRange:
         items, start, end = machine.items, self.start, self.end
@@ -107,7 +124,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
             keys, records, _ = items.read(start, end, max(self.limit, 0), bytes_max)
             return GotRange(self._fitting(keys, records), items.count_within(start, end))
         blocks = self.matching(items.blocks(start, end))
-        if self.order == "value" and machine.attached:
+        if self.order == "value" and machine.attached:  # Sorting needs the cold values in their records.
             blocks = [
                 {key: record.with_value(row, machine.value(row)) for key, row in block.items()}
                 for block in blocks
@@ -125,7 +142,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     def response_bytes(self, incoming: Incoming) -> int:
         limit = self.limit if self.takes_first_keys else incoming.machine.items.count
-        return incoming.first_of(self.start, self.end, limit, self.bytes_max, keys_only=self.keys_only)
+        return incoming.range_bytes(self.start, self.end, limit, self.bytes_max, keys_only=self.keys_only)
 
     @property
     def only_reads(self) -> bool:
@@ -144,8 +161,11 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     @property
     def takes_first_keys(self) -> bool:
         """Whether the result is the start of the range, so that the rest need not be scanned."""
-        any_revision = self.create_revisions == self.mod_revisions == (0, 0)
-        return self.order == "key" and not self.descending and any_revision
+        return self.order == "key" and not self.descending and not self.has_filters
+
+    @property
+    def has_filters(self) -> bool:
+        return self.create_revisions != ANY_REVISION or self.mod_revisions != ANY_REVISION
 
     def matching(self, blocks: Iterable[Block]) -> list[Block]:
         """Returns the pairs whose revisions are within the bounds. See `Table.blocks`."""
@@ -154,21 +174,32 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     def first(self, blocks: list[Block]) -> tuple[list[Key], list[Record]]:
         """Returns the first `limit` keys in `order`, and their records. Ties are in key order."""
+        return self._first_by_key(blocks) if self.order == "key" else self._first_by_rank(blocks)
+
+    def _first_by_key(self, blocks: list[Block]) -> tuple[list[Key], list[Record]]:
+        """The blocks are in key order already, so only those that are returned need sorting."""
         limit = max(self.limit, 0)
         keys: list[Key] = []
         records: list[Record] = []
+        if len(blocks) > 1:
+            keys, records = untracked(keys), untracked(records)
+        for block in reversed(blocks) if self.descending else blocks:
+            if len(keys) == limit:
+                break
+            ordered = sorted(block, reverse=self.descending)[: limit - len(keys)]
+            keys += ordered
+            records += map(block.__getitem__, ordered)
+        return keys, records
+
+    def _first_by_rank(self, blocks: list[Block]) -> tuple[list[Key], list[Record]]:
+        """A key's rank is the field that it is sorted by."""
+        keys: list[Key] = []
+        records: list[Record] = []
         ranks: list[Any] = []
-        if len(blocks) > 1:  # A collection must not walk through a long range.
+        if len(blocks) > 1:
             keys, records, ranks = untracked(keys), untracked(records), untracked(ranks)
-        if self.order == "key":
-            for block in reversed(blocks) if self.descending else blocks:
-                if len(keys) == limit:
-                    break
-                ordered = sorted(block, reverse=self.descending)[: limit - len(keys)]
-                keys += ordered
-                records += map(block.__getitem__, ordered)
-            return keys, records
-        if limit < len(blocks):  # The best n keys are in the n blocks whose best keys are best.
+        if self.limit < len(blocks):
+            # Order the blocks by their best rank. The first n keys can only be in the first n blocks.
             best = max if self.descending else min
             chosen = self._positions([best(self._ranks(block.values())) for block in blocks])
             blocks = [blocks[at] for at in sorted(chosen)]
@@ -222,7 +253,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
             totals = list(accumulate(sizes, initial=size))
             size = totals[-1]
             if size >= self.bytes_max:
-                end = at + bisect_left(totals, self.bytes_max, 1)
+                end = at + bisect_left(totals, self.bytes_max, lo=1)  # `totals[n]` includes n of this page
                 keys, records = keys[:end], records[:end]
                 break
         return Items(keys, records, keys_only=self.keys_only)
@@ -233,7 +264,7 @@ def _within(blocks: Iterable[Block], field: Field, minimum: int, maximum: int) -
     unbounded."""
     if not minimum and not maximum:
         return list(blocks)
-    maximum = maximum or 1 << 64
+    maximum = maximum or _ABOVE_ALL_REVISIONS
     matching = []
     for block in blocks:
         revisions = Heads(block.values()).column(field)

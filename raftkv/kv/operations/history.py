@@ -1,4 +1,8 @@
-"""The commands that configure and compact the history (`kv/history.py`)."""
+"""The commands that configure and compact the history (`kv/history.py`).
+
+Every replica must keep the same history, whatever its own flags say. So the history's limits, its **window**,
+are those of the leader, and reach the state machine through the log.
+"""
 
 from __future__ import annotations
 
@@ -50,13 +54,14 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
     since: ClassVar[int] = WITH_ANNOUNCEMENTS
 
     lasting: Window | None = None
-    cluster_level: int = 5
+    cluster_level: int = WITH_ANNOUNCEMENTS
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
         kept = super().apply(machine, revision)
         history = machine.open_history
         history.set_lasting(self.lasting or Window(self.changes, self.bytes, self.age_ms))
         if self.cluster_level > history.level:
+            # Renewals were not logged before, so all leases restart when the level first allows that.
             since_ms = history.leases_since_ms if history.level >= WITH_LOGGED_LEASES else machine.log_time_ms
             history.set_level(self.cluster_level, since_ms)
         return kept

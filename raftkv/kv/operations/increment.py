@@ -13,9 +13,9 @@ from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
-DIGITS_MAX = 20  # of a sum
-_INTEGER = re.compile(rb"-?[0-9]{1,32}")
-_INTEGER_BYTES_MAX = 33
+DIGITS_MAX = len(str(INTEGER_MIN))  # of a sum, with its sign
+_INTEGER = re.compile(rb"-?[0-9]{1,32}")  # A stored number may have leading zeros.
+_INTEGER_BYTES_MAX = 33  # A longer value can't match, so it is refused without fetching it from the store.
 
 
 class Incremented(Result, frozen=True, gc=False, tag="i"):

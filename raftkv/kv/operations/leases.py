@@ -8,7 +8,7 @@ from typing import ClassVar, Literal
 from raftkv.kv.history import DELETED, EXPIRED
 from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, is_id
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
+from raftkv.kv.operations.operation import NOMINAL_GROWTH, Idempotency, Operation, Rights, Sizes
 from raftkv.levels import WITH_LEASES, WITH_LOGGED_LEASES, WITH_UNLIMITED_KEYS
 from raftkv.model import Refused, Result
 
@@ -46,13 +46,12 @@ def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
     entry = leases.get(lease)
     if entry is None:
         return LeaseRefused("missing")
-    return (
-        LeaseRefused("too_many") if entry.keys >= KEYS_MAX and machine.level < WITH_UNLIMITED_KEYS else None
-    )
+    is_full = entry.keys >= KEYS_MAX and machine.level < WITH_UNLIMITED_KEYS
+    return LeaseRefused("too_many") if is_full else None
 
 
 class GrantLease(Operation, frozen=True, tag="l"):
-    """If `lease` is 0, the state machine generates an id."""
+    """Creates a lease with the id `lease`. If that is 0, the state machine generates an id."""
 
     since: ClassVar[int] = WITH_LEASES
 
@@ -76,7 +75,7 @@ class GrantLease(Operation, frozen=True, tag="l"):
         caller.check_writes()
 
     def growth(self, sizes: Sizes) -> int:
-        return 1  # exempt from the quota, but it does take space
+        return NOMINAL_GROWTH
 
 
 class RenewLeases(Operation, frozen=True, tag="N"):
@@ -116,18 +115,15 @@ class EndLease(Operation, frozen=True, tag="e"):
         entry = leases.get(self.lease)
         if entry is None or (self.granted and self.granted != entry.granted):
             return LeaseRefused("missing")
-        remaining_ms = (
-            machine.lease_end_ms(entry) - machine.log_time_ms
-            if self.expired and machine.level >= WITH_LOGGED_LEASES
-            else 0
-        )
-        if remaining_ms > 0:  # a renewal was logged after the leader's timer ran out
-            leases.news.append((self.lease, remaining_ms))
-            return LeaseRefused("exists")
+        if self.expired and machine.level >= WITH_LOGGED_LEASES:
+            remaining_ms = machine.lease_end_ms(entry) - machine.log_time_ms
+            if remaining_ms > 0:  # A renewal was logged after the leader's timer ran out.
+                leases.news.append((self.lease, remaining_ms))  # sets that timer again
+                return LeaseRefused("exists")
         keys = leases.keys_of(self.lease, entry.keys)
         for key in keys:
             machine.remove(key, revision, EXPIRED if self.expired else DELETED)
-        if leases.get(self.lease) is not None:  # an own lease was removed with its last key
+        if leases.get(self.lease) is not None:  # A lease made for a key's TTL has ended with that key.
             leases.remove(self.lease)
         return LeaseEnded(machine.revision, len(keys))
 

@@ -1,5 +1,7 @@
 """Joining and leaving the queue of a lock. `service/locks.py` describes the layout and does the waiting.
 
+A **claim** is a leased key under the lock's prefix. The oldest claim holds the lock, and the others wait.
+
 When a request stops waiting, its node removes the claim, and keeps trying if it cannot reach the leader. By
 then the client may have retried through another node, with the same lease and so the same key. A claim
 therefore names the request that waits for it, and only that request can abandon it.
@@ -7,7 +9,7 @@ therefore names the request that waits for it, and only that request can abandon
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
@@ -18,6 +20,8 @@ from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.levels import WITH_LOCK_CLAIMS, WITH_REPEATABLE_CLAIMS
 
+NO_WAITER: Final = b""  # in place of a request's id: no request may abandon the claim
+
 
 class ClaimLock(LeasedPut, frozen=True, tag="L"):
     """Creates the key unless it exists, and notes that the request `waiter` waits for it.
@@ -27,7 +31,7 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
 
     since: ClassVar[int] = WITH_LOCK_CLAIMS
 
-    waiter: bytes = b""
+    waiter: bytes = NO_WAITER
     replaces: bool = False
 
     def write(
@@ -39,22 +43,25 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
             granted = GrantLease(self.ttl_ms, self.lease).apply(machine, revision)
             if isinstance(granted, LeaseRefused):
                 return granted
-        result: Written | LeaseRefused = Written(machine.revision, False)
+        result: Written | LeaseRefused = Written(machine.revision, created=False)
         if old is None:
             result = super().write(machine, block, old, revision)
         elif self.replaces and not record.has_value(old, self.value):
             super().write(machine, block, old, revision)  # etcd reports the revision before this write
-        if machine.leases.waiter(self.lease, self.key) is not None:
+        if machine.leases.waiter(self.lease, self.key) is not None:  # The key is attached to this lease.
             # An earlier request may have told the client that it holds the lock. Then no request abandons it.
             prefix = self.key[: self.key.rfind(b"/") + 1]
             holds = old is not None and machine.holder(prefix) == record.create_revision(old)
-            machine.leases.set_waiter(self.lease, self.key, b"" if holds else self.waiter)
+            machine.leases.set_waiter(self.lease, self.key, NO_WAITER if holds else self.waiter)
         return result
 
 
 class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
-    """A `ClaimLock` that may be applied twice, as after a timeout. The second `ClaimLock` of a request would
-    take the first for an earlier request's, and the request could then no longer abandon the lock."""
+    """A `ClaimLock` that a node may propose again, for example after a timeout.
+
+    A plain `ClaimLock` that finds its key holding the lock assumes that an earlier request made the key, and
+    lets nobody abandon it. This command recognizes its own `waiter`, which keeps that right.
+    """
 
     since: ClassVar[int] = WITH_REPEATABLE_CLAIMS
 

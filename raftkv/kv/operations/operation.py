@@ -1,7 +1,12 @@
 """The base classes of all operations.
 
-An operation is a value that the log carries. It defines its effect on the state (`apply`), the permissions
-that it needs (`permit`), and how much it can grow the data (`growth`). `__init__.py` lists them all.
+An operation is an immutable value that the log carries. `__init__.py` lists them all. Its methods run at two
+different times:
+
+- Before it is logged, a node decides whether to admit it. `permit` checks the caller, and `growth`,
+  `response_bytes` and `range_keys` estimate the cost. They change nothing in the state.
+- Once it is committed, every replica calls `apply`. The result may depend only on the operation and the
+  state, and must be the same in every release. The tag and the order of the fields are the log's format.
 """
 
 from __future__ import annotations
@@ -27,9 +32,12 @@ RANGE_KEYS_MAX: Final = 10_000
 COUNTED_BYTES_MAX: Final = 256 << 20  # where counting the bytes of a large range stops
 ALL_KEYS: Final = 1 << 62  # the limit of a range operation that has none
 TOO_MUCH: Final = 1 << 62  # a size in bytes that exceeds every response limit
+# The growth of a lease, a token or a role. The quota does not count their size. But they do take space, so a
+# node that has none left must refuse them.
+NOMINAL_GROWTH: Final = 1
 
 KeyRole = Literal["read", "write"]
-Given = Mapping[str, Any]
+Given = Mapping[str, Any]  # the parameters of a request, by name
 
 
 class Rights(Protocol):
@@ -48,14 +56,16 @@ class Rights(Protocol):
 
 
 class Sizes(dict[Key, int | None]):
-    """The size of each key with its value, or None if it is absent. A transaction's operations update it in
+    """The size of each key with its value, or None if the key is absent, for `Operation.growth`.
+
+    A size is read from the machine when it is first needed. A transaction's operations then update it in
     turn, so that an earlier delete makes room for a later write.
     """
 
     def __init__(self, machine: Machine, outer: Sizes | None = None) -> None:
         super().__init__()
         self.machine = machine
-        self._outer = outer
+        self._outer = outer  # for a branch, the sizes before its transaction
 
     def __missing__(self, key: Key) -> int | None:
         if self._outer is not None:
@@ -70,24 +80,28 @@ class Sizes(dict[Key, int | None]):
 
 
 class Incoming(dict[Key, int]):
-    """The bytes that a transaction's operations may write to each key, whether or not they are applied."""
+    """The bytes that a transaction may have written to each key so far, for `Operation.response_bytes`.
+
+    A read in a transaction also returns what earlier steps wrote, and the machine does not have that yet. So
+    each write notes its size here, whichever branch it is in, and each read adds the notes for its keys.
+    """
 
     __slots__ = ("_ordered", "_range_keys", "machine")
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self._range_keys = 0  # in the ranges so far; counting stops above `RANGE_KEYS_MAX`
-        self._ordered: list[Key] = []  # the keys that were noted before the last range
+        self._ordered: list[Key] = []  # the noted keys, sorted; `_noted_within` brings it up to date
 
     def note(self, key: Key, size_bytes: int) -> None:
         self[key] = self.get(key, 0) + size_bytes
 
-    def held(self, key: Key) -> int:
+    def key_bytes(self, key: Key) -> int:
         """Returns an upper bound on the key's size at this point of the transaction."""
         stored = self.machine.lookup(key)
         return self.get(key, 0) + (0 if stored is None else len(stored) + record.cold_bytes(stored))
 
-    def first_of(
+    def range_bytes(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
     ) -> int:
         """Returns an upper bound on the size of the range's first items at this point of the transaction.
@@ -96,20 +110,23 @@ class Incoming(dict[Key, int]):
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
-        added = 0 if keys_only else self._noted_within(start, end)
-        if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:
+        noted = 0 if keys_only else self._noted_within(start, end)
+        if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:  # few enough keys to measure exactly
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
+            key_bytes = sum(map(len, keys))
+            if keys_only:
+                return key_bytes
             cold = 0 if items.extra_bytes is None else sum(map(items.extra_bytes, records))
-            return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + cold + added)
+            return key_bytes + sum(map(len, records)) + cold + noted
         if self.machine.level < WITH_UNLIMITED_KEYS:
             return TOO_MUCH
-        size = items.bytes_within(
-            start, items.end_of(start, end, limit), COUNTED_BYTES_MAX, keys_only=keys_only
-        )
-        return size if keys_only else size + added
+        # Measuring whole blocks needs no sorting, and counts at most a few hundred keys too many.
+        rounded_end = items.end_of(start, end, limit)
+        return items.bytes_within(start, rounded_end, COUNTED_BYTES_MAX, keys_only=keys_only) + noted
 
     def _noted_within(self, start: Key, end: Key | None) -> int:
-        """A transaction may have thousands of writes and ranges, so a range must not look at each write."""
+        """Returns the bytes noted for the keys of a range. It bisects, because a transaction may have
+        thousands of both writes and ranges."""
         ordered = self._ordered
         for key in islice(reversed(self), len(self) - len(ordered)):  # The new keys are the dict's last ones.
             insort(ordered, key)
@@ -136,7 +153,8 @@ class Idempotency(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=False):
-    """Encoded as a msgpack array whose first element is the tag."""
+    """A command of the log, or a step of a transaction. It is encoded as a msgpack array: the tag, and then
+    the fields. Every command has a field `idempotency`."""
 
     name: ClassVar[str] = ""  # its name in requests; empty if it can't be requested by name
     takes: ClassVar[tuple[Parameter, ...]] = ()  # its parameters other than keys
@@ -170,7 +188,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         return False
 
     def searched(self, machine: Machine) -> int:
-        """Returns the number of keys in ranges that it deletes or must scan."""
+        """Returns the number of keys in ranges that it deletes or must scan. Below level 5, `apply` refuses a
+        transaction by this count, so unlike `range_keys` it must never change."""
         return 0
 
     def range_keys(self, machine: Machine) -> int:
@@ -178,7 +197,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         return 0
 
     def as_requested(self) -> Self:
-        """Returns the operation as the client requested it, without values from the node's settings."""
+        """Returns the operation as the client requested it, without values from the node's settings. A retry
+        under an idempotency key then has the same fingerprint at every node."""
         return self
 
     def leases(self) -> Iterable[int]:
@@ -286,7 +306,7 @@ class KeyWrite(KeyOperation, frozen=True):
             caller.check_key("read", self.key)
 
     def response_bytes(self, incoming: Incoming) -> int:
-        size = incoming.held(self.key) if self.return_previous else 0
+        size = incoming.key_bytes(self.key) if self.return_previous else 0
         incoming.note(self.key, self.size_bytes)
         return size
 
@@ -306,5 +326,5 @@ def size_of(key: Key, value: bytes, content_type: str) -> int:
 
 
 def references(records: Iterable[Record | None]) -> list[Reference]:
-    """Returns the references among the records."""
+    """Returns where the records' values are in the store. Skips absent keys, and values in memory."""
     return list(filter(None, map(record.reference, filter(None, records))))

@@ -1,11 +1,22 @@
-"""The commands that change tokens and roles, which `kv/tokens.py` defines."""
+"""The commands that change tokens and roles, which `kv/tokens.py` defines.
+
+Each one that succeeds advances the store's revision, although it changes no key. The commands for etcd's
+users, in `users.py`, change the same table and don't.
+"""
 
 from __future__ import annotations
 
 from typing import ClassVar, Literal
 
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operation, Rights, Sizes
+from raftkv.kv.operations.operation import (
+    NOMINAL_GROWTH,
+    ClusterOperation,
+    Idempotency,
+    Operation,
+    Rights,
+    Sizes,
+)
 from raftkv.kv.operations.users import UserCommand
 from raftkv.kv.tokens import PREFIX_ROLES, ROLES_MAX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
 from raftkv.levels import WITH_ROLES
@@ -21,11 +32,15 @@ class TokenRevoked(Result, frozen=True, gc=False, tag="r"):
 
 
 class TokenRefused(Refused, frozen=True, gc=False, tag="f"):
-    """`exists`: there is a token with this id. `taken`: the identity has a token. `too_many`: the limit is
-    reached. `not_first`: there are other tokens. `missing`: there is no token with this id. `last_admin`:
-    nobody could create tokens any more. `root`: `auth enable` depends on that user or role."""
-
-    reason: Literal["exists", "too_many", "not_first", "missing", "last_admin", "taken", "root"]
+    reason: Literal[
+        "exists",  # There is a token with this id.
+        "too_many",  # The limit on tokens is reached.
+        "not_first",  # The command was `only_first`, and there are other tokens.
+        "missing",  # There is no token with this id.
+        "last_admin",  # Without this token, nobody could create tokens any more.
+        "taken",  # The identity has a token already.
+        "root",  # `auth enable` depends on this user or role.
+    ]
 
 
 class RoleChanged(Result, frozen=True, gc=False, tag="R"):
@@ -55,11 +70,12 @@ class CreateToken(Operation, frozen=True, tag="k"):
 
     @property
     def level(self) -> int:
-        older = all(grant.role in PREFIX_ROLES for grant in self.token.grants)
-        return self.since if older else SetRole.since
+        """Older releases know only the built-in roles that are granted for a prefix."""
+        has_only_prefix_roles = all(grant.role in PREFIX_ROLES for grant in self.token.grants)
+        return self.since if has_only_prefix_roles else WITH_ROLES
 
     def growth(self, sizes: Sizes) -> int:
-        return 1  # exempt from the quota, but it does take space
+        return NOMINAL_GROWTH
 
 
 class CreateIdentityToken(Operation, frozen=True, tag="K"):
@@ -79,7 +95,7 @@ class CreateIdentityToken(Operation, frozen=True, tag="K"):
         caller.check_cluster()
 
     def growth(self, sizes: Sizes) -> int:
-        return 1
+        return NOMINAL_GROWTH
 
 
 def _create(machine: Machine, token: Token, revision: int) -> TokenCreated | TokenRefused:
@@ -106,7 +122,7 @@ class RevokeToken(Operation, frozen=True, tag="r"):
             return TokenRefused("root")
         # `is_root` is the better rule, and the request handler checks it. This check must stay as it
         # is, so that members on different releases reach the same result.
-        if token.lasts and sum(token.lasts for token in tokens) == 1:
+        if token.lasts and not any(other.lasts for other in tokens if other.id != token.id):
             return TokenRefused("last_admin")
         tokens.delete(self.id)
         machine.revision = revision
@@ -134,7 +150,7 @@ class SetRole(ClusterOperation, frozen=True, tag="R"):
         return RoleChanged(revision)
 
     def growth(self, sizes: Sizes) -> int:
-        return 1
+        return NOMINAL_GROWTH
 
 
 class DeleteRole(ClusterOperation, frozen=True, tag="R-"):

@@ -11,7 +11,7 @@ from typing import ClassVar, Literal
 from msgspec.structs import replace
 
 from raftkv.kv.machine import Machine, prefix_end
-from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Sizes
+from raftkv.kv.operations.operation import NOMINAL_GROWTH, ClusterOperation, Idempotency, Sizes
 from raftkv.kv.tokens import (
     PERMISSIONS_MAX,
     PREFIX_ROLES,
@@ -55,8 +55,8 @@ class AuthRefused(Refused, frozen=True, gc=False, tag="U!"):
 
 
 class AuthCommand(ClusterOperation, frozen=True):
-    """`anonymous`: the request was admitted without a token. It must not take effect if `auth enable` got
-    into the log before it."""
+    """A change of users or roles. `anonymous` means that its request was admitted without a token. Such a
+    command is refused if `auth enable` got into the log before it."""
 
     since: ClassVar[int] = WITH_USERS
 
@@ -73,6 +73,8 @@ class AuthCommand(ClusterOperation, frozen=True):
 
 
 class SwitchAuth(AuthCommand, frozen=True, tag="Ue"):
+    """Enables or disables authentication. Enabling needs a user root, or nobody could undo it."""
+
     enabled: bool
     idempotency: Idempotency | None = None
 
@@ -86,8 +88,10 @@ class SwitchAuth(AuthCommand, frozen=True, tag="Ue"):
                 return "no_root_user"
             if ROOT not in root.roles:
                 return "no_root_role"
-        # In etcd, only disabling advances the revision.
-        tokens.set_state(AuthState(self.enabled, state.revision + (not self.enabled), state.switches + 1))
+        revision = (
+            state.revision if self.enabled else state.revision + 1
+        )  # As in etcd, only disabling counts.
+        tokens.set_state(AuthState(self.enabled, revision, state.switches + 1))
         return None
 
 
@@ -105,10 +109,12 @@ class AddUser(AuthCommand, frozen=True, tag="U+"):
         return None
 
     def growth(self, sizes: Sizes) -> int:
-        return 1  # exempt from the quota, but it does take space
+        return NOMINAL_GROWTH
 
 
 class DeleteUser(AuthCommand, frozen=True, tag="U-"):
+    """Deletes the user, and the tokens that were made from it."""
+
     user: str
     idempotency: Idempotency | None = None
 
@@ -120,7 +126,7 @@ class DeleteUser(AuthCommand, frozen=True, tag="U-"):
             return "no_user"
         for token in (*tokens.made_from(user.id), user):
             tokens.delete(token.id)
-        _advance(tokens)
+        _advance_revision(tokens)
         return None
 
 
@@ -201,7 +207,7 @@ class AddRole(AuthCommand, frozen=True, tag="UR+"):
         return None
 
     def growth(self, sizes: Sizes) -> int:
-        return 1
+        return NOMINAL_GROWTH
 
 
 class RemoveRole(AuthCommand, frozen=True, tag="UR-"):
@@ -214,7 +220,7 @@ class RemoveRole(AuthCommand, frozen=True, tag="UR-"):
         if self.role not in tokens.roles:
             return "no_role"
         tokens.delete_role(self.role)
-        _advance(tokens)
+        _advance_revision(tokens)
         return None
 
 
@@ -236,7 +242,7 @@ class GrantPermission(AuthCommand, frozen=True, tag="UP+"):
         return None
 
     def growth(self, sizes: Sizes) -> int:
-        return 1
+        return NOMINAL_GROWTH
 
 
 class RevokePermission(AuthCommand, frozen=True, tag="UP-"):
@@ -280,14 +286,15 @@ def _without(role: Role, key: bytes, range_end: bytes) -> RangeRole:
 
 
 def _store(tokens: TokenTable, record: User | Role) -> None:
+    """Adds or replaces a user or a role, in a new auth revision."""
     if isinstance(record, User):
         tokens.set(record)
     else:
         tokens.set_role(record)
-    _advance(tokens)
+    _advance_revision(tokens)
 
 
-def _advance(tokens: TokenTable) -> None:
+def _advance_revision(tokens: TokenTable) -> None:
     state = tokens.state
     tokens.set_state(replace(state, revision=state.revision + 1))
 

@@ -134,8 +134,8 @@ def test_a_range_counts_exactly_the_earlier_writes_within_it() -> None:
         for key in keys:
             incoming.note(key, rng.randrange(100))
         expected = sum(size for key, size in incoming.items() if start <= key < end)
-        assert incoming.first_of(start, end, 1, None) == expected
-    assert incoming.first_of(b"", None, 1, None) == sum(incoming.values())
+        assert incoming.range_bytes(start, end, 1, None) == expected
+    assert incoming.range_bytes(b"", None, 1, None) == sum(incoming.values())
 
 
 @pytest.mark.parametrize("kind", [Compact, TrimHistory])
