@@ -48,8 +48,11 @@ class KeepHistory(ClusterOperation, frozen=True, tag="h"):
 
 
 class BeginTerm(KeepHistory, frozen=True, tag="H"):
-    """Replaces `KeepHistory` from level 5 on. It also tells the state machine the cluster's level, and the
-    window for etcd's clients if that differs."""
+    """Replaces `KeepHistory` from level 5 on. `lasting` is the window for etcd's clients, if that differs.
+
+    `cluster_level` becomes `Machine.level`. Leaders leave it at its default, even in a cluster of a higher
+    level, because no later level has changed how an existing command is applied.
+    """
 
     since: ClassVar[int] = WITH_ANNOUNCEMENTS
 

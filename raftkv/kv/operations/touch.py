@@ -53,10 +53,14 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     ) -> Written | PreconditionFailed | LeaseRefused:
         if old is None:
             return PreconditionFailed(0)
+        # At the limit of leases, this also refuses a touch that only removes the TTL. That is needless, but
+        # members of all releases must reach the same result.
         refused = refusal(machine, self.lease)
         if refused is not None:
             return refused
-        lease = self.lease or (machine.own_lease(self.ttl_ms) if self.ttl_ms else 0)
+        lease = self.lease
+        if self.ttl_ms and not lease:
+            lease = machine.own_lease(self.ttl_ms)
         item = record.item(self.key, old)
         new = record.pack(
             item.create_revision, revision, item.version + 1, item.content_type, item.value, lease

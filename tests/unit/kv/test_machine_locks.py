@@ -77,6 +77,16 @@ def test_every_way_to_get_a_lease_stops_at_the_limit(log: Log, monkeypatch: pyte
     assert log(Touch(b"a", lease=1)) == Written(3, False)
 
 
+def test_at_the_limit_only_a_put_removes_a_ttl_as_in_all_releases(
+    log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leases, "LEASES_MAX", 1)
+    log(LeasedPut(b"a", b"", ttl_ms=1000))
+
+    assert log(Touch(b"a")) == LeaseRefused("too_many")
+    assert (log(Put(b"a", b"")), log.machine.leases.count) == (Written(3, False), 0)
+
+
 @pytest.mark.parametrize("lease", [2, (1 << 64) - 1])
 def test_the_keys_of_a_lease_are_told_from_those_of_its_neighbours(log: Log, lease: int) -> None:
     keys = [b"app/%03d/x" % number for number in range(400)]  # more than a block of the table
