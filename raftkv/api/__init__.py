@@ -9,7 +9,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     pipeline.py    the steps of a request, in order
     request.py     a request, and the plan that a protocol decodes it to
     inputs.py      reads its key, its path parameter or its JSON body
-    routes.py      the native API's routes, and `parameters.py` their query parameters
+    routes/        the native API's routes, and `parameters.py` their query parameters
     router.py      matches a request to an endpoint of either API
     admission.py   authenticates the caller, and authorizes the route and each operation
     scheduler.py   keeps expensive requests from delaying cheap ones

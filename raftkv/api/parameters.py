@@ -1,4 +1,4 @@
-"""The query parameters that the routes of `routes.py` share."""
+"""The query parameters that the routes of `routes/` share."""
 
 from __future__ import annotations
 

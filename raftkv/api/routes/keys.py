@@ -1,0 +1,192 @@
+"""The routes of keys, ranges, transactions and batches. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import get_args
+
+from raftkv.api import parameters as query
+from raftkv.api.routes import codes
+from raftkv.api.routes.route import Route, read_route, write_route
+from raftkv.kv.operations import Delete, KeyWrites, Put
+from raftkv.kv.operations.parameter import VALUE, Parameter
+from raftkv.wire.responses import JSON, NDJSON
+
+CONDITION_HEADERS = ("If-Match", "If-None-Match")
+KEY_TEMPLATE = "/v1/kv/{key}"
+STORE_TEMPLATE = "/v1/kv"
+
+# Single-key writes. Put and delete have their own HTTP methods; the others share POST, selected by `op`.
+WRITES: dict[str, type[KeyWrites]] = {kind.name: kind for kind in get_args(KeyWrites) if kind.name}
+POSTED = {name: kind for name, kind in WRITES.items() if name not in ("put", "delete")}
+OP = Parameter(
+    "op",
+    "choice",
+    "The operation: " + "; ".join(f"{name} {kind.does}" for name, kind in POSTED.items()) + ".",
+    choices=tuple(POSTED),
+)
+
+
+def _in_query(*kinds: type[KeyWrites]) -> tuple[Parameter, ...]:
+    """Returns the query parameters of these operations. The value is sent in the body instead."""
+    return tuple(
+        dict.fromkeys(parameter for kind in kinds for parameter in kind.takes if parameter is not VALUE)
+    )
+
+
+ON_KEY: tuple[Route, ...] = (
+    read_route(
+        "get_key",
+        "GET /v1/kv/{key}",
+        "Read one key",
+        {200: "The value.", 206: "The requested byte range.", 304: "The value has not changed."},
+        access="read_key",
+        parameters=(query.FORMAT, query.REVISION, query.POLL, *query.FRESHNESS),
+        headers=(*CONDITION_HEADERS, "Range", "If-Range"),
+        produces=("*/*", JSON),
+        problems=(*codes.PAST, "key_not_found", "precondition_failed", "range_not_satisfiable"),
+    ),
+    write_route(
+        "put_key",
+        "PUT /v1/kv/{key}",
+        "Write one key",
+        {200: "Replaced.", 201: "Created."},
+        access="write_key",
+        body="*/*",
+        parameters=(query.IF_REVISION, *_in_query(Put), *query.FENCE),
+        headers=CONDITION_HEADERS,
+        problems=(
+            *codes.WRITE,
+            *codes.GROW,
+            "precondition_failed",
+            "lock_lost",
+            "value_too_large",
+            "lease_not_found",
+            "too_many_leases",
+            "store_unavailable",
+        ),
+    ),
+    write_route(
+        "delete_key",
+        "DELETE /v1/kv/{key}",
+        "Delete one key",
+        {200: "`deleted` is 1, or 0 if the key didn't exist."},
+        access="write_key",
+        parameters=(query.IF_REVISION, *_in_query(Delete), *query.FENCE),
+        headers=CONDITION_HEADERS,
+        problems=(*codes.WRITE, "precondition_failed", "lock_lost"),
+    ),
+    write_route(
+        "change_key",
+        "POST /v1/kv/{key}",
+        "Change the value of one key",
+        {200: "The revision, and the result: the value's new length, or the sum."},
+        access="write_key",
+        body="*/*",
+        parameters=(OP, *_in_query(*POSTED.values()), query.IF_REVISION, *query.FENCE),
+        headers=CONDITION_HEADERS,
+        problems=(
+            *codes.WRITE,
+            *codes.GROW,
+            "precondition_failed",
+            "lock_lost",
+            "value_too_large",
+            *codes.COLD,
+            "not_a_number",
+        ),
+    ),
+)
+
+
+# `/v1/kv?key=` takes one parameter more than `/v1/kv/{key}`.
+BY_QUERY: dict[str, Route] = {
+    route.method: replace(route, template=STORE_TEMPLATE, parameters=(query.KEY, *route.parameters))
+    for route in ON_KEY
+}
+
+ROUTES: tuple[Route, ...] = (
+    *ON_KEY,
+    read_route(
+        "list_keys",
+        "GET /v1/kv",
+        "Read a range of keys, in key order, in pages",
+        {200: "One page, as of its revision.", 304: "Nothing has changed after `after`."},
+        access="read_range",
+        parameters=(
+            query.PREFIX,
+            query.START,
+            query.END,
+            query.LIMIT,
+            Parameter("cursor", "text", "`next_cursor` of the previous page."),
+            Parameter("keys_only", "boolean", "Omit the values."),
+            Parameter(
+                "delimiter",
+                "bytes",
+                "Group keys by their common prefix up to this delimiter, like directories.",
+            ),
+            query.REVISION,
+            query.POLL,
+            *query.FRESHNESS,
+        ),
+        headers=("Accept",),
+        produces=(JSON, NDJSON),
+        problems=codes.PAST,
+    ),
+    write_route(
+        "delete_prefix",
+        "DELETE /v1/kv",
+        "Delete keys by prefix or range, atomically",
+        {200: "The number of deleted keys, and whether there are more."},
+        access="write_range",
+        parameters=(
+            query.PREFIX,
+            query.DELETE_LIMIT,
+            Parameter("all", "boolean", "Delete every key."),
+            query.START,
+            query.END,
+            *query.FENCE,
+        ),
+        problems=(*codes.WRITE, "lock_lost"),
+    ),
+    write_route(
+        "transact",
+        "POST /v1/txn",
+        "Run several operations atomically if conditions hold",
+        {200: "The branch that ran, and a response for each of its operations."},
+        access="operations",
+        body=JSON,
+        parameters=query.FENCE,
+        problems=(
+            *codes.WRITE,
+            *codes.GROW,
+            "lock_lost",
+            "value_too_large",
+            *codes.COLD,
+            "result_unavailable",
+            "value_not_inline",
+            "not_a_number",
+            "lease_not_found",
+            "too_many_leases",
+        ),
+    ),
+    write_route(
+        "batch",
+        "POST /v1/batch",
+        "Run many single operations in one stream; not atomic",
+        {200: "One result per line, in order, each with its own status."},
+        access="operations",
+        body=NDJSON,
+        parameters=query.FENCE,
+        produces=(NDJSON,),
+    ),
+    read_route(
+        "export",
+        "GET /v1/export",
+        "Export all keys at one revision",
+        {200: "One item per line, in key order. The last line has _end, count, revision and sha256."},
+        access="read_range",
+        parameters=(query.PREFIX, *query.FRESHNESS),
+        produces=(NDJSON,),
+        problems=("too_stale",),
+    ),
+)
