@@ -13,6 +13,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     router.py      matches a request to an endpoint of either API
     admission.py   authenticates the caller, and authorizes the route and each operation
     scheduler.py   keeps expensive requests from delaying cheap ones
+    costs.py       estimates which writes are expensive
     reads.py       freshness parameters and long polls
     writes.py      prepares a write: fencing, authorization and the idempotency key
     leases.py      grants, revokes and lists leases

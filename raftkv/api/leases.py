@@ -7,6 +7,7 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
+from raftkv.api import costs
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
 from raftkv.api.writes import permit_lease, write
@@ -46,7 +47,8 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
 
 async def lock_turn(request: Request, prefix: bytes) -> None:
     """Waits for a turn to scan all keys under a lock's prefix, as a fenced write does."""
-    request.wrote(0, await request.range_turn(Fenced(prefix, 0, Put(prefix, b""))))
+    fenced_write = Fenced(prefix, 0, Put(prefix, b""))  # It is only measured, never proposed.
+    costs.charge(request, keys=await costs.range_turn(request, fenced_write))
 
 
 def lock_client(request: Request) -> Client:

@@ -27,7 +27,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, cast
 
-from raftkv.api import writes
+from raftkv.api import costs, writes
 from raftkv.api.admission import Admission
 from raftkv.api.inputs import key_of, refuse_conditions
 from raftkv.api.relay.relay import Relay
@@ -165,7 +165,7 @@ class Pipeline(RequestPipeline):
             if type(command) is Put:
                 return True
             # A transaction that only reads bypasses the log, and one over many keys waits for its turn.
-            is_short = plan.is_short or not (command.only_reads or request.many_range_keys(command))
+            is_short = plan.is_short or not (command.only_reads or costs.many_range_keys(request, command))
             return is_short and not self._awaits_history()
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision  # It may have to wait until this is applied here.

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
@@ -18,26 +18,19 @@ from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
-from raftkv.errors import BadRequest, Overloaded
-from raftkv.kv.operations import Command, Fenced, Get, GetRange, Transaction
+from raftkv.errors import Overloaded
+from raftkv.kv.operations import Command, Get, GetRange
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_OWNED_KEYS
 from raftkv.metrics import Derive, RequestTimes
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import LINEARIZABLE, Freshness
+from raftkv.service.reads import Freshness
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values.cache import Read
 from raftkv.wire.body import Body, Carrier, no_room
 from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
-
-# Event loop time per byte that each node spends to receive, log, send and apply a large write.
-SECONDS_PER_BYTE: Final = 4e-9
-SECONDS_PER_KEY: Final = 0.7e-6  # to delete, read or search one key of a range
-RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
-# --transaction-keys-max is meant for this timeout. A client that waits longer can get more work done.
-KEYS_LIMIT_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -402,14 +395,14 @@ class Request:
         ConnectionResetError if the client is gone."""
         await self.write_turn()
         server = self.connection.server
-        if server.memory.is_filled_by(self._caller_id):
+        if server.memory.is_filled_by(self.charged_to):
             raise no_room(server)
 
     async def write_turn(self) -> None:
         """Like `turn`, for a write that is expensive on every node but has a small response."""
         try:
             async with asyncio.timeout(seconds_until(self.deadline)):
-                await self.pipeline.turns.take(self._caller_id)
+                await self.pipeline.turns.take(self.charged_to)
         except TimeoutError:
             raise Overloaded(
                 f"after {self.timeout_s:g} s, this request was still queued behind large ones; nothing was "
@@ -420,47 +413,11 @@ class Request:
 
     async def next_turn(self) -> None:
         """Like `turn`, for each further part of a large response. It has no timeout."""
-        await self.pipeline.turns.take(self._caller_id, continuation=True)
-
-    def many_range_keys(self, command: Command) -> int:
-        """Returns the number of keys that every node will scan for this write, or 0 if they are few."""
-        keys = command.range_keys(self.pipeline.service.consensus.machine)
-        return keys if keys > RANGE_KEYS_LONG else 0
-
-    async def check_work(self, command: Command, keys: int, freshness: Freshness = LINEARIZABLE) -> int:
-        """Raises BadRequest if a transaction would visit too many keys. Other commands visit each key only
-        once, and a range that could not be deleted would be worse than a slow delete.
-
-        `keys` are its `many_range_keys`. Returns them, or a closer count if they exceed the limit."""
-        limit = int(self.limits.transaction_keys_max * max(1.0, self.timeout_s / KEYS_LIMIT_TIMEOUT_S))
-        transaction = command.command if isinstance(command, Fenced) else command
-        if keys <= limit or not isinstance(transaction, Transaction):
-            return keys
-        await self.service.read_barrier(freshness, deadline=self.deadline)
-        visited = await self.service.visited_keys(transaction, limit, self.deadline)
-        if visited > limit:
-            raise BadRequest(
-                f"the ranges of this transaction count as at least {visited} keys, and the limit is {limit} "
-                "(--transaction-keys-max); use fewer or smaller ranges, or a longer timeout"
-            )
-        return visited
-
-    async def range_turn(self, command: Command) -> int:
-        """Returns `many_range_keys`, after a `write_turn` if there are any. Raises like `check_work`."""
-        keys = self.many_range_keys(command) if self.service.accepts_writes else 0
-        if not keys:
-            return 0
-        keys = await self.check_work(command, keys)
-        await self.write_turn()
-        self.pipeline.turns.keep(keys * SECONDS_PER_KEY)
-        return keys
-
-    def wrote(self, size_bytes: int, keys: int) -> None:
-        """Charges the caller for an applied write of `size_bytes` that scanned `keys` keys."""
-        self.pipeline.turns.spent(self._caller_id, size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)
+        await self.pipeline.turns.take(self.charged_to, continuation=True)
 
     @property
-    def _caller_id(self) -> str:
+    def charged_to(self) -> str:
+        """Whose turns the request uses: the token's id, or without a token the client's address."""
         return self.caller.id or self.connection.who
 
     def permit(self, operation: Command | Get | GetRange) -> None:

@@ -11,6 +11,7 @@ import msgspec
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
+from raftkv.api import costs
 from raftkv.api.admission import Admission
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, Forbidden, NotReady
@@ -60,7 +61,7 @@ async def write(
         )
     if conditions is not None and conditions.revisions:
         command = await choose_revision(request, command, conditions.revisions)
-    keys = await request.range_turn(command)
+    keys = await costs.range_turn(request, command)
     applied = await request.service.write(
         command,
         deadline=request.deadline,
@@ -68,7 +69,7 @@ async def write(
         owner=request.caller.id,
         forward=request.may_forward,
     )
-    request.wrote(size_bytes, max(keys, getattr(applied.result, "deleted", 0)))
+    costs.charge(request, keys=max(keys, getattr(applied.result, "deleted", 0)), size_bytes=size_bytes)
     return result_of(request, applied, first=not attempt)
 
 
@@ -76,7 +77,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     """Runs a transaction that writes nothing on this node. It is not logged, so it needs no key."""
     command = prepare(request, command)
     await request.service.read_barrier(freshness, deadline=request.deadline)
-    await request.check_work(command, request.many_range_keys(command), freshness)
+    await costs.check_work(request, command, costs.many_range_keys(request, command), freshness)
     await request.turn()
     result = await request.service.read(command, request.deadline)
     request.admission.recheck_token(request.caller)

@@ -24,6 +24,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from raftkv.access.audit import Touched
+from raftkv.api import costs
 from raftkv.api.inputs import refuse_media_type
 from raftkv.api.request import Request, Streamed
 from raftkv.api.writes import fence_of, prepare
@@ -209,8 +210,8 @@ class Batch:
     async def _is_long(self, operation: Fenced) -> bool:
         """Whether many keys have the lock's prefix. Every node scans all of them, so such lines wait for
         their turn and run one at a time."""
-        keys = await self._request.range_turn(operation)
-        self._request.wrote(0, keys)
+        keys = await costs.range_turn(self._request, operation)
+        costs.charge(self._request, keys=keys)
         return keys > 0
 
     def _prepared(self, line: Line | RaftkvError, number: int) -> Line | RaftkvError:
