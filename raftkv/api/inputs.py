@@ -11,13 +11,7 @@ import msgspec
 from raftkv.api.request import Request
 from raftkv.api.routes import CONDITION_HEADERS
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.wire.parsing import (
-    body_too_large,
-    check_key,
-    decoded,
-    media_type,
-    quoted,
-)
+from raftkv.wire.parsing import body_too_large, check_key, decoded, media_type, quoted
 from raftkv.wire.problems import UnsupportedMediaType
 from raftkv.wire.responses import JSON
 
@@ -28,20 +22,20 @@ _Body = TypeVar("_Body")
 
 def key_of(request: Request) -> bytes:
     """Returns the key from the path or from `?key=`. Raises BadRequest or KeyTooLarge."""
-    rest = request.rest
-    if rest is None:
+    in_path = request.path_argument
+    if in_path is None:
         key: bytes = request.query["key"]
         return key
     limits = request.pipeline.limits
-    if PERCENT not in rest and 0 < len(rest) <= limits.key_bytes_max:  # a request line is ASCII
-        return rest
-    return check_key(decoded(rest, "path: key"), "path: key", limits)
+    if PERCENT not in in_path and 0 < len(in_path) <= limits.key_bytes_max:  # a request line is ASCII
+        return in_path
+    return check_key(decoded(in_path, "path: key"), "path: key", limits)
 
 
 def path_parameter(request: Request, name: str) -> str:
     """Returns the variable part of the path, decoded. `name` is for the error. Raises BadRequest."""
-    assert request.rest is not None
-    return decoded(request.rest, f"path: {name}").decode()
+    assert request.path_argument is not None
+    return decoded(request.path_argument, f"path: {name}").decode()
 
 
 def refuse_conditions(request: Request) -> None:

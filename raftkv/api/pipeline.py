@@ -337,7 +337,7 @@ class Pipeline(RequestPipeline):
                 cast(Restarting, request.connection).restart_in_task(request)
                 return
             if request.touched is not None:
-                request.record(response.status)
+                request.audit_keys(response.status)
             if response.status == 429 and "Raftkv-Forwarded-By" not in request.headers:
                 request.connection.throttle()  # a relaying node's connection also carries other clients
             request.response = response
@@ -424,7 +424,7 @@ class Pipeline(RequestPipeline):
         request.timeout_s = parse_timeout(query, self.limits)
         request.due = min(request.due, monotonic() + request.timeout_s)
         try:
-            request.endpoint, request.rest = self.router.find(method, path, query, ops=ops)
+            request.endpoint, request.path_argument = self.router.find(method, path, query, ops=ops)
         except RaftkvError as error:
             refused, is_open = error.bare(), False
         else:
@@ -522,9 +522,9 @@ class Pipeline(RequestPipeline):
                 status=status,
                 revision=self.service.machine.revision,
                 request_id=request.request_id,
-                target=request.target_id or (request.rest or b"").decode("ascii", "replace"),
+                target=request.audit_target or (request.path_argument or b"").decode("ascii", "replace"),
             )
-        request.record(status)
+        request.audit_keys(status)
 
     def _begin_span(self, request: Request) -> None:
         """A request that may be relayed needs its span before it ends. Others get theirs in `measure`."""

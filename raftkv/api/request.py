@@ -1,4 +1,15 @@
-"""The request and plan types that connections, the pipeline and handlers share."""
+"""A request, and the types through which connections, the pipeline and handlers pass it on.
+
+A connection creates the `Request`, and the router finds its `Endpoint`. The endpoint's handler is one of two
+kinds:
+
+- An ordinary `Handler` is a coroutine that returns a `Response`, or a `Streamed` one.
+- A `Planned` handler only decodes the request to a *plan*: a `Write`, a `Lookup` or a `Renewal`. The pipeline
+  executes the plan, and can often do so without a task (`fast_path.py`).
+
+Requests and plans are plain classes with `__slots__`, because compiled code creates those faster than
+dataclasses. For speed, too, their constructors are called without keywords.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
@@ -32,17 +43,20 @@ from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 
+DENIED: Final = frozenset({401, 403, 429})  # These statuses have an audit event of their own.
+
 
 @dataclass(frozen=True, slots=True)
 class Streamed:
-    """A response whose body is generated while it is sent. `holds` is the memory that it pins, in bytes.
-    `size_bytes` is the length of the body, if gRPC is to send it as one message."""
+    """A response whose body is generated while it is sent."""
 
     head: Response
     chunks: AsyncIterator[bytes]
-    then: Callable[[bool], asyncio.Protocol] | None = None  # takes over afterwards; True means chunked
-    holds: int = 0
-    size_bytes: int | None = None
+    # Returns a protocol that takes the connection over after the last chunk, as a watch does. The argument
+    # says whether the protocol must frame its output as HTTP/1.1 chunks.
+    then: Callable[[bool], asyncio.Protocol] | None = None
+    holds: int = 0  # the bytes that `chunks` keeps in memory until they are sent
+    size_bytes: int | None = None  # the length of the body, if gRPC is to send it as one message
 
     @property
     def has_content_length(self) -> bool:
@@ -81,8 +95,10 @@ class Prefetch(NamedTuple):
 
 
 class Lookup:
-    """The plan of a request that reads one key. `encode` gets the key and its record. `operation` is what to
-    authorize, unless the route covers it. Unless it `needs_value`, `encode` may get a cold value's reference.
+    """The plan of a request that reads one key. `encode` gets the key, and its record or None.
+
+    `operation` is authorized before the read. It is None if the route's access rule covers the key. Without
+    `needs_value`, a cold value is not fetched from the store, so the record may hold only a reference.
     """
 
     __slots__ = ("encode", "freshness", "key", "needs_value", "operation", "prefetch")
@@ -143,17 +159,25 @@ class OtherApi:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Endpoint:
-    """A route for one method, with its handler. `label` is the route's name in logs and metrics."""
+    """A route for one method, with its handler. `label` is the route's name in logs and metrics.
+
+    Only the endpoint of an unmatched request has neither a `route` nor a `handler`.
+    """
 
     method: str
     label: str
     effect: Effect
     times: RequestTimes
-    uses_store: bool = False
+    uses_store: bool = False  # It reads or writes replicated data, unlike a probe.
     route: Route | None = None
     handler: Handler | None = None
     decode: Callable[[Request], Plan] | None = None  # of a `Planned` handler
     render: Callable[[Request, Response], Response] | None = None  # see `OtherApi`
+
+    @property
+    def is_native(self) -> bool:
+        """Whether it belongs to raftkv's own API, and not to the `OtherApi`."""
+        return self.render is None
 
 
 class Query:
@@ -197,7 +221,10 @@ class RequestConnection(Carrier, Protocol):
         """Slows down a client that sends too many requests."""
         ...
 
-    def identified(self, request: Request) -> None: ...
+    def identified(self, request: Request) -> None:
+        """Called when a request turns out to come from another than `caller`."""
+        ...
+
     def is_next(self, request: Request) -> bool:
         """Whether no other response has to be written before this request's."""
         ...
@@ -219,29 +246,29 @@ class Request:
     """
 
     __slots__ = (
+        "audit_target",
         "began",
+        "body_reader",
         "caller",
         "connection",
         "deferred",
         "due",
         "ending",
         "endpoint",
-        "extra",
+        "extra_headers",
         "head",
-        "lease",
+        "lease_to_revoke",
         "parsed",
+        "path_argument",
         "pipeline",
         "plan",
         "relayed",
         "request_id",
         "response",
-        "rest",
         "revision",
         "sent_on",
         "span",
-        "stream",
         "target",
-        "target_id",
         "timeout_s",
         "touched",
         "trace",
@@ -261,35 +288,50 @@ class Request:
         timeout_s: float = 0.0,
         due: float = inf,
         value: bytes = b"",
-        rest: bytes | None = None,
+        path_argument: bytes | None = None,
     ) -> None:
         self.pipeline = pipeline
         self.connection = connection
-        self.endpoint = endpoint
-        self.head = head
-        self.target = target  # the path and the query
-        self.parsed = parsed
         self.request_id = request_id
-        self.began = began  # On the monotonic clock. `waited` moves it, so it only serves to measure.
+
+        # What the client has sent.
+        self.head = head
+        self.target = target  # the path and the query, still percent-encoded
+        self.value = value  # the whole body; in a task, only once a `Planned` handler has received it
+        self.body_reader: Body | None = None  # None while the request has needed no task; see `body`
+
+        # What the router has found. Until then, these are `Router.unmatched`, `Router.no_query` and None.
+        self.endpoint = endpoint
+        self.parsed = parsed
+        self.path_argument = path_argument  # the key or the id in the path, still percent-encoded
+
+        # Times, on the monotonic clock.
+        self.began = began  # `waited` moves it, so it only serves to measure.
         self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
         self.due = due  # when the response is due, if no time goes into the transfer of a body
-        self.value = value  # the body, once it is complete
-        self.rest = rest  # the raw part of the path that the route's template leaves open
-        self.ending = PERSISTENT  # the last lines of the response's head in HTTP/1.1
-        self.stream: Body | None = None  # None while the request has needed no task; see `body`
+
+        # Who asks, and what the audit log will say.
         self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
-        self.plan: Plan | None = None  # set only if it was started without a task
-        self.deferred: Callable[[Request], None] | None = None  # called once this response is next
+        self.audit_target = ""  # what an administrator acts on; empty if `path_argument` says that
+        self.touched: Touched | None = None  # the keys that are yet to be audited, if keys are audited
+
+        # Only the fast path sets these. A request is "next" once all earlier ones on its connection have
+        # responded.
+        self.plan: Plan | None = None
+        self.deferred: Callable[[Request], None] | None = None  # a step to run once the request is next
+        self.relayed = False  # It is being relayed, or queued for that. No later write may overtake it.
+
+        # For a request that may be relayed to the leader.
+        self.sent_on = False  # The last attempt went to another node, so that node audits it.
+        self.span: AnySpan = None  # this node's span, if tracing is on
+        self.trace: TraceContext | None = None  # makes the leader's span a child of `span`
+        self.lease_to_revoke: int | None = None  # a lock's lease, if it is to end when the client leaves
+
+        # The response.
         self.response: Response | None = None  # set when it is ready, which may be before it is next
-        self.extra = ""  # header lines for the response, even for an error
-        self.revision: int | None = None  # the revision that was read, which may not be the newest
-        self.trace: TraceContext | None = None  # for the node that the request is relayed to
-        self.span: AnySpan = None
-        self.target_id = ""  # the target of an administrative request, for the audit log
-        self.touched: Touched | None = None  # the keys that it uses, if the audit log records keys
-        self.relayed = False  # being relayed to the leader, or queued for that
-        self.sent_on = False  # the last attempt went to another node
-        self.lease = 0  # of a lock request; the relay revokes it if the client leaves before the response
+        self.revision: int | None = None  # the revision that was read; None reports the newest
+        self.extra_headers = ""  # complete lines, which are sent even with an error
+        self.ending = PERSISTENT  # the last lines of the head in HTTP/1.1
 
     @property
     def service(self) -> KVService:
@@ -322,16 +364,17 @@ class Request:
 
     @property
     def body(self) -> Body:
-        if self.stream is None:
-            self.stream = Body.from_bytes(self.value, self.connection)
-        return self.stream
+        """The reader of the body. A request from the fast path gets one only if it continues in a task."""
+        if self.body_reader is None:
+            self.body_reader = Body.from_bytes(self.value, self.connection)
+        return self.body_reader
 
     @property
     def cause(self) -> bytes:
         """The request's key or prefix, for the load statistics."""
         subject = self.plan.command if isinstance(self.plan, Write) else self.plan
         key = getattr(subject, "key", None)
-        return key or self.rest or self.query.get("prefix") or b""
+        return key or self.path_argument or self.query.get("prefix") or b""
 
     @property
     def owner(self) -> str:
@@ -348,7 +391,9 @@ class Request:
     def routing(self) -> str:
         """How a follower handles the request if it needs the leader: forward, redirect or local. `--route`
         applies only to the native API, since the other API's clients can't follow a redirect."""
-        return self.head.routing or ("forward" if self.endpoint.render else self.pipeline.routing)
+        if self.head.routing is not None:
+            return self.head.routing
+        return self.pipeline.routing if self.endpoint.render is None else "forward"
 
     @property
     def may_forward(self) -> bool:
@@ -376,7 +421,7 @@ class Request:
     def deadline(self) -> Deadline:
         """The one deadline of all the request's steps. Time spent waiting for the client's body does not
         count, or a slow link could never deliver a large value."""
-        body = self.stream
+        body = self.body_reader
         return self.due if body is None else self.due + body.waited_s  # type: ignore[return-value]  # hot path
 
     def restart_deadline(self, seconds: float) -> None:
@@ -421,7 +466,8 @@ class Request:
         return self.caller.id or self.connection.who
 
     def permit(self, operation: Command | Get | GetRange) -> None:
-        """Raises Forbidden, Unauthenticated or NotAudited."""
+        """Authorizes an operation, and notes its keys for the audit log. Raises Forbidden, Unauthenticated or
+        NotAudited."""
         admission = self.pipeline.admission
         if admission.guard is not None:
             admission.operation(self.caller, operation)
@@ -431,10 +477,10 @@ class Request:
             admission.audit.check_touched(touched)
             self.touched = touched
 
-    def record(self, status: int) -> None:
+    def audit_keys(self, status: int) -> None:
         """Records in the audit log which keys the request used. Denials have an event of their own."""
         touched, self.touched = self.touched, None
-        if touched is None or self.sent_on or status in (401, 403, 429):
+        if touched is None or self.sent_on or status in DENIED:
             return
         self.admission.audit.touched(
             self.caller.who,
@@ -447,7 +493,7 @@ class Request:
 
     def add_header(self, name: str, value: str) -> None:
         """Adds a header to the response, even if that is an error response."""
-        self.extra += f"{name}: {value}\r\n"
+        self.extra_headers += f"{name}: {value}\r\n"
 
     def reply(self, response: Response) -> None:
         self.response = response

@@ -127,7 +127,7 @@ class StreamingCalls:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
             request.touched = request.admission.touched(request.route, None, {})
             request.permit(operation)
-            request.record(200)
+            request.audit_keys(200)
 
         def reserve_slots(count: int) -> bool:
             """The stream keeps its connection slots until it ends."""
@@ -169,7 +169,7 @@ class StreamingCalls:
             return status
         request.touched = request.admission.touched(request.route, None, {})
         leaders = locks.observe(request, _decode(LeaderRequest, payload))
-        request.record(200)
+        request.audit_keys(200)
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
         return OK

@@ -25,13 +25,7 @@ from typing import Final, cast
 
 from raftkv.api.request import Endpoint, Request
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.http.connection import (
-    EVICTION_S,
-    LINGER_S,
-    Server,
-    address_of,
-    certificate_of,
-)
+from raftkv.http.connection import EVICTION_S, LINGER_S, Server, address_of, certificate_of
 from raftkv.http.http1_responder import Responder
 from raftkv.http.http1_states import (
     CLOSED,
@@ -49,13 +43,7 @@ from raftkv.wire.body import EVICTION_GRACE_S, Body
 from raftkv.wire.http2.frames import PREFACE
 from raftkv.wire.pause_detector import waited_s
 from raftkv.wire.problems import RequestTimeout
-from raftkv.wire.request_head import (
-    NO_HEAD,
-    NO_LINE,
-    REQUEST_LINE,
-    Head,
-    check_unfinished,
-)
+from raftkv.wire.request_head import NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
 
 # Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
 PENDING_MAX: Final = 64
@@ -333,7 +321,7 @@ class Connection(Responder):
         """Whether a request may start before the earlier ones have their responses. A transaction runs alone,
         since its response can be large."""
         last = self.pending[-1]
-        if key is None or last.rest is None or last.endpoint.effect != endpoint.effect:
+        if key is None or last.path_argument is None or last.endpoint.effect != endpoint.effect:
             return False
         # A write that this node proposes or forwards itself could overtake one that it has relayed.
         return not (last.relayed and self._pipeline.service.accepts_writes)
@@ -348,7 +336,7 @@ class Connection(Responder):
         rest = body.feed(data[body_at:])
         if self._client_ended:
             body.cut()
-        request.stream = self._body = body
+        request.body_reader = self._body = body
         self._enter(TASK)
         # The task must not keep `line`, which refers to all of `data`. No budget would account for that.
         method, minor_version = line.group(1, 5)

@@ -18,11 +18,7 @@ from time import monotonic
 from typing import Final
 
 from raftkv.api.request import Request, Streamed
-from raftkv.http.connection import (
-    Server,
-    Stall,
-    send_streamed,
-)
+from raftkv.http.connection import Server, Stall, send_streamed
 from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
 from raftkv.http.http1_states import (
     CLOSED,
@@ -37,10 +33,7 @@ from raftkv.http.http1_states import (
 )
 from raftkv.wire.body import Body
 from raftkv.wire.pause_detector import reset
-from raftkv.wire.request_head import (
-    CLOSES,
-    PERSISTENT,
-)
+from raftkv.wire.request_head import CLOSES, PERSISTENT
 from raftkv.wire.responses import Response, fields_of
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -183,7 +176,7 @@ class Responder(ClientSocket):
         """Only a task can stream a large value. The reads that are pipelined behind this one keep their
         places, and are looked up when their responses are next."""
         if self.is_next(request):  # or else the connection is closed
-            request.extra = ""
+            request.extra_headers = ""
             self._task = self._pipeline.spawn(self._respond(request, None, request.body, chunked=True))
 
     async def _respond(self, request: Request, method: bytes | None, body: Body, *, chunked: bool) -> None:
@@ -203,7 +196,7 @@ class Responder(ClientSocket):
             body.release()
             # An error's traceback refers to the request. If the request kept its error as well, both would
             # stay in memory until the next garbage collection.
-            request.stream = request.head.refusal = None
+            request.body_reader = request.head.refusal = None
             if self._task is asyncio.current_task():  # The response may have started the next task.
                 self._task = None
 

@@ -55,7 +55,7 @@ class RequestStream(Stream):
         request = self._add_request(line, head)
         body = Body(0 if ends else None, self, awaits_continue=head.expects_continue)
         body.length = head.length
-        request.stream = self._body = body
+        request.body_reader = self._body = body
         return self._respond(request, body, ops=ops)
 
     def _add_request(self, line: re.Match[bytes], head: Head) -> Request:
@@ -82,7 +82,7 @@ class RequestStream(Stream):
             self.reset(INTERNAL_ERROR)
         finally:
             body.release()
-            request.stream = request.head.refusal = None  # see `http1_responder.py`
+            request.body_reader = request.head.refusal = None  # see `http1_responder.py`
 
     def responded(self, request: Request) -> None:
         response = request.response
@@ -104,7 +104,7 @@ class RequestStream(Stream):
             encoded(((":status", str(response.status)),))
             + _encoded_lines(heads.common(monotonic()))
             + _encoded_lines(heads.own(request, response))
-            + _encoded_lines(request.extra + fields)
+            + _encoded_lines(request.extra_headers + fields)
         )
         self._headers_sent = True
         self.link.send(header_frames(self.number, block, ends=ends))

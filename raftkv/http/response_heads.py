@@ -45,7 +45,5 @@ class ResponseHeads:
 
     def http1(self, request: Request, response: Response, fields: str, ending: str, now: float) -> bytes:
         """Returns the whole head for HTTP/1.1."""
-        status = STATUS_LINES[response.status]
-        return (
-            f"{status}{self.common(now)}{self.own(request, response)}{request.extra}{fields}{ending}".encode()
-        )
+        status, common, own = STATUS_LINES[response.status], self.common(now), self.own(request, response)
+        return f"{status}{common}{own}{request.extra_headers}{fields}{ending}".encode()

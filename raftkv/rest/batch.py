@@ -340,7 +340,7 @@ class Batch:
         request.touched = request.admission.touched(request.route, None, {})
         if request.touched is not None and operation is not None:
             operation.permit(request.touched)
-            request.record(status)
+            request.audit_keys(status)
 
     def _add_part(self, lines: Sequence[Line], size: int = 0) -> Part:
         part = Part(lines, self._lines_read + 1, size)

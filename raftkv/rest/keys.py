@@ -61,9 +61,11 @@ def _decode_read(request: Request) -> Plan:
 
 def _encode_lookup(request: Request, key: bytes, stored: record.Record | None) -> Response | Steps:
     if request.parsed.freshness.consistency == "stale":
-        request.extra += f"Raftkv-Consistency: stale\r\nRaftkv-Applied-Revision: {request.revision}\r\n"
+        request.extra_headers += (
+            f"Raftkv-Consistency: stale\r\nRaftkv-Applied-Revision: {request.revision}\r\n"
+        )
     else:
-        request.extra += "Raftkv-Consistency: linearizable\r\n"
+        request.extra_headers += "Raftkv-Consistency: linearizable\r\n"
     return _encode_item(request, key, stored)
 
 

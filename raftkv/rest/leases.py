@@ -85,5 +85,5 @@ def _described(request: Request, lease: Lease) -> schemas.Lease:
 
 
 def _lease_id(request: Request) -> int:
-    assert request.rest is not None
-    return lease_of(request.rest.decode("ascii", "replace"), "path: id")
+    assert request.path_argument is not None
+    return lease_of(request.path_argument.decode("ascii", "replace"), "path: id")

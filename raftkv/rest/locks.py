@@ -60,7 +60,7 @@ async def take_lock(request: Request) -> Response:
         request.head = request.head.under_key(secrets.token_hex(16))
     lease = lease_of(str(body.lease), "body.lease") if has_lease else _implicit_lease(request, prefix)
     if comeback is Comeback.NEVER:
-        request.lease = lease
+        request.lease_to_revoke = lease
     await _check_present(request)
     deadline = request.deadline
     request.due += wait_s  # The client has asked to wait that long, beyond its timeout.
@@ -114,8 +114,8 @@ async def _check_present(request: Request) -> None:
 
 
 def _comeback_without_lease(request: Request) -> Comeback:
-    # `request.lease` is set if this node is serving the request again, under a key that it made up.
-    has_own_key = "Idempotency-Key" in request.headers and not request.lease
+    # `request.lease_to_revoke` is set if this node is serving the request again, under a key that it made up.
+    has_own_key = "Idempotency-Key" in request.headers and request.lease_to_revoke is None
     return Comeback.AFTER_ERRORS if has_own_key else Comeback.NEVER
 
 

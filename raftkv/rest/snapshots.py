@@ -157,8 +157,8 @@ class Operations:
 
 
 def _chunk_address(request: Request) -> tuple[str, int]:
-    assert request.rest is not None
-    name, _, number = request.rest.partition(b"/")
+    assert request.path_argument is not None
+    name, _, number = request.path_argument.partition(b"/")
     if not _NUMBER.fullmatch(number):
         raise BadRequest(f"path: the chunk number must be 0, 1, 2 and so on, not {quoted(number)}")
     return decoded(name, "path: id").decode(), int(number)

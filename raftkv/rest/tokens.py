@@ -68,7 +68,7 @@ async def create_token(request: Request) -> Response:
     body = await read_body(request, CreateBody, _ALLOWED)
     token_id, text = new_token()
     token = _token(body, token_id, request)
-    request.target_id = token_id
+    request.audit_target = token_id
     if body.identity is not None:
         return await _create_for(body.identity, token, request)
     request.permit(CreateToken(token))
@@ -167,7 +167,7 @@ async def revoke_token(request: Request) -> Response:
     tokens = (await leader_read(request)).tokens
     token = tokens.get(name)
     if token is not None:
-        request.target_id = token.id
+        request.audit_target = token.id
         if request.admission.guard is not None:
             request.caller.check_token(token)
         if token.is_root and sum(other.is_root for other in tokens) == 1:

@@ -169,9 +169,9 @@ class Relay:
     async def _end_lease(self, request: Request) -> None:
         """Revokes the lease of a lock request whose client is gone and can't return to it. The leader can't
         do that itself, because this node may retry after a lost connection. If this fails, it expires."""
-        deadline = deadline_in(OWN_CALL_S)
-        while request.lease and seconds_until(deadline):
-            if await self.call("DELETE", f"/v1/leases/{request.lease:x}", identity_of(request)):
+        lease, deadline = request.lease_to_revoke, deadline_in(OWN_CALL_S)
+        while lease is not None and seconds_until(deadline):
+            if await self.call("DELETE", f"/v1/leases/{lease:x}", identity_of(request)):
                 return
             await asyncio.sleep(END_LEASE_RETRY_S)  # the leader may not have granted the lease yet
 
