@@ -7,6 +7,8 @@ here. Consistency and the outcome of writes are the job of `service/`.
 **Where to start.**
 
     pipeline.py    the steps of a request, in order
+    fast_path.py   the same steps without a task; `steps.py` has what the two share
+    at_leader.py   waits for a leader, and relays or redirects a request that needs it
     request.py     a request, and the plan that a protocol decodes it to
     inputs.py      reads its key, its path parameter or its JSON body
     routes/        the native API's routes, and `parameters.py` their query parameters

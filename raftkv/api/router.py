@@ -70,7 +70,7 @@ class Router:
         return endpoint
 
     def planned(self) -> dict[tuple[bytes, bytes | None], Endpoint]:
-        """Returns our API's endpoints that `Pipeline.start` can run, by method and path. The path is None
+        """Returns our API's endpoints that `FastPath.start` can run, by method and path. The path is None
         for `/v1/kv/{key}`."""
         return {
             (method.encode(), None if route.template == KEY_TEMPLATE else route.template.encode()): (

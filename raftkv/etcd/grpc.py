@@ -16,6 +16,7 @@ from urllib.parse import quote
 from raftkv.access.caller import ANYONE
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
+from raftkv.api.steps import error_response
 from raftkv.errors import BadRequest, NoLeader, Overloaded, RaftkvError
 from raftkv.etcd.errors import Code, Status, grpc_status
 from raftkv.etcd.gateway import response_status
@@ -128,7 +129,12 @@ class UnaryCalls:
             self.end(stream, grpc_status(error.code, str(error)))
             return
         pipeline = self._pipeline
-        if compressed or len(message) > LONG_BYTES or endpoint.decode is None or not pipeline.start(request):
+        if (
+            compressed
+            or len(message) > LONG_BYTES
+            or endpoint.decode is None
+            or not pipeline.fast_path.start(request)
+        ):
             pipeline.spawn(self._respond(request, stream, compressed=compressed))
 
     def check_wanted_leader(self, stream: Stream) -> None:
@@ -152,7 +158,7 @@ class UnaryCalls:
             self.metrics.handled[stream.path, Code.CANCELLED] += 1
             stream.reset(INTERNAL_ERROR)
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a status in any case
-            request.reply(self._pipeline.refusal(request, error))
+            request.reply(error_response(request, error))
 
     async def _inflate(self, request: Request, stream: Stream) -> None:
         """A few kilobytes can inflate to megabytes, so this takes a turn, and the result counts as memory."""
@@ -181,7 +187,7 @@ class UnaryCalls:
         except ConnectionError:
             raise
         except Exception as error:  # noqa: BLE001  # the edge: the status tells the client, even inside a message
-            status = response_status(request, self._pipeline.refusal(request, error))
+            status = response_status(request, error_response(request, error))
         finally:
             stream.holds = 0
             self._pipeline.measure(request, response.head, monotonic(), streamed=True)

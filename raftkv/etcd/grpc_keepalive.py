@@ -53,7 +53,11 @@ class _KeepAliveCall(Call):
             request = self.calls.request(self._endpoint, self, message, monotonic())
         except RaftkvError:
             return False
-        return not compressed and len(message) <= STREAMED_BYTES_MAX and self.server.pipeline.start(request)
+        return (
+            not compressed
+            and len(message) <= STREAMED_BYTES_MAX
+            and self.server.pipeline.fast_path.start(request)
+        )
 
     def responded(self, request: Request) -> None:
         stream, response = self._lazy, request.response

@@ -311,7 +311,7 @@ class Connection(Responder):
         requests.append(request)
         server.requests_in_flight += 1
         server.last_client = self.who
-        if pipeline.start(request):
+        if pipeline.fast_path.start(request):
             return True
         requests.pop()
         server.requests_in_flight -= 1
@@ -377,7 +377,7 @@ class Connection(Responder):
         Returns 0, the number of bytes that were consumed."""
         request = self._add_request(NO_LINE, NO_HEAD)
         self._enter(CLOSING)
-        self._pipeline.fail(request, error)
+        self._pipeline.fast_path.fail(request, error)
         return 0
 
     def _add_request(self, line: re.Match[bytes], head: Head) -> Request:

@@ -48,7 +48,7 @@ class RequestStream(Stream):
         try:
             line, head = _read_head(self.received, self.server, ends=ends)
         except RaftkvError as error:
-            self.server.pipeline.fail(self._add_request(NO_LINE, NO_HEAD), error)
+            self.server.pipeline.fast_path.fail(self._add_request(NO_LINE, NO_HEAD), error)
             return None
         self._remaining = head.length
         self._count_body(0, ends=ends)
