@@ -39,7 +39,7 @@ from raftkv.service.reads import Freshness
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values.cache import Read
 from raftkv.wire.body import Body, Carrier, no_room
-from raftkv.wire.http2.streams import Grpc
+from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 

@@ -10,7 +10,7 @@ from raftkv.etcd.grpc_keepalive import open_keepalive
 from raftkv.etcd.grpc_streams import StreamingCalls
 from raftkv.etcd.methods import BLOCKING, KEEP_ALIVE
 from raftkv.etcd.metrics import EtcdMetrics
-from raftkv.wire.http2.streams import Grpc
+from raftkv.wire.http2.grpc_calls import Grpc
 
 
 def etcd_api() -> OtherApi:

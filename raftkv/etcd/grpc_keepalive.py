@@ -15,7 +15,7 @@ from raftkv.etcd.errors import Status
 from raftkv.etcd.gateway import response_status
 from raftkv.etcd.grpc import CANCELLED, CONTENT, OK, STREAMED_BYTES_MAX, Call, UnaryCalls
 from raftkv.wire import grpc
-from raftkv.wire.http2.streams import LazyStream
+from raftkv.wire.http2.grpc_calls import LazyStream
 
 
 def open_keepalive(calls: UnaryCalls, endpoint: Endpoint, stream: LazyStream) -> None:

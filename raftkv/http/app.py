@@ -41,7 +41,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.status import values_samples
-from raftkv.wire.http2.streams import Grpc
+from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.origins import AllowedSites
 from raftkv.wire.pause_detector import AWAY_S, PauseDetector
 from raftkv.wire.request_head import Heads

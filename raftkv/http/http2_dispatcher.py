@@ -23,22 +23,17 @@ from raftkv.http.http2_requests import RequestStream
 from raftkv.http.http2_session import CREDIT_PER_RESPONSE, Session
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.wire.http2 import frames
-from raftkv.wire.http2.frames import (
-    NO_ERROR,
-    REFUSED_STREAM,
-    Broken,
-)
-from raftkv.wire.http2.header_blocks import RequestHeaders, encoded
-from raftkv.wire.http2.streams import (
-    GRPC_HEADERS,
+from raftkv.wire.http2.frames import NO_ERROR, REFUSED_STREAM, Broken
+from raftkv.wire.http2.grpc_calls import (
     GRPC_INTERNAL,
     GRPC_UNAVAILABLE,
     GRPC_UNIMPLEMENTED,
     Grpc,
     LazyStream,
-    Stream,
     UnaryStream,
 )
+from raftkv.wire.http2.header_blocks import RequestHeaders, encoded
+from raftkv.wire.http2.streams import GRPC_HEADERS, Stream
 from raftkv.wire.problems import StreamEnded
 
 log = logging.getLogger("raftkv.http")

@@ -22,7 +22,8 @@ from raftkv.http.http2_dispatcher import FREE_CALLS_MAX
 from raftkv.http.http2_states import CLOSED
 from raftkv.net.tls.credentials import Security
 from raftkv.wire.http2 import frames
-from raftkv.wire.http2.streams import Grpc, Stream
+from raftkv.wire.http2.grpc_calls import Grpc
+from raftkv.wire.http2.streams import Stream
 from raftkv.wire.problems import PROBLEM
 from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node

@@ -22,7 +22,8 @@ from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import HEAD, HEAD_BYTES, PREFACE, frame
-from raftkv.wire.http2.streams import Grpc, Stream
+from raftkv.wire.http2.grpc_calls import Grpc
+from raftkv.wire.http2.streams import Stream
 from tests.contract.local import LocalConsensus
 from tests.fuzz.http import Wire
 

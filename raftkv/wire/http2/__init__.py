@@ -2,5 +2,6 @@
 
 frames.py         the format of frames
 header_blocks.py  header compression (HPACK); `huffman.py` decodes its strings
-streams.py        one request stream, and the functions that send gRPC responses on it
+streams.py        one request and its response, under flow control
+grpc_calls.py     the streams that serve gRPC calls without a task
 """

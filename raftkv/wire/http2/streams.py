@@ -15,19 +15,15 @@ The bodies are HTTP's, so they include gRPC's framing (`wire/grpc.py`).
 from __future__ import annotations
 
 import asyncio
-import logging
 import struct
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
-from types import MappingProxyType
 from typing import Final, Protocol
 
 from raftkv.access.certificates import Certificate
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
-from raftkv.errors import RaftkvError
-from raftkv.wire.body import EVICTION_GRACE_S, BodyServer, no_room
+from raftkv.wire.body import EVICTION_GRACE_S
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,
@@ -42,14 +38,10 @@ from raftkv.wire.http2.frames import (
     header_frames,
 )
 from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded, encoded_once
-from raftkv.wire.parsing import body_too_large
 from raftkv.wire.problems import StreamEnded
 
 GRPC_HEADERS: Final[Headers] = ((":status", "200"), ("content-type", "application/grpc"))
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
-GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
-GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
-GRPC_UNAVAILABLE: Final[Headers] = (("grpc-status", "14"),)
 
 # The two HEADERS frames of a successful response, which differ only in their stream.
 _OK_HEAD_BLOCK, _OK_TAIL_BLOCK = encoded(GRPC_HEADERS), encoded(GRPC_OK)
@@ -59,20 +51,6 @@ _OK_HEAD: Final = struct.Struct(f">5sI{len(_OK_HEAD_BLOCK)}s")
 _OK_TAIL: Final = struct.Struct(f">5sI{len(_OK_TAIL_BLOCK)}s")
 
 ROOM_BYTES: Final = 128 << 10  # the receive window of a stream
-
-log = logging.getLogger("raftkv.http")
-
-Unary = Callable[["Stream", bytes], None]
-
-
-@dataclass(frozen=True, slots=True)
-class Grpc:
-    """The handlers of gRPC requests. A path looks like `/etcdserverpb.KV/Range`."""
-
-    unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
-    serve: Callable[[Stream], Awaitable[None]] | None = None
-    blocking: frozenset[str] = frozenset()  # the paths that wait for another client, as locks and watches do
-    lazy: Mapping[str, Callable[[LazyStream], None]] = field(default_factory=lambda: MappingProxyType({}))
 
 
 class Link(Protocol):
@@ -398,118 +376,6 @@ class Stream:
     def _check_lost(self) -> None:
         if self.lost:
             raise StreamEnded("the stream was reset, or the client is gone")
-
-
-class LazyStream(Stream):
-    """A stream of gRPC requests that gets a task only if its handler asks for one.
-
-    Until then, `on_event` is called when something arrives, when the stream is lost, and once a second."""
-
-    __slots__ = ("_start_task", "on_event")
-
-    def __init__(
-        self, link: Link, number: int, received: RequestHeaders, start_task: Callable[[Stream], object]
-    ) -> None:
-        super().__init__(link, number, received)
-        self.on_event: Callable[[], None] | None = None
-        self._start_task = start_task
-
-    def peek(self) -> bytes:
-        """Returns what `take` would consume."""
-        return b"".join(self._incoming)
-
-    def continue_in_task(self) -> None:
-        """Leaves the rest of the stream, and its slot, to a task that runs `Grpc.serve`."""
-        self.on_event = None
-        self._start_task(self)
-
-    def receive(self, data: bytes, *, ends: bool) -> None:
-        super().receive(data, ends=ends)
-        self._notify()
-
-    def lose(self) -> None:
-        super().lose()
-        self._notify()
-
-    def check_timeouts(self, now: float, limits: Limits) -> None:
-        super().check_timeouts(now, limits)
-        self._notify()
-
-    def _notify(self) -> None:
-        if self.on_event is not None:
-            self.on_event()
-
-    def _on_end(self) -> None:
-        if self.task is None and self.slot is not None:
-            self.slot.release()
-        super()._on_end()
-
-
-class UnaryServer(BodyServer, Protocol):
-    """What a unary stream needs of its server."""
-
-    requests_in_flight: int
-
-
-class UnaryStream(Stream):
-    """A gRPC request that goes to `handler` once its body has arrived."""
-
-    __slots__ = ("_handler", "_server", "_size")
-
-    def __init__(
-        self, link: Link, number: int, received: RequestHeaders, handler: Unary, server: UnaryServer
-    ) -> None:
-        Stream.__init__(self, link, number, received)  # `super()` is slow before Python 3.12.
-        self._handler = handler
-        self._server = server
-        server.requests_in_flight += 1
-        self._size = 0  # bytes received so far
-
-    def receive(self, data: bytes, *, ends: bool) -> None:
-        self.client_ended = ends
-        self.link.taken(self, len(data))
-        if self.ended:
-            return
-        if not ends or self._size:  # A body in a single frame needs no buffer.
-            if not self._keep(data):
-                return
-            data = b"".join(self._incoming) if ends else b""
-        if ends:
-            self._incoming.clear()
-            try:
-                self._handler(self, data)
-            except Exception:  # top-level handler: the client must always get a status
-                log.exception("internal_error path=%s", self.path)
-                self.respond(b"", GRPC_INTERNAL)
-
-    def _keep(self, data: bytes) -> bool:
-        """Buffers part of the body. Over a limit, responds with an error and returns False."""
-        limits = self._server.limits
-        try:
-            if self._size + len(data) > limits.body_bytes_max:
-                raise body_too_large(limits, None)
-            if not self.hold(self._size + len(data)):
-                raise no_room(self._server)
-        except RaftkvError as error:
-            self.respond(b"", (("grpc-status", "8"), ("grpc-message", str(error))))
-            return False
-        self._size += len(data)
-        self._incoming.append(data)
-        return True
-
-    def _on_end(self) -> None:
-        self._incoming.clear()  # these bytes were already returned to the window
-        self._server.requests_in_flight -= 1
-        if self.slot is not None:
-            self.slot.release()
-        Stream._on_end(self)
-
-    def check_timeouts(self, now: float, limits: Limits) -> None:
-        if not self.client_ended:
-            allowed_s = limits.header_seconds_max + self._size / limits.body_bytes_per_second_min
-            if now - self.began > allowed_s:
-                self.cut(CANCEL)
-        super().check_timeouts(now, limits)
 
 
 def _wake(waiting: asyncio.Future[None] | None) -> None:

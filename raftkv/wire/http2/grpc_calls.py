@@ -1,0 +1,160 @@
+"""How gRPC calls reach their handlers.
+
+Every request whose content type begins with `application/grpc` is a call. A task for each would be expensive,
+so there are three kinds of handlers (`Grpc`), of which only one needs a task. They all see HTTP's bodies,
+which include gRPC's framing (`wire/grpc.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+from typing import Final, Protocol
+
+from raftkv.config.limits import Limits
+from raftkv.errors import RaftkvError
+from raftkv.wire.body import BodyServer, no_room
+from raftkv.wire.http2.frames import CANCEL
+from raftkv.wire.http2.header_blocks import Headers, RequestHeaders
+from raftkv.wire.http2.streams import Link, Stream
+from raftkv.wire.parsing import body_too_large
+
+GRPC_RESOURCE_EXHAUSTED: Final[Headers] = (("grpc-status", "8"),)
+GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
+GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
+GRPC_UNAVAILABLE: Final[Headers] = (("grpc-status", "14"),)
+
+log = logging.getLogger("raftkv.http")
+
+Unary = Callable[[Stream, bytes], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Grpc:
+    """The handlers of gRPC requests. A path looks like `/etcdserverpb.KV/Range`."""
+
+    # By path: called with the stream and its whole body. It must not block, and responds at once or later.
+    unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
+    # Handles any other path in a task, which is cancelled if the client resets the stream or leaves.
+    serve: Callable[[Stream], Awaitable[None]] | None = None
+    blocking: frozenset[str] = frozenset()  # the paths that wait for another client, as locks and watches do
+    # By path: called when the stream opens. It may pass the stream on to `serve` at any time.
+    lazy: Mapping[str, Callable[[LazyStream], None]] = field(default_factory=lambda: MappingProxyType({}))
+
+
+class UnaryServer(BodyServer, Protocol):
+    """What a unary stream needs of its server."""
+
+    requests_in_flight: int
+
+
+class UnaryStream(Stream):
+    """A gRPC request that goes to `handler` once its body has arrived.
+
+    The body may be larger than the receive window, so its bytes are returned to the window as they arrive,
+    and charged to the memory budget instead.
+    """
+
+    __slots__ = ("_handler", "_server", "_size")
+
+    def __init__(
+        self, link: Link, number: int, received: RequestHeaders, handler: Unary, server: UnaryServer
+    ) -> None:
+        Stream.__init__(self, link, number, received)  # `super()` is slow before Python 3.12.
+        self._handler = handler
+        self._server = server
+        server.requests_in_flight += 1
+        self._size = 0  # bytes received so far
+
+    def receive(self, data: bytes, *, ends: bool) -> None:
+        self.client_ended = ends
+        self.link.taken(self, len(data))
+        if self.ended:
+            return
+        if not ends or self._size:  # A body in a single frame needs no buffer.
+            if not self._keep(data):
+                return
+            data = b"".join(self._incoming) if ends else b""
+        if ends:
+            self._incoming.clear()
+            try:
+                self._handler(self, data)
+            except Exception:  # top-level handler: the client must always get a status
+                log.exception("internal_error path=%s", self.path)
+                self.respond(b"", GRPC_INTERNAL)
+
+    def _keep(self, data: bytes) -> bool:
+        """Buffers part of the body. Over a limit, responds with an error and returns False."""
+        limits = self._server.limits
+        try:
+            if self._size + len(data) > limits.body_bytes_max:
+                raise body_too_large(limits, None)
+            if not self.hold(self._size + len(data)):
+                raise no_room(self._server)
+        except RaftkvError as error:
+            self.respond(b"", (*GRPC_RESOURCE_EXHAUSTED, ("grpc-message", str(error))))
+            return False
+        self._size += len(data)
+        self._incoming.append(data)
+        return True
+
+    def _on_end(self) -> None:
+        self._incoming.clear()  # these bytes were already returned to the window
+        self._server.requests_in_flight -= 1
+        if self.slot is not None:
+            self.slot.release()
+        Stream._on_end(self)
+
+    def check_timeouts(self, now: float, limits: Limits) -> None:
+        if not self.client_ended:
+            allowed_s = limits.header_seconds_max + self._size / limits.body_bytes_per_second_min
+            if now - self.began > allowed_s:
+                self.cut(CANCEL)
+        super().check_timeouts(now, limits)
+
+
+class LazyStream(Stream):
+    """A stream of gRPC requests that gets a task only if its handler asks for one.
+
+    Until then, `on_event` is called when something arrives, when the stream is lost, and once a second."""
+
+    __slots__ = ("_start_task", "on_event")
+
+    def __init__(
+        self, link: Link, number: int, received: RequestHeaders, start_task: Callable[[Stream], object]
+    ) -> None:
+        super().__init__(link, number, received)
+        self.on_event: Callable[[], None] | None = None
+        self._start_task = start_task
+
+    def peek(self) -> bytes:
+        """Returns what `take` would consume."""
+        return b"".join(self._incoming)
+
+    def continue_in_task(self) -> None:
+        """Leaves the rest of the stream, and its slot, to a task that runs `Grpc.serve`."""
+        self.on_event = None
+        self._start_task(self)
+
+    def receive(self, data: bytes, *, ends: bool) -> None:
+        super().receive(data, ends=ends)
+        self._notify()
+
+    def lose(self) -> None:
+        super().lose()
+        self._notify()
+
+    def check_timeouts(self, now: float, limits: Limits) -> None:
+        super().check_timeouts(now, limits)
+        self._notify()
+
+    def _notify(self) -> None:
+        if self.on_event is not None:
+            self.on_event()
+
+    def _on_end(self) -> None:
+        if self.task is None and self.slot is not None:
+            self.slot.release()
+        super()._on_end()
