@@ -23,7 +23,7 @@ from typing import Final, cast
 from raftkv.http.connection import EVICTION_S, LINGER_S, Stall
 from raftkv.http.http2_dispatcher import FREE_CALLS_MAX, Dispatcher, Server
 from raftkv.http.http2_receiver import Receiver
-from raftkv.http.http2_session import CLIENT_ROOM_BYTES, FIRST_WINDOW, Session
+from raftkv.http.http2_session import CONNECTION_WINDOW_BYTES, DEFAULT_WINDOW_BYTES, Session
 from raftkv.http.http2_states import CLOSED, READY, TAKING, WAITING
 from raftkv.net.tls.port import unsent_mark
 from raftkv.wire.http2 import frames
@@ -37,9 +37,7 @@ from raftkv.wire.http2.frames import (
     PROTOCOL_ERROR,
     Broken,
 )
-from raftkv.wire.http2.streams import (
-    ROOM_BYTES,
-)
+from raftkv.wire.http2.streams import STREAM_WINDOW_BYTES
 from raftkv.wire.pause_detector import reset as reset_transport
 
 FRAMES_PER_TURN: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
@@ -276,7 +274,7 @@ def _server_preface(block_bytes_max: int) -> bytes:
     """No setting changes the connection's own window, so a WINDOW_UPDATE follows the settings (§6.9.2)."""
     settings = {
         frames.STREAMS_MAX: FREE_CALLS_MAX,
-        frames.INITIAL_WINDOW: ROOM_BYTES,
+        frames.INITIAL_WINDOW: STREAM_WINDOW_BYTES,
         frames.HEADERS_SIZE_MAX: block_bytes_max,
     }
-    return frames.settings(settings) + frames.window_update(0, CLIENT_ROOM_BYTES - FIRST_WINDOW)
+    return frames.settings(settings) + frames.window_update(0, CONNECTION_WINDOW_BYTES - DEFAULT_WINDOW_BYTES)

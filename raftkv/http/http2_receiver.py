@@ -79,8 +79,8 @@ class Receiver:
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
         session = self._session
         size, ends = len(payload), flags & frames.END_STREAM != 0
-        session.room -= size
-        if session.room < 0:
+        session.receive_window -= size
+        if session.receive_window < 0:
             raise Broken(FLOW_CONTROL_ERROR, "the connection's flow-control window was exceeded")
         stream = session.streams.get(number)
         if stream is None or stream.client_ended:
@@ -90,12 +90,12 @@ class Receiver:
             if number not in session.recently_reset:
                 raise Broken(STREAM_CLOSED, "the stream has ended", number)
             return
-        stream.room -= size
-        if stream.room < 0:
+        stream.receive_window -= size
+        if stream.receive_window < 0:
             raise Broken(FLOW_CONTROL_ERROR, "the stream's flow-control window was exceeded")
         if flags & frames.PADDED:
             payload = unpadded(flags, payload)
-            session.taken(stream, size - len(payload))
+            session.consumed(stream, size - len(payload))
         if not payload and not ends:
             session.spend_credit()
         has_ended = stream.ended
@@ -181,8 +181,8 @@ class Receiver:
         if not more:
             raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", number)
         if not number:
-            session.window += more
-            if session.window > WINDOW_MAX:
+            session.send_window += more
+            if session.send_window > WINDOW_MAX:
                 raise Broken(FLOW_CONTROL_ERROR, "the window of the connection is too large")
             session.push_waiting()
             return
@@ -190,8 +190,8 @@ class Receiver:
             raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
         stream = session.streams.get(number)
         if stream is not None:
-            stream.window += more
-            if stream.window > WINDOW_MAX:
+            stream.send_window += more
+            if stream.send_window > WINDOW_MAX:
                 raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", number)
             stream.push()
 
@@ -240,32 +240,32 @@ class Receiver:
             raise Broken(FRAME_SIZE_ERROR, "a SETTINGS frame has the wrong size")
         if flags & frames.ACK:
             return
-        first_window = session.first_window
+        initial_send_window = session.initial_send_window
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW:
-                first_window = value
+                initial_send_window = value
             elif (name == frames.ENABLE_PUSH and value > 1) or (
                 name == frames.FRAME_SIZE_MAX and not PAYLOAD_BYTES_MAX <= value < 1 << 24
             ):
                 raise Broken(PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed")
-        changes_windows = first_window != session.first_window
+        changes_windows = initial_send_window != session.initial_send_window
         if changes_windows:
-            self._set_first_window(first_window)
+            self._set_initial_window(initial_send_window)
         session.send(frames.frame(frames.SETTINGS, frames.ACK, 0))
         if changes_windows:  # data that the new windows allow follows the ACK (RFC 9113 §6.5.3)
             for stream in list(session.streams.values()):
                 stream.push()
 
-    def _set_first_window(self, value: int) -> None:
+    def _set_initial_window(self, value: int) -> None:
         """Also adjusts the windows of open streams, which may become negative (RFC 9113 §6.9.2)."""
         session = self._session
         if value > WINDOW_MAX:
             raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
-        more, session.first_window = value - session.first_window, value
+        more, session.initial_send_window = value - session.initial_send_window, value
         session.control_credit -= len(session.streams) // 10  # no other frame causes as much work
         for stream in list(session.streams.values()):
-            stream.window += more
-            if stream.window > WINDOW_MAX:
+            stream.send_window += more
+            if stream.send_window > WINDOW_MAX:
                 raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
 
 

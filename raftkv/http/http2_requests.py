@@ -30,7 +30,7 @@ from raftkv.wire.responses import Response, fields_of
 class RequestStream(Stream):
     """A stream that also acts as the connection of its `Request`."""
 
-    __slots__ = ("_body", "_remaining", "_request", "_untaken", "caller", "certificate", "server")
+    __slots__ = ("_body", "_remaining", "_request", "_unconsumed", "caller", "certificate", "server")
 
     def __init__(self, link: Link, number: int, received: RequestHeaders, server: Server) -> None:
         super().__init__(link, number, received)
@@ -40,7 +40,7 @@ class RequestStream(Stream):
         self._request: Request | None = None
         self._body: Body | None = None
         self._remaining: int | None = None  # body bytes left, if Content-Length was given
-        self._untaken = 0  # bytes received that the reader has not consumed
+        self._unconsumed = 0  # bytes received that the reader has not consumed
 
     def start(self, *, ops: bool, ends: bool) -> Coroutine[Any, Any, None] | None:
         """Returns the coroutine that serves the request, or None if it was rejected at once. `ends` means
@@ -157,7 +157,7 @@ class RequestStream(Stream):
             super().receive(data, ends=ends)
             return
         self.client_ended = ends
-        self._untaken += len(data)
+        self._unconsumed += len(data)
         body.feed_frame(data, ends=ends)
 
     def _count_body(self, size: int, *, ends: bool) -> None:
@@ -176,8 +176,8 @@ class RequestStream(Stream):
 
     def resume_body(self) -> None:
         """Reopens the receive window once the reader has consumed everything."""
-        untaken, self._untaken = self._untaken, 0
-        self.link.taken(self, untaken)
+        unconsumed, self._unconsumed = self._unconsumed, 0
+        self.link.consumed(self, unconsumed)
 
     def identified(self, request: Request) -> None:
         """See `http1_socket.py`. Each stream of a connection may have another token."""

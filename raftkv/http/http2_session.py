@@ -19,23 +19,15 @@ from raftkv.access.certificates import Certificate
 from raftkv.http.connection import Server, address_of, certificate_of
 from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, TAKING, State
 from raftkv.wire.http2 import frames
-from raftkv.wire.http2.frames import (
-    ENHANCE_YOUR_CALM,
-    NO_ERROR,
-    Broken,
-)
-from raftkv.wire.http2.streams import (
-    ROOM_BYTES,
-    Link,
-    Stream,
-)
+from raftkv.wire.http2.frames import ENHANCE_YOUR_CALM, NO_ERROR, Broken
+from raftkv.wire.http2.streams import STREAM_WINDOW_BYTES, Link, Stream
 
 CONTROL_FRAMES_PER_SECOND: Final = 1000
 CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
 CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still in flight
 PING_DELAY_S: Final = 0.01  # how long the acknowledgement of a PING may wait for a response to join
-CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # the receive window of the connection
-FIRST_WINDOW: Final = 65_535  # the protocol's default window
+CONNECTION_WINDOW_BYTES: Final = 8 * STREAM_WINDOW_BYTES  # the receive window of the connection
+DEFAULT_WINDOW_BYTES: Final = 65_535  # the protocol's default window
 ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive late
 
 
@@ -66,19 +58,19 @@ class Session(Link):
         self.goaway_sent = False
 
         # The send window of the connection, and the one that each new stream starts with, in bytes (§6.9).
-        self.window = self.first_window = FIRST_WINDOW
+        self.send_window = self.initial_send_window = DEFAULT_WINDOW_BYTES
         # Whether the transport's write buffer is full. Streams send no DATA then, whatever the windows allow.
         self.paused = False
-        # The streams that `window` or `paused` blocks, in the order in which they will continue.
+        # The streams that wait for `send_window` or `paused`, in the order in which they will continue.
         self._waiting: dict[Stream, None] = {}
         # The rest of the receive window, and the consumed bytes that no WINDOW_UPDATE has reported yet. With
-        # the bytes that streams have yet to consume, they add up to CLIENT_ROOM_BYTES.
-        self.room = CLIENT_ROOM_BYTES
-        self._owed = 0
+        # the bytes that streams have yet to consume, they add up to CONNECTION_WINDOW_BYTES.
+        self.receive_window = CONNECTION_WINDOW_BYTES
+        self._unreported_bytes = 0
 
         # The queued frames. If there are any, a flush is scheduled, or follows when TAKING ends.
         self._out: list[bytes | memoryview] = []
-        self._ping_acks = b""
+        self._ping_acks = b""  # frames that wait for other output: see `acknowledge_ping`
         self._ping_timer: object = None  # set whenever `_ping_acks` has any
 
     def enter(self, state: State) -> None:
@@ -162,27 +154,27 @@ class Session(Link):
     def push_waiting(self) -> None:
         """Resumes blocked streams round-robin: one that blocks again goes to the back of the queue."""
         for stream in list(self._waiting):
-            if self.window <= 0 or self.paused:
+            if self.send_window <= 0 or self.paused:
                 return
             del self._waiting[stream]
             stream.push()
 
-    def taken(self, stream: Stream, size: int) -> None:
+    def consumed(self, stream: Stream, size: int) -> None:
         self.give_back(size)
         if not stream.client_ended:
-            stream.owed += size
-            if stream.owed > ROOM_BYTES // 2:
-                self.send(frames.window_update(stream.number, stream.owed))
-                stream.room += stream.owed
-                stream.owed = 0
+            stream.unreported_bytes += size
+            if stream.unreported_bytes > STREAM_WINDOW_BYTES // 2:
+                self.send(frames.window_update(stream.number, stream.unreported_bytes))
+                stream.receive_window += stream.unreported_bytes
+                stream.unreported_bytes = 0
 
     def give_back(self, size: int) -> None:
         """Returns bytes to the connection's receive window. Reporting half of it at a time saves frames."""
-        self._owed += size
-        if self._owed > CLIENT_ROOM_BYTES // 2:
-            self.send(frames.window_update(0, self._owed))
-            self.room += self._owed
-            self._owed = 0
+        self._unreported_bytes += size
+        if self._unreported_bytes > CONNECTION_WINDOW_BYTES // 2:
+            self.send(frames.window_update(0, self._unreported_bytes))
+            self.receive_window += self._unreported_bytes
+            self._unreported_bytes = 0
 
     def finished(self, stream: Stream) -> None:
         if not stream.lost:
@@ -191,8 +183,9 @@ class Session(Link):
             self._waiting.pop(stream, None)
         if stream.client_ended:
             self.forget(stream.number)
-            if not (self.streams or self.state is TAKING or stream.lost or self._server.closing):
-                self.flush()  # no other response could join it
+            others_may_join = bool(self.streams) or self.state is TAKING
+            if not (others_may_join or stream.lost or self._server.closing):
+                self.flush()  # Waiting for the scheduled flush would only add latency.
         else:
             stream.moved_at = monotonic()  # the rest of its body may still arrive
 

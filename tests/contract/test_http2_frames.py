@@ -16,7 +16,7 @@ from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.http.http2_dispatcher import FREE_CALLS_MAX
-from raftkv.http.http2_session import CLIENT_ROOM_BYTES
+from raftkv.http.http2_session import CONNECTION_WINDOW_BYTES
 from raftkv.http.http2_states import WAITING
 from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
@@ -165,7 +165,7 @@ def test_a_connection_continues_or_closes_on_any_frames(
             assert len(server_side._unparsed) <= HEAD_BYTES + frames.PAYLOAD_BYTES_MAX + size
             assert len(server_side._session.streams) <= Limits().connections_max + FREE_CALLS_MAX
             unread = sum(sum(map(len, stream._incoming)) for stream in server_side._session.streams.values())
-            assert unread <= CLIENT_ROOM_BYTES
+            assert unread <= CONNECTION_WINDOW_BYTES
         await harness.end()
         assert all(kind <= frames.CONTINUATION for kind, *_ in harness.sent_frames())
 

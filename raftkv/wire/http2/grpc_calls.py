@@ -70,7 +70,7 @@ class UnaryStream(Stream):
 
     def receive(self, data: bytes, *, ends: bool) -> None:
         self.client_ended = ends
-        self.link.taken(self, len(data))
+        self.link.consumed(self, len(data))
         if self.ended:
             return
         if not ends or self._size:  # A body in a single frame needs no buffer.

@@ -1,15 +1,21 @@
-"""One request on an HTTP/2 connection, as its handler sees it.
+"""One stream of an HTTP/2 connection: a request and its response (RFC 9113 §5).
 
-The server's `Grpc` gets every request whose content type begins with `application/grpc`:
+A stream has two users. Its handler calls `read`, `begin`, `write` and `end`, or `respond` for a whole gRPC
+response. Its connection calls `receive` with the body, `push` when a window opens, and `lose` when the client
+is gone.
 
-    unary     has a function for each path, which is called with the stream and the whole body. It must not
-              block, and it responds at once or later. No task is made for it.
-    lazy      has a function for each path, which is called with a new `LazyStream`. It may pass the stream on
-              to `serve` at any time.
-    serve     handles all other paths in a task, which is cancelled if the client resets the stream or leaves.
-              It uses `read`, `begin`, `write` and `end`. A slow reader holds up only its own stream.
+**Flow control** (§5.2). A DATA frame must fit the send windows of both the stream and the connection. What
+does not fit waits in the stream, and is charged to the memory budget. So a slow reader holds up only its own
+stream. In the other direction, the receive windows reopen only as the handler consumes the body, which bounds
+what a client can make the node buffer.
 
-The bodies are HTTP's, so they include gRPC's framing (`wire/grpc.py`).
+**Ending.** The two directions end independently. `client_ended` says that the request is complete. The
+response goes through these states:
+
+    open       the handler may send more
+    closing    the handler has finished, but flow control holds data back       `_closing`
+    complete   everything has been passed to the connection                     `ended`
+    lost       either side has reset the stream, or the connection is closed    `ended` and `lost`
 """
 
 from __future__ import annotations
@@ -40,35 +46,42 @@ from raftkv.wire.http2.frames import (
 from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded, encoded_once
 from raftkv.wire.problems import StreamEnded
 
-GRPC_HEADERS: Final[Headers] = ((":status", "200"), ("content-type", "application/grpc"))
+_GRPC_TYPE: Final[Headers] = (("content-type", "application/grpc"),)
+GRPC_HEADERS: Final[Headers] = ((":status", "200"), *_GRPC_TYPE)
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
 
-# The two HEADERS frames of a successful response, which differ only in their stream.
+# The two HEADERS frames around a successful gRPC response are prepared, because only their stream varies.
+# Each is packed from its first five bytes (size, type and flags), the stream, and its header block.
 _OK_HEAD_BLOCK, _OK_TAIL_BLOCK = encoded(GRPC_HEADERS), encoded(GRPC_OK)
 _OK_HEAD_START: Final = frame(HEADERS, END_HEADERS, 0, _OK_HEAD_BLOCK)[:5]
 _OK_TAIL_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK_TAIL_BLOCK)[:5]
 _OK_HEAD: Final = struct.Struct(f">5sI{len(_OK_HEAD_BLOCK)}s")
 _OK_TAIL: Final = struct.Struct(f">5sI{len(_OK_TAIL_BLOCK)}s")
 
-ROOM_BYTES: Final = 128 << 10  # the receive window of a stream
+STREAM_WINDOW_BYTES: Final = 128 << 10  # the receive window of a stream
 
 
 class Link(Protocol):
-    """What a stream needs of its connection. `window` is the connection's send window, `first_window` the
-    initial send window of a stream, and `who` the client's address."""
+    """What a stream needs of its connection, `http.http2_session.Session`."""
 
-    who: str
+    who: str  # the client's address
     certificate: Certificate | None
     memory: Budget
-    active_at: float
-    window: int
-    first_window: int
-    paused: bool
-    control_credit: int
+    active_at: float  # when bytes last arrived or left
+    send_window: int  # of the whole connection; streams subtract what they send
+    initial_send_window: int  # of each new stream
+    paused: bool  # The transport's buffer is full, so no DATA may be sent.
+    control_credit: int  # how many control frames the client may send; DATA frames earn it more
 
-    def send(self, *frames: bytes | memoryview) -> None: ...
-    def wait_for_window(self, stream: Stream) -> None: ...
-    def taken(self, stream: Stream, size: int) -> None:
+    def send(self, *frames: bytes | memoryview) -> None:
+        """Queues frames, regardless of flow control."""
+        ...
+
+    def wait_for_window(self, stream: Stream) -> None:
+        """Calls the stream's `push` once the connection can send again."""
+        ...
+
+    def consumed(self, stream: Stream, size: int) -> None:
         """Returns `size` consumed bytes to the receive windows."""
         ...
 
@@ -83,13 +96,10 @@ class Link(Protocol):
 
 
 class Stream:
-    """One request. Header names are in lower case.
-
-    `ended` means that nothing more can be sent: the response is complete, or the client has reset the stream
-    or left. `on_lost` is called at once in the second case.
-    """
+    """One request and its response. Header names are in lower case."""
 
     __slots__ = (
+        "_closing",
         "_headers_sent",
         "_incoming",
         "_memory",
@@ -108,13 +118,13 @@ class Stream:
         "number",
         "on_lost",
         "on_sent",
-        "owed",
+        "receive_window",
         "received",
-        "room",
+        "send_window",
         "slot",
         "task",
+        "unreported_bytes",
         "who",
-        "window",
     )
 
     def __init__(self, link: Link, number: int, received: RequestHeaders) -> None:
@@ -122,31 +132,39 @@ class Stream:
         self.number = number
         self.received = received
         self.began = link.active_at
-        self.window = link.first_window  # the send window, in bytes
-        self.room = ROOM_BYTES  # the receive window, in bytes
-        self.owed = 0  # consumed bytes that no WINDOW_UPDATE has reported yet
-        self.client_ended = False  # the whole request has arrived
-        self.ended = False  # It is independent of `client_ended`, since either side may end first.
-        self.lost = False  # It has `ended` with a reset or a disconnect, and not with a complete response.
-        self.on_lost: Callable[[], object] | None = None
-        self.on_sent: Callable[[], None] | None = None  # called when all that was written has been sent
-        self.task: asyncio.Task[None] | None = None  # serves the request
-        self.moved_at = 0.0  # when part of `_unsent` was last sent
-        self.who = link.who  # the client that is charged: see `raftkv/budget.py`
-        self.slot: Part | None = None  # its own connection slot, if it needs one
-        self.holds = 0  # bytes held to produce the rest of the response
-        self._memory: Part | None = None
-        self._headers_sent = False
-        self._incoming: list[bytes] = []  # the part of the body that the handler has not consumed
-        self._unsent = b""  # pending from offset `_sent`, so that small windows cause no copying
-        self._sent = 0
-        # None until the handler ends the response. They are sent after `_unsent`. If they are empty, a DATA
-        # frame ends the stream instead.
-        self._trailers: Headers | None = None
+        self.task: asyncio.Task[None] | None = None  # serves the request, if that needs a task
+
+        # The request's body.
+        self.client_ended = False
+        self.receive_window = STREAM_WINDOW_BYTES  # what the client may still send
+        self.unreported_bytes = 0  # consumed, but not yet returned to that window by a WINDOW_UPDATE
+        self._incoming: list[bytes] = []  # received, but not yet consumed
         self._reader: asyncio.Future[None] | None = None  # wakes `read`
+
+        # The state of the response. None of these flags is ever cleared.
+        self._headers_sent = False
+        self._closing = False
+        self.ended = False
+        self.lost = False
+
+        # The response's body. `_unsent[_sent:]` waits for flow control, and `_unsent` is empty if nothing
+        # does. With the offset, a client that opens its window byte by byte causes no copying.
+        self._unsent = b""
+        self._sent = 0
+        self._trailers: Headers = ()  # They follow the body. Without any, a DATA frame ends the stream.
+        self.send_window = link.initial_send_window  # A new setting can make it negative (§6.9.2).
+        self.moved_at = 0.0  # when the response last made progress
         self._writer: asyncio.Future[None] | None = None  # wakes `drain`
 
-    # --- for handlers ------------------------------------------------------------------------------
+        # Whoever serves the stream may subscribe to these.
+        self.on_lost: Callable[[], object] | None = None
+        self.on_sent: Callable[[], None] | None = None  # All that was written has been sent.
+
+        # The stream's shares of the server's budgets (`raftkv/budget.py`).
+        self.who = link.who  # the client that is charged
+        self.slot: Part | None = None  # its own connection slot, if it needs one
+        self.holds = 0  # bytes that the handler keeps to produce the rest of the response
+        self._memory: Part | None = None  # None until `hold` is called
 
     @property
     def method(self) -> str:
@@ -178,7 +196,7 @@ class Stream:
         data = b"".join(self._incoming)
         self._incoming.clear()
         if data:
-            self.link.taken(self, len(data))
+            self.link.consumed(self, len(data))
         return data
 
     def begin(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
@@ -197,9 +215,10 @@ class Stream:
 
     def end(self, trailers: Iterable[tuple[str, str]] = ()) -> None:
         """Ends the response after all that was written. Sends gRPC's usual head if there is none yet."""
-        if self._trailers is None:
+        if not self._closing:
             if not self._headers_sent:
-                self.begin(200, GRPC_HEADERS[1:])
+                self.begin(200, _GRPC_TYPE)
+            self._closing = True
             self._trailers = tuple(trailers)
             if not self._unsent:
                 self._finish()
@@ -210,17 +229,23 @@ class Stream:
         self.cut(code)
 
     def respond(self, data: bytes, trailers: Headers = GRPC_OK, prefix: bytes = b"") -> None:
-        """Sends a whole gRPC response, whose body is `prefix + data`. Does nothing if the client is gone."""
+        """Sends a whole gRPC response, whose body is `prefix + data`. Does nothing if the client is gone.
+
+        A successful response that fits the windows, as nearly all do, is sent at once from prepared frames.
+        """
         if self.ended:
             return
         link, number, size = self.link, self.number, len(prefix) + len(data)
-        if trailers is not GRPC_OK or size > self.window or size > link.window or link.paused:
-            self.begin(200, GRPC_HEADERS[1:])
-            for piece in (prefix, data) if size > PAYLOAD_BYTES_MAX else (prefix + data,):  # no large copy
-                self.send(piece)
+        if trailers is not GRPC_OK or size > self.send_window or size > link.send_window or link.paused:
+            self.begin(200, _GRPC_TYPE)
+            if size > PAYLOAD_BYTES_MAX:  # Joining the two would copy a large body.
+                self.send(prefix)
+                self.send(data)
+            else:
+                self.send(prefix + data)
             self.end(trailers)
             return
-        link.window -= size
+        link.send_window -= size
         head = _OK_HEAD.pack(_OK_HEAD_START, number, _OK_HEAD_BLOCK)
         tail = _OK_TAIL.pack(_OK_TAIL_START, number, _OK_TAIL_BLOCK)
         if size <= PAYLOAD_BYTES_MAX:
@@ -229,19 +254,18 @@ class Stream:
             )
         else:
             link.control_credit += size // PAYLOAD_BYTES_MAX
+            # The prefix shares the first DATA frame with the start of the data.
             view, first = memoryview(data), PAYLOAD_BYTES_MAX - len(prefix)
             head += HEAD.pack(PAYLOAD_BYTES_MAX >> 8, 0, DATA, 0, number) + prefix
             link.send(head, view[:first], *data_frames(number, view[first:]), tail)
         self._on_end()
-
-    # --- sending -----------------------------------------------------------------------------------
 
     def send(self, data: bytes, *, last: bool = False) -> None:
         """Sends what the windows allow now, and the rest as they open. `last` ends the response."""
         if self.ended or not data:
             return
         if last:
-            self._trailers = ()
+            self._closing = True
         if not self._unsent:
             self.moved_at = monotonic()
         self._unsent = self._unsent[self._sent :] + data if self._unsent else data
@@ -260,16 +284,17 @@ class Stream:
     def push(self) -> None:
         """Sends pending data. Called whenever a window opens."""
         link, unsent, at = self.link, self._unsent, self._sent
+        ends_with_data = self._closing and not self._trailers
         while at < len(unsent):
-            size = min(len(unsent) - at, self.window, link.window)
+            size = min(len(unsent) - at, self.send_window, link.send_window)
             if size <= 0 or link.paused:
-                if self.window > 0:  # Otherwise the stream's own WINDOW_UPDATE resumes it.
+                if self.send_window > 0:  # Otherwise the stream's own WINDOW_UPDATE resumes it.
                     link.wait_for_window(self)
                 break
-            link.window -= size
-            self.window -= size
+            link.send_window -= size
+            self.send_window -= size
             link.control_credit += 1 + size // PAYLOAD_BYTES_MAX
-            ends = self._trailers == () and at + size == len(unsent)
+            ends = ends_with_data and at + size == len(unsent)
             link.send(*data_frames(self.number, memoryview(unsent)[at : at + size], ends=ends))
             at += size
         moved = at > self._sent
@@ -282,14 +307,12 @@ class Stream:
             if self._memory is not None:
                 self._memory.resize(0)
             _wake(self._writer)
-            if self._trailers == () and moved:  # The last DATA frame has ended the stream.
+            if ends_with_data and moved:  # The last DATA frame has ended the stream.
                 self._on_end()
-            elif self._trailers is not None:
+            elif self._closing:
                 self._finish()
             elif self.on_sent is not None:
                 self.on_sent()
-
-    # --- memory accounting -------------------------------------------------------------------------
 
     def hold(self, size: int) -> bool:
         """Sets the stream's charge to the memory budget. Returns False if it doesn't fit."""
@@ -318,6 +341,7 @@ class Stream:
         return not self._headers_sent and (self._reader is None or self._reader.done())
 
     def _finish(self) -> None:
+        """Sends the frame that ends the response."""
         if self.ended:
             return
         if self._trailers:
@@ -327,24 +351,23 @@ class Stream:
         self._on_end()
 
     def _on_end(self) -> None:
+        """Runs once, when the response is complete or lost. Returns all that the stream holds."""
         self.ended = True
         if self._memory is not None:
             self._memory.release()
         if self._incoming:
             unread = sum(map(len, self._incoming))
             self._incoming.clear()
-            self.link.taken(self, unread)
+            self.link.consumed(self, unread)
         if self._reader is not None:
             _wake(self._reader)
         self.link.finished(self)
-
-    # --- called by the connection ------------------------------------------------------------------
 
     def receive(self, data: bytes, *, ends: bool) -> None:
         """Accepts part of the request body, or discards it if the response has ended."""
         self.client_ended = ends
         if self.ended:
-            self.link.taken(self, len(data))
+            self.link.consumed(self, len(data))
             return
         if data:
             self._incoming.append(data)

@@ -16,7 +16,7 @@ class Client:
 
     who = "client"
     active_at = 0.0
-    window = first_window = control_credit = 0
+    send_window = initial_send_window = control_credit = 0
     paused = False
 
     def __init__(self) -> None:
@@ -25,8 +25,8 @@ class Client:
         self.stream = Stream(cast(Link, self), 1, cast(RequestHeaders, None))
 
     def open_window(self, size: int) -> None:
-        self.window += size
-        self.stream.window += size
+        self.send_window += size
+        self.stream.send_window += size
         self.stream.push()
 
     def send(self, *parts: bytes) -> None:
