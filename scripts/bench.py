@@ -87,7 +87,12 @@ def parse_options() -> argparse.Namespace:
         help="run heavy jobs, without etcd if --systems is raftkv; writes jobs-KEYS.json",
     )
     parser.add_argument(
-        "--release", action="store_true", help="compare small requests with the latest release"
+        "--release",
+        type=int,
+        nargs="?",
+        const=regression.KEYS,
+        metavar="KEYS",
+        help="compare small requests on random keys with the latest release",
     )
     parser.add_argument("--watch", action="store_true", help="compare watches with etcd's; writes watch.json")
     parser.add_argument(
@@ -128,7 +133,7 @@ def main() -> int:
             compiled(options), options.rounds, options.seconds, options.directory, options.matrix
         )
     if options.release:
-        return regression.run(options.rounds, options.directory)
+        return regression.run(options.release, options.rounds, options.directory)
     if options.jobs:
         with_etcd = any(name.startswith("etcd") for name in options.systems)
         return jobs.run(compiled(options), options.jobs, options.directory, with_etcd=with_etcd)

@@ -3,15 +3,19 @@
 Rates vary by 10% between rounds, which hides a loss of 3%. So this load runs in lockstep: all clients send a
 request, and wait until all have a response. Both clusters thus do the same work in similar batches. They take
 turns of a few milliseconds, so that whatever else runs on the machine slows both alike.
+
+Each request names a random one of the stored keys. With `--release 2000000`, most miss the CPU's caches.
 """
 
 from __future__ import annotations
 
+import json
 import os
+import random
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from statistics import median
 from typing import Final, Literal, NamedTuple
@@ -20,13 +24,14 @@ from loadtest.bench import requests
 from loadtest.bench.builds import Interpreted, Release, running
 from loadtest.bench.processes import cpu_seconds
 from loadtest.bench.results import markdown
-from loadtest.bench.systems import TIMEOUT_SECONDS, Raftkv, Refused
+from loadtest.bench.systems import TIMEOUT_SECONDS, Raftkv, Refused, http_request
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.wire import grpc
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.header_blocks import encoded
 from raftkv.wire.http2.streams import GRPC_OK
 
+KEYS: Final = 1000
 RATIO_MAX: Final = 1.03
 TURNS: Final = 40  # of each cluster, in each case and round
 VALUE_BYTES: Final = 128
@@ -54,7 +59,6 @@ class Cost(NamedTuple):
 
 
 def cases() -> Iterator[Case]:
-    """Each get follows the put that writes its keys."""
     for protocol in ("HTTP", "gRPC"):
         for clients in (1, 48):
             for operation in ("put", "get", "compare-and-put"):
@@ -62,19 +66,25 @@ def cases() -> Iterator[Case]:
         yield Case(protocol, "put", 48, "all nodes")
 
 
-def run(rounds: int, directory: Path) -> int:
+def run(keys: int, rounds: int, directory: Path) -> int:
     """Returns 1 if a case has become slower."""
     programs = directory / "programs"
-    return compare(Interpreted(programs), Release(programs), rounds, directory)
+    return compare(Interpreted(programs), Release(programs), keys, rounds, directory)
 
 
-def compare(ours: Raftkv, release: Raftkv, rounds: int, directory: Path) -> int:
+def compare(ours: Raftkv, release: Raftkv, keys: int, rounds: int, directory: Path) -> int:
     """Each round has new processes, because their memory layout alone changes their speed a little."""
     turns: dict[Case, list[tuple[Cost, Cost]]] = {case: [] for case in cases()}
     for _ in range(rounds):
-        with running([ours, release], directory), _on_one_core([0, *ours.pids, *release.pids]):
+        with running([ours, release], directory):
+            _fill(ours, keys)
+            _fill(release, keys)
             for case, pairs in turns.items():
-                with _connected(ours, case) as new, _connected(release, case) as old:
+                with (
+                    _on_one_core([0, *ours.pids, *release.pids]),
+                    _connected(ours, case, keys) as new,
+                    _connected(release, case, keys) as old,
+                ):
                     pairs += [(_turn(ours, new, case), _turn(release, old, case)) for _ in range(TURNS)]
     rows, worst = [], 0.0
     for case, pairs in turns.items():
@@ -85,6 +95,17 @@ def compare(ours: Raftkv, release: Raftkv, rounds: int, directory: Path) -> int:
         worst = max(worst, leader, all_nodes)
     print(markdown([*Case._fields, "leader's µs", "times the release's", "the same for all nodes"], rows))
     return int(worst > RATIO_MAX)
+
+
+def _fill(cluster: Raftkv, keys: int) -> None:
+    for first in range(0, keys, requests.BATCH_LINES_MAX):
+        lines = [
+            json.dumps({"key": requests.key(number), "value": requests.value(number, "r", VALUE_BYTES)})
+            for number in range(first, min(first + requests.BATCH_LINES_MAX, keys))
+        ]
+        results = http_request(cluster.address, "POST", "/v1/batch", "\n".join(lines), "application/x-ndjson")
+        if results.count(b'"revision"') != len(lines):
+            raise Refused(f"a batch ended with {results[-300:]!r}")
 
 
 @contextmanager
@@ -113,7 +134,7 @@ def _turn(cluster: Raftkv, connections: Sequence[_Http | _Grpc], case: Case) -> 
 
 
 @contextmanager
-def _connected(cluster: Raftkv, case: Case) -> Iterator[Sequence[_Http | _Grpc]]:
+def _connected(cluster: Raftkv, case: Case, keys: int) -> Iterator[Sequence[_Http | _Grpc]]:
     cluster.find_leader()
     addresses = [cluster.address] if case.node == "leader" else cluster.addresses
     with ExitStack() as stack:
@@ -122,28 +143,28 @@ def _connected(cluster: Raftkv, case: Case) -> Iterator[Sequence[_Http | _Grpc]]
             host, _, port = addresses[number % len(addresses)].rpartition(":")
             return stack.enter_context(socket.create_connection((host, int(port)), TIMEOUT_SECONDS))
 
-        clients = range(case.clients)
+        rng = random.Random(str(case))  # Both clusters get the same keys.
+        numbers = (rng.randrange(keys) for _ in count())
         if case.protocol == "HTTP":
-            yield [_Http(connect(client), case.operation, client) for client in clients]
+            yield [_Http(connect(client), case.operation, numbers) for client in range(case.clients)]
         else:
             channels = max(1, case.clients // CLIENTS_PER_CHANNEL)
-            yield [_Grpc(connect(at), case.operation, clients[at::channels]) for at in range(channels)]
+            yield [
+                _Grpc(connect(at), case.operation, numbers, case.clients // channels)
+                for at in range(channels)
+            ]
 
 
 class _Http:
-    """One client, which repeats its request."""
+    """One client. `numbers` yields the key of each request."""
 
-    def __init__(self, connection: socket.socket, operation: Operation, client: int) -> None:
+    def __init__(self, connection: socket.socket, operation: Operation, numbers: Iterator[int]) -> None:
         self._connection = connection
         self._responses = connection.makefile("rb")
-        self._request = {
-            "put": requests.put("raftkv", client, "r", VALUE_BYTES),
-            "get": requests.get("raftkv", client, stale=False),
-            "compare-and-put": requests.compare_and_put(client, "r", VALUE_BYTES),
-        }[operation]
+        self._requests = (_request(operation, number) for number in numbers)
 
     def send(self) -> None:
-        self._connection.sendall(self._request)
+        self._connection.sendall(next(self._requests))
 
     def receive(self) -> None:
         status, length = self._responses.readline(), 0
@@ -158,11 +179,14 @@ class _Http:
 class _Grpc:
     """Several clients on one channel. A gRPC library would decide by itself when their calls leave."""
 
-    def __init__(self, connection: socket.socket, operation: Operation, clients: range) -> None:
+    def __init__(
+        self, connection: socket.socket, operation: Operation, numbers: Iterator[int], clients: int
+    ) -> None:
         self._connection = connection
         self._responses = connection.makefile("rb")
         self._streams = count(1, 2)
-        self._bodies = [grpc.framed(_message(operation, client)) for client in clients]
+        self._clients = clients
+        self._bodies = (grpc.framed(_message(operation, number)) for number in numbers)
         method = {"put": "Put", "get": "Range", "compare-and-put": "Txn"}[operation]
         target = (":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.KV/{method}")
         self._head = encoded((*target, ("content-type", "application/grpc"), ("te", "trailers")))
@@ -172,12 +196,12 @@ class _Grpc:
         calls = [
             frames.header_frames(stream, self._head, ends=False)
             + frames.frame(frames.DATA, frames.END_STREAM, stream, body)
-            for body, stream in zip(self._bodies, self._streams, strict=False)
+            for body, stream in zip(islice(self._bodies, self._clients), self._streams, strict=False)
         ]
         self._connection.sendall(b"".join(calls))
 
     def receive(self) -> None:
-        remaining = len(self._bodies)
+        remaining = self._clients
         while remaining:
             size, kind, flags, _ = frames.read_head(self._responses.read(frames.HEAD_BYTES), 0)
             payload = self._responses.read(size)
@@ -187,8 +211,18 @@ class _Grpc:
                 remaining -= 1
 
 
-def _message(operation: Operation, client: int) -> bytes:
-    key = requests.key(client).encode()
+def _request(operation: Operation, number: int) -> bytes:
+    match operation:
+        case "put":
+            return requests.put("raftkv", number, "r", VALUE_BYTES)
+        case "get":
+            return requests.get("raftkv", number, stale=False)
+        case "compare-and-put":
+            return requests.compare_and_put(number, "r", VALUE_BYTES)
+
+
+def _message(operation: Operation, number: int) -> bytes:
+    key = requests.key(number).encode()
     put, get = pb.PutRequest(key=key, value=bytes(VALUE_BYTES)), pb.RangeRequest(key=key)
     transaction = pb.TxnRequest(
         compare=[pb.Compare(key=key, target=pb.Compare.MOD, result=pb.Compare.GREATER, mod_revision=0)],
