@@ -266,6 +266,9 @@ class Campaign:
         await asyncio.sleep(max(0.0, self._began + fault.at_s - time.monotonic()))
         leader = await asyncio.to_thread(self._cluster.leader)
         hit = victim(fault, self._members, leader)
+        running = [name for name in self._members if self._state[name] == "running"]
+        if fault.kind not in NETWORK_FAULTS and self._state[hit] not in ("running", "paused") and running:
+            hit = victim(fault, running, None)  # Otherwise a slow election would cancel the fault.
         self._leader = leader
         match fault.kind:
             case "kill":

@@ -29,6 +29,7 @@ from tests.campaigns.network import SUBNET, Network
 from tests.chart.rendering import NAME, NAMESPACE, Object, container, objects, one, pod_of, secret_bytes
 
 PODS_MAX = 5
+HANG_S = 240.0  # only guards against hangs
 # In a new mount namespace, mounts files over /etc, the pod's volume, and a volume shared by all pods. The
 # rest of the disk is read-only.
 _ENTER = """
@@ -119,11 +120,11 @@ class Namespace:
         self._apply(objects(values, is_install=True, existing=self._existing))
         self._scale()
 
-    def upgrade(self, values: Mapping[str, Any], *, wait_s: float = 60) -> None:
+    def upgrade(self, values: Mapping[str, Any], *, wait_s: float = HANG_S) -> None:
         """Emulates `helm upgrade`: runs hooks, then replaces pods. Raises AssertionError if a hook fails."""
         self._apply_revision(objects(values, is_upgrade=True, existing=self._existing), "pre-upgrade", wait_s)
 
-    def rollback(self, values: Mapping[str, Any], *, wait_s: float = 60) -> None:
+    def rollback(self, values: Mapping[str, Any], *, wait_s: float = HANG_S) -> None:
         """Emulates `helm rollback` to the installed revision as it was rendered then, including hooks."""
         self._apply_revision(objects(values, is_install=True, existing=[]), "pre-rollback", wait_s)
 
@@ -319,7 +320,7 @@ class Namespace:
         pod.write_files(manifests, self._secrets)
         pod.start()
         assert pod.process is not None
-        code = pod.process.wait(60)
+        code = pod.process.wait(HANG_S)
         output = pod.process.log.read_text()
         pod.process.log.unlink()
         assert code == 0, output
@@ -360,7 +361,7 @@ class Pod:
 
     def start(self) -> None:
         for init in self._template["spec"].get("initContainers", ()):
-            assert self._run(init).wait(60) == 0, self._log.read_text()
+            assert self._run(init).wait(HANG_S) == 0, self._log.read_text()
         self.process = self._run(self._main)
 
     def restart_if_ended(self) -> bool:

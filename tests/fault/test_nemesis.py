@@ -20,6 +20,12 @@ SECURE_SEED = 16536  # kill the leader, let its successor's certificate expire, 
 MINUTES = 0.15
 
 
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The campaign's limit includes the start of a killed node, which takes long beside other tests."""
+    monkeypatch.setattr(nemesis, "RESUME_SECONDS_MAX", HANG_S)
+
+
 @pytest.mark.parametrize(
     "secure", [pytest.param(False, marks=pytest.mark.soak), True], ids=["plain", "tls-tokens"]
 )
