@@ -27,6 +27,8 @@ from raftkv.client.errors import (
     OutcomeUnknown,
     PreconditionFailed,
     Problem,
+    QueueEmpty,  # noqa: F401 (pickles of 0.3.0 look for every error in this module)
+    StreamCut,  # noqa: F401
     Unavailable,
     not_a_raftkv,
 )

@@ -45,3 +45,9 @@ def test_every_result_keeps_its_fields(duplicate) -> None:
         assert repr(duplicate(result)) == repr(result)
     snapshot = duplicate(Snapshot(7, {"key": b"value"}))
     assert (snapshot.revision, dict(snapshot)) == (7, {"key": b"value"})
+
+
+def test_errors_that_release_0_3_0_has_pickled_can_be_loaded() -> None:
+    for error in (example_of(kind) for kind in CLASSES if issubclass(kind, raftkv.client.ClientError)):
+        stored = pickle.dumps(error, protocol=0).replace(b"client.errors", b"client.responses")
+        assert type(pickle.loads(stored)) is type(error)
