@@ -13,7 +13,8 @@ error's `outcome` says whether the write may have been applied.
 **Where to start.** The public API:
 
     asynchronous.py    `Client`, which inherits its methods from:
-      keys.py            get, put and the other key operations
+      reads.py           get, list and the other reads of keys
+      writes.py          put, delete and the other writes
       transactions.py    atomic transactions
       bulk.py            batches and exports
       watching.py        watches

@@ -48,11 +48,12 @@ from raftkv.client.errors import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.keys import Keys
+from raftkv.client.reads import Reads
 from raftkv.client.requests import ANSWER_SECONDS
 from raftkv.client.responses import Item
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested
 from raftkv.client.watching import Watching
+from raftkv.client.writes import Writes
 
 log = logging.getLogger("raftkv.client")
 
@@ -79,7 +80,7 @@ def default_attempts_max() -> int | None:
     return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
 
 
-class Queues(Keys, Transactions, Watching, Coordination):
+class Queues(Reads, Writes, Transactions, Watching, Coordination):
     """The method of `Client` that returns a queue."""
 
     def queue(

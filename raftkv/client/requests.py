@@ -2,7 +2,7 @@
 
 The path of `client.put("hello", "world")`:
 
-    1. `keys.py` builds the request: PUT /v1/kv/hello.
+    1. `writes.py` builds the request: PUT /v1/kv/hello.
     2. `write` adds an idempotency key, `client/n`, so that it is applied once however often it is sent.
     3. `nodes.py` chooses the node: the leader if it is known, else one endpoint after another.
     4. `connections.py` sends it. On failure it reports whether a node may have received the request.
@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import secrets
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext
@@ -30,7 +31,7 @@ from yarl import URL
 
 from raftkv.client.cache import Cache
 from raftkv.client.connections import Connections, NoResponse
-from raftkv.client.encoding import Json
+from raftkv.client.encoding import Json, fields_of_key
 from raftkv.client.nodes import Nodes
 from raftkv.client.race import Race
 from raftkv.client.responses import Response
@@ -42,6 +43,9 @@ ATTEMPT_SECONDS_MAX: Final = 20.0
 SLOW_LINK_BYTES_PER_S: Final = 125_000  # 1 Mbit/s; a second copy of a body would only slow down the first
 SUSPECT_SECONDS: Final = 0.05  # a node that has not responded by a later cancellation may be paused
 ANSWER_SECONDS: Final = 1.0  # for the response to a request that waits on the node until the caller's timeout
+
+# A key that no proxy, and no URL library, would rewrite in a path. Every other key goes in the query.
+_PLAIN_KEY = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]*(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
 
 Query = Mapping[str, str | int]
 
@@ -63,6 +67,13 @@ class Request:
 def json_request(method: str, path: str, document: Json, query: Query | None = None) -> Request:
     headers = {"Content-Type": "application/json"}
     return Request(method, path, query or {}, msgspec.json.encode(document), headers)
+
+
+def at_key(key: str, query: Query) -> tuple[str, Query]:
+    """Returns the path and the query that address the key."""
+    if _PLAIN_KEY.fullmatch(key):
+        return f"/v1/kv/{key}", query
+    return "/v1/kv", {**fields_of_key(key), **query}
 
 
 class Requests:

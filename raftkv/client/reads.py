@@ -1,0 +1,264 @@
+"""Reads keys: `get`, `open`, `list` and their relatives.
+
+A read changes nothing, so it goes to any node and can always be retried (`requests.py`). Its options say how
+fresh the result must be. By default it is linearizable, and only such reads use the cache (`cache.py`).
+
+A small value arrives in the body of the response. A large one arrives as a stream, which `downloads.py`
+verifies and, after a failure, continues on another node.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+
+from raftkv.client.cache import Cache
+from raftkv.client.downloads import ValueReader
+from raftkv.client.encoding import fields_of_keys
+from raftkv.client.errors import NotFound, not_a_raftkv
+from raftkv.client.requests import Query, Request, Requests, at_key
+from raftkv.client.responses import (
+    Item,
+    Response,
+    Value,
+    item_of,
+    revision_of,
+    store_revision_of,
+)
+
+Default = TypeVar("Default")
+RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a useful default
+
+PAGE_ITEMS: Final = 1000  # in one request of `list`
+
+
+class Reads:
+    """The methods of `Client` that read keys."""
+
+    _requests: Requests
+
+    async def get(
+        self,
+        key: str,
+        default: Default = RAISE,
+        *,
+        stale: bool = False,
+        min_revision: int | None = None,
+        max_staleness_ms: int | None = None,
+        revision: int | None = None,
+        timeout_s: float | None = None,
+    ) -> Value | Default:
+        """Returns the value of the key with its content type and revision. If the key doesn't exist, returns
+        `default`, or raises NotFound if there is no default.
+
+        >>> written = await client.put("hello", "world")
+        >>> (await client.get("hello")).value
+        b'world'
+        >>> await client.get("nothing", None) is None
+        True
+
+        By default the read is linearizable: it reflects every write that was acknowledged before the call.
+        `stale=True` returns one node's local state at once. `max_staleness_ms` then limits the time since
+        that node last heard from a leader. `min_revision` waits until the node has that revision. `revision`
+        returns the value as it was then, and raises Compacted if the history no longer has it.
+
+        If the client has a cache, `max_staleness_ms` without `stale` allows a cached value up to that age.
+        `age_ms` in the result says how old it is.
+
+        A large value is loaded into memory too. `open` streams it.
+        """
+        try:
+            if stale or revision is not None:
+                query = _freshness(stale, min_revision, max_staleness_ms, revision)
+                return await self._get(key, query, timeout_s)
+            return await self._get_latest(key, min_revision, max_staleness_ms, timeout_s)
+        except NotFound:
+            if default is RAISE:
+                raise
+            return default
+
+    @asynccontextmanager
+    async def open(
+        self,
+        key: str,
+        *,
+        stale: bool = False,
+        min_revision: int | None = None,
+        max_staleness_ms: int | None = None,
+        revision: int | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncIterator[ValueReader]:
+        """Gives the block a value of any size as a seekable binary file. Takes the same options as `get`, but
+        `timeout_s` limits only the time without progress. Raises NotFound.
+
+        >>> written = await client.put("hello", "world")
+        >>> async with client.open("hello") as file:
+        ...     print(file.size, await file.read(3))
+        5 b'wor'
+
+        A large value is streamed, and its digest is verified. If a node fails, another one continues.
+        """
+        query = _freshness(stale, min_revision, max_staleness_ms, revision)
+        response = await self._read_key(key, query, timeout_s=timeout_s)
+        with closing(self._reader(key, query, response, timeout_s)) as reader:
+            yield reader
+
+    async def get_json(
+        self,
+        key: str,
+        default: Any = RAISE,
+        *,
+        stale: bool = False,
+        min_revision: int | None = None,
+        max_staleness_ms: int | None = None,
+        revision: int | None = None,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """Returns the value of the key, parsed as JSON. Otherwise like `get`. Raises ValueError if the value
+        isn't JSON.
+
+        >>> written = await client.put_json("settings", {"colour": "red"})
+        >>> await client.get_json("settings")
+        {'colour': 'red'}
+        >>> await client.get_json("nothing", {})
+        {}
+        """
+        stored = await self.get(
+            key,
+            default,
+            stale=stale,
+            min_revision=min_revision,
+            max_staleness_ms=max_staleness_ms,
+            revision=revision,
+            timeout_s=timeout_s,
+        )
+        return json.loads(stored.value) if isinstance(stored, Value) else stored
+
+    async def get_item(
+        self,
+        key: str,
+        *,
+        stale: bool = False,
+        min_revision: int | None = None,
+        max_staleness_ms: int | None = None,
+        revision: int | None = None,
+        timeout_s: float | None = None,
+    ) -> Item:
+        """Returns the key with its value, revisions and version. Takes the same options as `get`. Raises
+        NotFound.
+
+        >>> written = await client.put("hello", "world")
+        >>> item = await client.get_item("hello")
+        >>> item.value, item.version
+        (b'world', 1)
+        """
+        query = {"format": "json", **_freshness(stale, min_revision, max_staleness_ms, revision)}
+        return item_of((await self._read_key(key, query, timeout_s=timeout_s)).json())
+
+    async def list(
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        keys_only: bool = False,
+        stale: bool = False,
+        timeout_s: float | None = None,
+    ) -> AsyncIterator[Item]:
+        """Yields up to `limit` items with the prefix in key order, from `start` up to but excluding `end`.
+
+        >>> written = await client.put("app/colour", "red")
+        >>> async for item in client.list("app/"):
+        ...     print(item.key, item.value)
+        app/colour b'red'
+
+        The items are loaded page by page, so later pages can include later writes. `export` has all items at
+        one revision.
+        """
+        remaining = limit
+        query = _freshness(stale) | fields_of_keys(prefix=prefix, start=start, end=end)
+        if keys_only:
+            query["keys_only"] = "true"
+        while remaining is None or remaining > 0:
+            query["limit"] = PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS)
+            page = (await self._requests.read("/v1/kv", query, timeout_s=timeout_s)).json()
+            items = [item_of(document) for document in page.get("items", ())]
+            for item in items:
+                yield item
+            if not page.get("next_cursor"):
+                return
+            query["cursor"] = page["next_cursor"]
+            if remaining is not None:
+                remaining -= len(items)
+
+    async def _get_latest(
+        self, key: str, min_revision: int | None, max_staleness_ms: int | None, timeout_s: float | None
+    ) -> Value:
+        """Reads linearizably, unless the cache has a value that `max_staleness_ms` allows."""
+        query = _freshness(stale=False, min_revision=min_revision)
+        cache = self._requests.cache
+        if cache is None:
+            return await self._get(key, query, timeout_s)
+        if max_staleness_ms is not None:
+            value = cache.fresh_value(key, age_ms_max=max_staleness_ms, min_revision=min_revision)
+            if value is not None:
+                return value
+        return await self._revalidate(cache, key, query, timeout_s)
+
+    async def _revalidate(self, cache: Cache, key: str, query: Query, timeout_s: float | None) -> Value:
+        """Reads the key into the cache. The node sends the value only if the cached one is outdated."""
+        with cache.reading(key) as read:
+            headers = {} if read.known is None else {"If-None-Match": f'"{read.known.revision}"'}
+            try:
+                response = await self._read_key(key, query, headers=headers, timeout_s=timeout_s)
+            except NotFound as error:
+                cache.absent(read, error.revision)
+                raise
+            if read.known is not None and response.status == HTTPStatus.NOT_MODIFIED:
+                value = read.known
+            else:
+                value = await self._value_of(key, query, response, timeout_s)
+            cache.keep(read, value, store_revision_of(response.headers))
+            return value
+
+    async def _get(self, key: str, query: Query, timeout_s: float | None) -> Value:
+        response = await self._read_key(key, query, timeout_s=timeout_s)
+        return await self._value_of(key, query, response, timeout_s)
+
+    async def _read_key(
+        self, key: str, query: Query, *, headers: dict[str, str] | None = None, timeout_s: float | None
+    ) -> Response:
+        return await self._requests.read(*at_key(key, query), headers=headers, timeout_s=timeout_s)
+
+    async def _value_of(self, key: str, query: Query, response: Response, timeout_s: float | None) -> Value:
+        """Returns the whole value. The rest of a large one is downloaded first."""
+        if response.stream is None:
+            return _inline_value(response)
+        with closing(self._reader(key, query, response, timeout_s)) as reader:
+            return Value(await reader.read(), reader.content_type, reader.revision)
+
+    def _reader(self, key: str, query: Query, response: Response, timeout_s: float | None) -> ValueReader:
+        return ValueReader(self._requests, Request("GET", *at_key(key, query)), response, timeout_s)
+
+
+def _freshness(
+    stale: bool,
+    min_revision: int | None = None,
+    max_staleness_ms: int | None = None,
+    revision: int | None = None,
+) -> dict[str, str | int]:
+    """Returns the query parameters for the options of `get`."""
+    query: dict[str, str | int] = {"consistency": "stale"} if stale else {}
+    numbers = {"revision": revision, "min_revision": min_revision, "max_staleness_ms": max_staleness_ms}
+    return query | {name: value for name, value in numbers.items() if value is not None}
+
+
+def _inline_value(response: Response) -> Value:
+    revision = revision_of(response.headers)
+    if revision is None or response.status != HTTPStatus.OK:
+        raise not_a_raftkv(f"a value was requested, but the response has status {response.status} or no ETag")
+    return Value(response.body, response.headers.get("content-type", ""), revision)

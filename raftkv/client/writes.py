@@ -1,0 +1,311 @@
+"""Writes keys: `put`, `delete` and their relatives.
+
+Each method builds one request and parses its response. `requests.py` adds an idempotency key, so that the
+write is applied once however often it must be sent. A value that is too long for one request is streamed by
+`uploads.py` instead.
+
+The client never checks a condition itself. The cluster does, atomically with the write.
+"""
+
+from __future__ import annotations
+
+import io
+from http import HTTPStatus
+from typing import IO, Any, Final, NamedTuple, cast
+
+from raftkv.client.coordination import Fence, fence
+from raftkv.client.encoding import Json, bytes_of, fields_of_key, json_bytes
+from raftkv.client.requests import Query, Request, Requests, at_key
+from raftkv.client.responses import (
+    Appended,
+    Deleted,
+    Incremented,
+    Item,
+    Response,
+    Written,
+    integer_of,
+    item_of,
+)
+from raftkv.client.uploads import STREAMED_BYTES_MIN, Source, upload
+from raftkv.system.threads import in_thread
+
+_BINARY: Final = "application/octet-stream"
+
+
+class Writes:
+    """The methods of `Client` that write keys."""
+
+    _requests: Requests
+
+    async def put(
+        self,
+        key: str,
+        value: bytes | str | IO[bytes],
+        *,
+        content_type: str | None = None,
+        if_revision: int | None = None,
+        if_exists: bool | None = None,
+        previous: bool = False,
+        ttl_s: float | None = None,
+        lease: str | None = None,
+        lock: Fence | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Written:
+        """Writes the key. A `str` is stored as UTF-8, and a binary file is read to its end.
+
+        >>> written = await client.put("hello", "world")
+        >>> written.created
+        True
+        >>> written = await client.put("hello", b"again", if_revision=written.revision)
+        >>> written = await client.put("session/7", "anna", ttl_s=30)
+
+        `if_revision` writes only if the key has this revision, and 0 means that it doesn't exist. `if_exists`
+        writes only if the key exists, or with False only if it doesn't. Otherwise the call raises
+        PreconditionFailed. `lock` writes only while the lock is held, and otherwise raises LockLost.
+
+        The key expires after `ttl_s` seconds, or together with `lease`. `previous=True` returns the item that
+        was replaced. With your own `idempotency_key` you can retry the call, and the write is applied once.
+
+        A value above 1 MiB is streamed, and `timeout_s` then limits only the time without progress. Nodes
+        accept it with `--values-in-store`. A file that cannot seek is not sent again after a failure.
+        """
+        query: dict[str, str | int] = {"prev": "true"} if previous else {}
+        query |= _lifetime(ttl_s, lease)
+        body = await _body_of(value)
+        conditions = _Conditions(if_revision, if_exists, lock)
+        request = _write_request("PUT", key, query, conditions, content_type or _BINARY)
+        response = await self._write_key(key, request, idempotency_key, timeout_s, body)
+        document = response.json()
+        return Written(
+            revision=integer_of(document, "revision"),
+            created=response.status == HTTPStatus.CREATED,
+            previous=_previous(document),
+            replayed=response.replayed,
+        )
+
+    async def put_json(
+        self,
+        key: str,
+        document: Any,
+        *,
+        if_revision: int | None = None,
+        if_exists: bool | None = None,
+        previous: bool = False,
+        ttl_s: float | None = None,
+        lease: str | None = None,
+        lock: Fence | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Written:
+        """Stores a document as JSON. Takes the same options as `put`.
+
+        >>> written = await client.put_json("settings", {"colour": "red"}, if_exists=False)
+        """
+        return await self.put(
+            key,
+            json_bytes(document),
+            content_type="application/json",
+            if_revision=if_revision,
+            if_exists=if_exists,
+            previous=previous,
+            ttl_s=ttl_s,
+            lease=lease,
+            lock=lock,
+            idempotency_key=idempotency_key,
+            timeout_s=timeout_s,
+        )
+
+    async def delete(
+        self,
+        key: str,
+        *,
+        if_revision: int | None = None,
+        if_exists: bool | None = None,
+        previous: bool = False,
+        lock: Fence | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Deleted:
+        """Deletes the key. `deleted` in the result is 0 if it didn't exist. Takes the conditions of `put`.
+
+        >>> written = await client.put("hello", "world")
+        >>> (await client.delete("hello")).deleted
+        1
+        >>> (await client.delete("hello")).deleted
+        0
+        """
+        query = {"prev": "true"} if previous else {}
+        conditions = _Conditions(if_revision, if_exists, lock)
+        request = _write_request("DELETE", key, query, conditions)
+        return _deleted(await self._write_key(key, request, idempotency_key, timeout_s))
+
+    async def append(
+        self,
+        key: str,
+        value: bytes | str,
+        *,
+        if_revision: int | None = None,
+        if_exists: bool | None = None,
+        lock: Fence | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Adds bytes to the end of the value. Creates the key if it doesn't exist. Takes the same conditions
+        as `put`.
+
+        >>> (await client.append("log", "started, ")).length
+        9
+        >>> (await client.append("log", "ended")).length
+        14
+        """
+        conditions = _Conditions(if_revision, if_exists, lock)
+        request = _write_request("POST", key, {"op": "append"}, conditions, _BINARY)
+        response = await self._write_key(key, request, idempotency_key, timeout_s, bytes_of(value))
+        document = response.json()
+        return Appended(integer_of(document, "revision"), integer_of(document, "length"), response.replayed)
+
+    async def touch(
+        self,
+        key: str,
+        *,
+        ttl_s: float | None = None,
+        lease: str | None = None,
+        if_revision: int | None = None,
+        lock: Fence | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Written:
+        """Sets the TTL or lease of an existing key without changing its value. Without `ttl_s` and `lease`
+        the key no longer expires. Raises PreconditionFailed if there is no such key.
+
+        >>> revision = (await client.put("session", "alice", ttl_s=30)).revision
+        >>> (await client.touch("session", ttl_s=60)).revision > revision
+        True
+        """
+        query = {"op": "touch", **_lifetime(ttl_s, lease)}
+        conditions = _Conditions(if_revision, lock=lock)
+        request = _write_request("POST", key, query, conditions)
+        response = await self._write_key(key, request, idempotency_key, timeout_s)
+        return Written(integer_of(response.json(), "revision"), created=False, replayed=response.replayed)
+
+    async def incr(
+        self,
+        key: str,
+        by: int = 1,
+        *,
+        if_revision: int | None = None,
+        if_exists: bool | None = None,
+        lock: Fence | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Incremented:
+        """Increments a value that is a decimal integer. A missing key counts as 0. Takes the same conditions
+        as `put`. Raises BadRequest if the value isn't an integer.
+
+        >>> (await client.incr("visits")).value
+        1
+        >>> (await client.incr("visits", by=10)).value
+        11
+        """
+        conditions = _Conditions(if_revision, if_exists, lock)
+        request = _write_request("POST", key, {"op": "incr", "by": by}, conditions)
+        response = await self._write_key(key, request, idempotency_key, timeout_s)
+        document = response.json()
+        return Incremented(integer_of(document, "revision"), integer_of(document, "value"), response.replayed)
+
+    async def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        all: bool = False,
+        limit: int | None = None,
+        lock: Fence | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Deleted:
+        """Atomically deletes the keys with the prefix, up to a limit: if `more` in the result is true, call
+        again. `all=True` allows an empty prefix.
+
+        >>> written = await client.put("app/colour", "red")
+        >>> (await client.delete_prefix("app/")).deleted
+        1
+        """
+        query: dict[str, str | int] = {**fields_of_key(prefix, "prefix"), **fence(lock)}
+        if all:
+            query["all"] = "true"
+        if limit is not None:
+            query["limit"] = limit
+        request = Request("DELETE", "/v1/kv", query)
+        return _deleted(
+            await self._requests.write(request, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
+
+    async def _write_key(
+        self,
+        key: str,
+        request: Request,
+        idempotency_key: str | None,
+        timeout_s: float | None,
+        body: bytes | Source = b"",
+    ) -> Response:
+        """Sends the request with this body, and invalidates the key in the cache."""
+        if isinstance(body, Source):
+            with self._requests.writing(key):
+                return await upload(self._requests, request, body, idempotency_key, timeout_s)
+        request = Request(request.method, request.path, request.query, body, request.headers)
+        return await self._requests.write(
+            request, key=key, idempotency_key=idempotency_key, timeout_s=timeout_s
+        )
+
+
+class _Conditions(NamedTuple):
+    """What must hold for a write to be applied, as `put` describes it. None means no condition."""
+
+    if_revision: int | None = None
+    if_exists: bool | None = None
+    lock: Fence | None = None
+
+
+def _write_request(
+    method: str, key: str, query: Query, conditions: _Conditions, content_type: str | None = None
+) -> Request:
+    """Returns a conditional write of the key, without its body."""
+    parameters = {**query, **fence(conditions.lock)}
+    if conditions.if_revision is not None:
+        parameters["if_revision"] = conditions.if_revision
+    headers = {} if content_type is None else {"Content-Type": content_type}
+    if conditions.if_exists is not None:
+        headers["If-Match" if conditions.if_exists else "If-None-Match"] = "*"
+    return Request(method, *at_key(key, parameters), headers=headers)
+
+
+async def _body_of(value: bytes | str | IO[bytes]) -> bytes | Source:
+    """Returns a short value as bytes, and a long one as a source to stream."""
+    if not hasattr(value, "read"):
+        data = bytes_of(value)
+        return data if len(data) < STREAMED_BYTES_MIN else Source(io.BytesIO(data))
+    source = await in_thread(lambda: Source(cast(IO[bytes], value)))
+    return source.head if len(source.head) < STREAMED_BYTES_MIN else source
+
+
+def _previous(document: Json) -> Item | None:
+    previous = document.get("prev")
+    return item_of(previous) if isinstance(previous, dict) else None
+
+
+def _deleted(response: Response) -> Deleted:
+    document = response.json()
+    return Deleted(
+        revision=integer_of(document, "revision"),
+        deleted=integer_of(document, "deleted"),
+        more=bool(document.get("more", False)),
+        previous=_previous(document),
+        replayed=response.replayed,
+    )
+
+
+def _lifetime(ttl_s: float | None, lease: str | None) -> dict[str, str]:
+    """Returns the query parameters for a key's TTL and lease."""
+    ttl = {} if ttl_s is None else {"ttl": f"{ttl_s:.3f}s"}
+    return ttl if lease is None else {**ttl, "lease": lease}
