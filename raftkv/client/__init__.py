@@ -20,7 +20,7 @@ error's `outcome` says whether the write may have been applied.
       watching.py        watches
       mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
-      queues.py          job queues
+      queues.py          job queues; `jobs.py` defines their keys, and `job_claims.py` claims a job
       administration.py  nodes, members, tokens and snapshots
       deprecated.py      methods of earlier releases
     synchronous.py     `SyncClient`, a wrapper around `Client`
@@ -69,8 +69,9 @@ if TYPE_CHECKING:
     from raftkv.client.batch import LineResult
     from raftkv.client.coordination import HeldLock, Lock
     from raftkv.client.downloads import ValueReader
+    from raftkv.client.jobs import Job, JobStatus
     from raftkv.client.mirror import Mirror, Snapshot
-    from raftkv.client.queues import Job, JobStatus, Queue
+    from raftkv.client.queues import Queue
     from raftkv.client.synchronous import SyncClient, ValueFile
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
     from raftkv.client.watching import Change
@@ -127,7 +128,8 @@ _LAZY_IMPORTS = {
     "LineResult": "batch",
     **dict.fromkeys(("HeldLock", "Lock"), "coordination"),
     **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
-    **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),
+    **dict.fromkeys(("Job", "JobStatus"), "jobs"),
+    "Queue": "queues",
     **dict.fromkeys(("SyncClient", "ValueFile"), "synchronous"),
     "ValueReader": "downloads",
     **dict.fromkeys(("Append", "Compare", "Delete", "Get", "Increment", "Put"), "transactions"),

@@ -37,6 +37,7 @@ from raftkv.client.race import Race
 from raftkv.client.responses import Response
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step, origin_of
 
+TIMEOUT_SECONDS_MIN: Final = 0.001  # for a request whose time has run out, since a timeout must be positive
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
 ATTEMPT_SECONDS_FIRST: Final = 2.5  # doubles after each silence; a paused node connects but never responds
 ATTEMPT_SECONDS_MAX: Final = 20.0

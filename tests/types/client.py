@@ -18,7 +18,7 @@ from raftkv.client import (
     Value,
     Written,
 )
-from raftkv.client.queues import Job
+from raftkv.client.jobs import Job
 
 
 async def asynchronous(client: Client) -> None:
