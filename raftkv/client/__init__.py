@@ -34,6 +34,8 @@ The request path (start with `requests.py` to follow a `put`):
     retry.py           decides whether to retry                                 PURE
     nodes.py           chooses the next node                                    PURE
     connections.py     manages connections, and tracks whether a failed request was sent
+    sessions.py        sets up aiohttp for that
+    race.py            keeps an overdue attempt open beside the next
     cache.py           caches values and tracks their age                       PURE
     responses.py       turns a response into a result or an error               PURE
     errors.py          defines the errors                                       PURE

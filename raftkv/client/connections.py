@@ -1,4 +1,10 @@
-"""Connections to nodes. When one fails, the error says whether a node may have received the request."""
+"""Makes one attempt at a request, on a pooled connection to a node.
+
+If there is no response, the error says whether the node may have received the request. That decides whether a
+write can be sent again (`retry.py`). Nothing here retries, and `sessions.py` keeps aiohttp from doing so.
+
+The pools belong to one event loop in one process. `Connections.adopt_loop` enforces that.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +15,14 @@ import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from types import SimpleNamespace
-from typing import Any, Final, cast
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Final
 
 import aiohttp
-from aiohttp.abc import AbstractResolver
 from yarl import URL
 
 from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF
+from raftkv.client.sessions import CONNECTIONS_MAX, Link, close_session, open_session
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.contexts import system_context
 from raftkv.system.threads import FORKED
@@ -26,7 +30,6 @@ from raftkv.system.threads import FORKED
 CONNECT_SECONDS: Final = 1.0  # including TLS; it doubles for a node each time that it runs out
 CONNECT_SECONDS_MAX: Final = 4.0
 STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
-CONNECTIONS_MAX: Final = 512
 OVERDUE_MAX: Final = CONNECTIONS_MAX // 4  # A paused node must leave enough connections for the others.
 LINE_BYTES_MAX: Final = 64 << 20  # for a batch's response line or an exported item
 PLAIN_BODY_BYTES_MAX: Final = 1 << 20  # aiohttp warns of larger bodies that are bytes
@@ -77,8 +80,9 @@ class Connections:
     ) -> Response:
         """Returns the complete response, whatever its status, or the open stream of a large value. Raises
         NoResponse."""
-        is_long = isinstance(body, bytes) and len(body) > PLAIN_BODY_BYTES_MAX
-        data = io.BytesIO(cast(bytes, body)) if is_long else body or None
+        data: object = body or None
+        if isinstance(body, bytes) and len(body) > PLAIN_BODY_BYTES_MAX:
+            data = io.BytesIO(body)
         with _attempt(method, url, link) as link:
             async with asyncio.timeout(timeout_s):
                 response = await self._start(method, url, data, headers, link, fresh=fresh)
@@ -108,6 +112,7 @@ class Connections:
     async def _start(
         self, method: str, url: URL, data: object, headers: Mapping[str, str], link: Link, *, fresh: bool
     ) -> aiohttp.ClientResponse:
+        """Sends the request, and returns once the response's headers have arrived."""
         connect_s = self._connect_s.get(url.raw_authority, CONNECT_SECONDS)
         try:
             response = await self.session(fresh=fresh).request(
@@ -145,22 +150,7 @@ class Connections:
         """
         self.adopt_loop()
         if fresh not in self._sessions:
-            connector = _Connector(
-                self._resolver,
-                limit=CONNECTIONS_MAX,
-                force_close=fresh,
-                ssl=True if self._tls is None else self._tls,
-            )
-            session = aiohttp.ClientSession(
-                connector=connector,
-                headers={"User-Agent": "raftkv-python", **self._headers},
-                skip_auto_headers=("Content-Type",),
-                auto_decompress=True,
-                cookie_jar=aiohttp.DummyCookieJar(),
-                trace_configs=[_link_tracing(), _pacing(), _original_errors()],
-                middlewares=(send_once,),
-            )
-            self._sessions[fresh] = session
+            self._sessions[fresh] = open_session(self._headers, self._tls, self._resolver, fresh=fresh)
         return self._sessions[fresh]
 
     def adopt_loop(self) -> asyncio.AbstractEventLoop:
@@ -192,41 +182,7 @@ class Connections:
         sessions = [] if self._loop is None or self._loop.is_closed() else list(self._sessions.values())
         self._sessions.clear()
         for session in sessions:
-            connector = session.connector
-            await session.close()
-            if isinstance(connector, _Connector):
-                await connector.abort()
-
-
-async def send_once(
-    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
-) -> aiohttp.ClientResponse:
-    """A middleware that keeps aiohttp from silently resending a PUT or a DELETE when its connection drops,
-    which without an idempotency key could write twice. It replaces the errors on which aiohttp does that."""
-    try:
-        return await send(request)
-    except aiohttp.ClientConnectorError:
-        raise
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise _Dropped(str(error)) from error
-
-
-class _Dropped(aiohttp.ClientConnectionError):
-    """Carries its cause past aiohttp's decision to resend."""
-
-
-def _original_errors() -> aiohttp.TraceConfig:
-    """Raises the error that `send_once` has replaced, because users of `Client.session` catch it by type."""
-
-    async def restore(
-        _session: object, _context: object, failure: aiohttp.TraceRequestExceptionParams
-    ) -> None:
-        if isinstance(failure.exception, _Dropped) and (original := failure.exception.__cause__):
-            raise original from original.__cause__
-
-    tracing = aiohttp.TraceConfig()
-    tracing.on_request_exception.append(restore)
-    return tracing
+            await close_session(session)
 
 
 async def read_lines(
@@ -269,19 +225,9 @@ def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:
     return {name.lower(): value for name, value in response.headers.items()}
 
 
-class Link:
-    """Records whether an attempt got a connection. Until then, no node can have received the request."""
-
-    established = False
-    body: aiohttp.StreamReader | None = None  # once the response has begun
-
-    @property
-    def received_bytes(self) -> int:
-        return getattr(self.body, "total_bytes", 0)
-
-
 @contextmanager
 def _attempt(method: str, url: URL, link: Link | None = None) -> Iterator[Link]:
+    """Turns every failure of the transport inside the block into NoResponse."""
     link = link or Link()
     try:
         yield link
@@ -297,97 +243,3 @@ def _reason(error: Exception) -> str:
         if isinstance(cause, ConnectionError) and cause.errno:
             return os.strerror(cause.errno).lower()
     return str(cause) or CUT_OFF
-
-
-def _link_tracing() -> aiohttp.TraceConfig:
-    async def established(
-        session: aiohttp.ClientSession, context: SimpleNamespace, parameters: object
-    ) -> None:
-        link = context.trace_request_ctx
-        if isinstance(link, Link):
-            link.established = True
-
-    tracing = aiohttp.TraceConfig()
-    tracing.on_connection_create_end.append(established)
-    tracing.on_connection_reuseconn.append(established)
-    return tracing
-
-
-def _pacing() -> aiohttp.TraceConfig:
-    """Starts one connection per loop iteration. If hundreds started at once, each would wait for all the
-    others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together."""
-
-    async def take_turn(*_: object) -> None:
-        async with turn:
-            await asyncio.sleep(0)
-
-    turn = asyncio.Lock()
-    tracing = aiohttp.TraceConfig()
-    tracing.on_connection_create_start.append(take_turn)
-    return tracing
-
-
-class _Connector(aiohttp.TCPConnector):
-    """Keeps track of every connection until it is closed.
-
-    aiohttp's `close` waits only for the connections that it still holds. Others, such as those with an
-    abandoned response, are in the TLS shutdown handshake, which the node can delay indefinitely. If the loop
-    is closed meanwhile, their sockets leak.
-    """
-
-    def __init__(
-        self, resolver: Resolver, *, limit: int, force_close: bool, ssl: ssl.SSLContext | bool
-    ) -> None:
-        self._pid = os.getpid()
-        super().__init__(
-            limit=limit,
-            force_close=force_close,
-            ssl=ssl,
-            resolver=cast(AbstractResolver, resolver),
-            use_dns_cache=False,
-        )
-        self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()  # by protocol
-        self._own_loop = asyncio.get_running_loop()
-        _connectors.add(self)
-
-    @property
-    def closed(self) -> bool:
-        """Is also true where nobody can close it: in a forked child, and once its loop is closed."""
-        return super().closed or os.getpid() != self._pid or self._own_loop.is_closed()
-
-    def __del__(self, *arguments: Any) -> None:
-        with suppress(AttributeError):  # the constructor has failed, or the interpreter is exiting
-            if not self.closed:
-                super().__del__(*arguments)
-
-    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
-        connection = await super().connect(*arguments, **options)
-        if connection.transport is not None:
-            self._transports[connection.protocol] = connection.transport
-        return connection
-
-    async def abort(self) -> None:
-        """Closes all open connections at once. Returns when they are closed."""
-        for transport in list(self._transports.values()):
-            # A TLS transport that was closed after its connection was lost has nothing left to abort.
-            with suppress(AttributeError):
-                transport.abort()
-        for _ in range(2):  # the socket closes in the loop's next iteration, and TLS in the one after
-            await asyncio.sleep(0)
-
-    def leave_to_parent(self) -> None:
-        """Runs in a forked child, which shares the loop's selector with its parent. If aiohttp closed a
-        transport there during garbage collection, the parent would receive no more responses."""
-        for protocol in list(self._transports):
-            protocol.transport = None
-
-
-_connectors: Final[WeakSet[_Connector]] = WeakSet()
-
-
-def _after_fork() -> None:
-    while _connectors:
-        _connectors.pop().leave_to_parent()
-
-
-os.register_at_fork(after_in_child=_after_fork)

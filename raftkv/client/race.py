@@ -11,9 +11,10 @@ from collections.abc import Mapping
 
 from yarl import URL
 
-from raftkv.client.connections import OVERDUE_MAX, Connections, Link, NoResponse
+from raftkv.client.connections import OVERDUE_MAX, Connections, NoResponse
 from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF
+from raftkv.client.sessions import Link
 
 
 class Race:

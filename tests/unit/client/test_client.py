@@ -36,8 +36,8 @@ from raftkv.client import (
     coordination,
     parse_endpoints,
 )
-from raftkv.client.connections import _Connector
 from raftkv.client.deprecated import DeprecatedCalls
+from raftkv.client.sessions import _Connector
 from raftkv.system.clock import now_s
 from tests.certificates import Certificates
 from tests.unit.fake_node import (

@@ -1,0 +1,191 @@
+"""Sets up aiohttp's sessions for the client.
+
+aiohttp's defaults don't suit requests whose outcome must be known. A session from `open_session`:
+
+- never resends a request by itself (`send_once`);
+- records whether a request got a connection (`Link`);
+- opens new connections one after another (`_pacing`);
+- leaks no socket when it is closed, and leaves its sockets alone in a forked child (`_Connector`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from collections.abc import Mapping
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, Final, cast
+from weakref import WeakKeyDictionary, WeakSet
+
+import aiohttp
+from aiohttp.abc import AbstractResolver
+
+from raftkv.net.resolver import Resolver
+
+CONNECTIONS_MAX: Final = 512
+
+
+def open_session(
+    headers: Mapping[str, str], tls: ssl.SSLContext | None, resolver: Resolver, *, fresh: bool
+) -> aiohttp.ClientSession:
+    """Returns a session on the running loop. With `fresh`, it uses each connection for one request."""
+    connector = _Connector(
+        resolver, limit=CONNECTIONS_MAX, force_close=fresh, ssl=True if tls is None else tls
+    )
+    return aiohttp.ClientSession(
+        connector=connector,
+        headers={"User-Agent": "raftkv-python", **headers},
+        skip_auto_headers=("Content-Type",),
+        auto_decompress=True,
+        cookie_jar=aiohttp.DummyCookieJar(),
+        trace_configs=[_link_tracing(), _pacing(), _original_errors()],
+        middlewares=(send_once,),
+    )
+
+
+async def close_session(session: aiohttp.ClientSession) -> None:
+    """Returns once every socket of the session is closed."""
+    connector = session.connector
+    await session.close()
+    if isinstance(connector, _Connector):
+        await connector.abort()
+
+
+async def send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """A middleware that keeps aiohttp from silently resending a PUT or a DELETE when its connection drops,
+    which without an idempotency key could write twice. It replaces the errors on which aiohttp does that."""
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorError:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise _Dropped(str(error)) from error
+
+
+class _Dropped(aiohttp.ClientConnectionError):
+    """Carries its cause past aiohttp's decision to resend."""
+
+
+def _original_errors() -> aiohttp.TraceConfig:
+    """Raises the error that `send_once` has replaced, because users of `Client.session` catch it by type."""
+
+    async def restore(
+        _session: object, _context: object, failure: aiohttp.TraceRequestExceptionParams
+    ) -> None:
+        if isinstance(failure.exception, _Dropped) and (original := failure.exception.__cause__):
+            raise original from original.__cause__
+
+    tracing = aiohttp.TraceConfig()
+    tracing.on_request_exception.append(restore)
+    return tracing
+
+
+class Link:
+    """Records whether an attempt got a connection. Until then, no node can have received the request."""
+
+    established = False
+    body: aiohttp.StreamReader | None = None  # once the response has begun
+
+    @property
+    def received_bytes(self) -> int:
+        return getattr(self.body, "total_bytes", 0)
+
+
+def _link_tracing() -> aiohttp.TraceConfig:
+    """Updates the `Link` that a request passes as its `trace_request_ctx`."""
+
+    async def established(
+        session: aiohttp.ClientSession, context: SimpleNamespace, parameters: object
+    ) -> None:
+        link = context.trace_request_ctx
+        if isinstance(link, Link):
+            link.established = True
+
+    tracing = aiohttp.TraceConfig()
+    tracing.on_connection_create_end.append(established)
+    tracing.on_connection_reuseconn.append(established)
+    return tracing
+
+
+def _pacing() -> aiohttp.TraceConfig:
+    """Starts one connection per loop iteration. If hundreds started at once, each would wait for all the
+    others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together."""
+
+    async def take_turn(*_: object) -> None:
+        async with turn:
+            await asyncio.sleep(0)
+
+    turn = asyncio.Lock()
+    tracing = aiohttp.TraceConfig()
+    tracing.on_connection_create_start.append(take_turn)
+    return tracing
+
+
+class _Connector(aiohttp.TCPConnector):
+    """Keeps track of every connection until it is closed.
+
+    aiohttp's `close` waits only for the connections that it still holds. Others, such as those with an
+    abandoned response, are in the TLS shutdown handshake, which the node can delay indefinitely. If the loop
+    is closed meanwhile, their sockets leak.
+    """
+
+    def __init__(
+        self, resolver: Resolver, *, limit: int, force_close: bool, ssl: ssl.SSLContext | bool
+    ) -> None:
+        self._pid = os.getpid()
+        super().__init__(
+            limit=limit,
+            force_close=force_close,
+            ssl=ssl,
+            resolver=cast(AbstractResolver, resolver),
+            use_dns_cache=False,
+        )
+        self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()  # by protocol
+        self._own_loop = asyncio.get_running_loop()
+        _connectors.add(self)
+
+    @property
+    def closed(self) -> bool:
+        """Is also true where nobody can close it: in a forked child, and once its loop is closed."""
+        return super().closed or os.getpid() != self._pid or self._own_loop.is_closed()
+
+    def __del__(self, *arguments: Any) -> None:
+        with suppress(AttributeError):  # the constructor has failed, or the interpreter is exiting
+            if not self.closed:
+                super().__del__(*arguments)
+
+    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*arguments, **options)
+        if connection.transport is not None:
+            self._transports[connection.protocol] = connection.transport
+        return connection
+
+    async def abort(self) -> None:
+        """Closes all open connections at once. Returns when they are closed."""
+        for transport in list(self._transports.values()):
+            # A TLS transport that was closed after its connection was lost has nothing left to abort.
+            with suppress(AttributeError):
+                transport.abort()
+        for _ in range(2):  # the socket closes in the loop's next iteration, and TLS in the one after
+            await asyncio.sleep(0)
+
+    def leave_to_parent(self) -> None:
+        """Runs in a forked child, which shares the loop's selector with its parent. If aiohttp closed a
+        transport there during garbage collection, the parent would receive no more responses."""
+        for protocol in list(self._transports):
+            protocol.transport = None
+
+
+_connectors: Final[WeakSet[_Connector]] = WeakSet()
+
+
+def _after_fork() -> None:
+    while _connectors:
+        _connectors.pop().leave_to_parent()
+
+
+os.register_at_fork(after_in_child=_after_fork)
