@@ -1,4 +1,9 @@
-"""Cluster administration: nodes, members, tokens and snapshots."""
+"""Cluster administration: nodes, members, tokens and snapshots.
+
+Most methods return the API's JSON as it is, so they pass on fields that a newer node adds. Changes of the
+members and new tokens are sent without an idempotency key (`_write_once`), so they are retried only if they
+were certainly not applied.
+"""
 
 from __future__ import annotations
 

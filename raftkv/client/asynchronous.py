@@ -77,10 +77,9 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
             tls = tls or tls_of(os.environ)
             token = token or token_of(os.environ)
             endpoints = endpoints_of(os.environ, "http" if tls is None else "https")
-        text = TokenFile(token) if isinstance(token, Path) else token and checked_token(token)
         self._requests = Requests(
             Nodes(parse_endpoints(endpoints)),
-            Connections({"Raftkv-Route": "forward", **(headers or {})}, tls, text),
+            Connections({"Raftkv-Route": "forward", **(headers or {})}, tls, _token_source(token)),
             timeout_s=timeout_s,
             idempotent=idempotent,
             patient=patient,
@@ -116,3 +115,9 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
     def node(self) -> str:
         """The URL of the node that served the last read and will get the next one."""
         return self._requests.nodes.current
+
+
+def _token_source(token: str | Path | None) -> str | TokenFile | None:
+    if isinstance(token, Path):
+        return TokenFile(token)
+    return checked_token(token) if token else token

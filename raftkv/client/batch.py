@@ -4,6 +4,10 @@
   error is retryable, the line is resent with the same idempotency key on the next stream.
 - Two lines for the same key are never in flight together, so they are applied in order despite retries.
 - At most IN_FLIGHT_MAX lines, totalling about IN_FLIGHT_BYTES_MAX bytes, are in memory.
+
+Three tasks share a `Batch`. `_read` turns the caller's operations, the *source*, into lines. aiohttp's task
+takes them from `_body` and sends them. `_send_all` opens the streams and reads the responses, which a node
+sends in the order of the lines.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ import math
 import secrets
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final
 
 import aiohttp
@@ -31,6 +35,7 @@ IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
 LINE_SECONDS_MAX: Final = 100.0  # per line; shorter than the retention of idempotency keys
 SILENCE_SECONDS_MAX: Final = 10.0  # a stream that owes a response counts as lost after this long
+SILENCE_DOUBLINGS_MAX: Final = 2
 _PROBLEM: Final = {"content-type": "application/problem+json"}
 
 Operation = Mapping[str, Any]
@@ -57,25 +62,28 @@ class _Line:
     deadline: float  # on the event loop's clock; it is checked only between two streams
 
 
-@dataclass(slots=True)
 class Batch:
     """Calls `on_result` once per line, in order except for retried lines. If it raises, the batch stops."""
 
-    requests: Requests
-    on_result: Callable[[LineResult], None]
-    client_id: str = field(default_factory=lambda: secrets.token_hex(8))
-    _numbers: KeyNumbers = field(default_factory=KeyNumbers)
-    _unsent: deque[_Line] = field(default_factory=deque)
-    _sent: deque[_Line] = field(default_factory=deque)  # on the open stream, in order
-    _to_retry: list[_Line] = field(default_factory=list)  # to retry on the next stream
-    _keys: set[object] = field(default_factory=set)  # of all lines without a result
-    _bytes: int = 0  # of all lines without a result
-    _silent_streams: int = 0  # in a row; each doubles the next wait, since a large line may just be slow
-    _source_ended: bool = False
-    _has_responded: bool = False  # a response has proved the endpoints right, so longer waits are worthwhile
-    _source_error: Exception | None = None
-    _to_send: asyncio.Event = field(default_factory=asyncio.Event)  # wakes `_more_to_send`
-    _capacity_freed: asyncio.Event = field(default_factory=asyncio.Event)
+    def __init__(self, requests: Requests, on_result: Callable[[LineResult], None]) -> None:
+        self._requests = requests
+        self._on_result = on_result
+        # A batch numbers its own idempotency keys, so it doesn't use up those of the client's other writes.
+        self._client_id = secrets.token_hex(8)
+        self._numbers = KeyNumbers()
+
+        self._unsent: deque[_Line] = deque()
+        self._sent: deque[_Line] = deque()  # on the open stream, in order
+        self._to_retry: list[_Line] = []  # on the next stream
+        self._keys: set[object] = set()  # of the lines in these three
+        self._bytes = 0  # of the same lines
+        self._to_send = asyncio.Event()  # wakes `_more_to_send`
+        self._capacity_freed = asyncio.Event()  # wakes `_read`
+
+        self._source_ended = False  # no further line will come
+        self._source_error: Exception | None = None  # why it has ended, if not normally
+        self._silent_streams = 0  # in a row; each doubles the next wait, since a large line may just be slow
+        self._has_responded = False  # a response proves the endpoints right, so longer waits are worthwhile
 
     async def run(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
         """Returns when every operation has its result. If the source raises an error, the lines before it are
@@ -97,7 +105,7 @@ class Batch:
                 while not self._has_capacity(operation):
                     self._capacity_freed.clear()
                     await self._capacity_freed.wait()
-                self._unsent.append(self._line(operation))
+                self._unsent.append(self._admit(operation))
                 self._to_send.set()
         except Exception as error:  # noqa: BLE001 (`run` raises it when the lines before it are finished)
             self._source_error = error
@@ -111,32 +119,33 @@ class Batch:
             and _key_of(operation) not in self._keys
         )
 
-    def _line(self, operation: Operation) -> _Line:
+    def _admit(self, operation: Operation) -> _Line:
+        """Encodes the operation, and counts it against the limits until `_finish`."""
         document = to_json(operation)
         number = self._numbers.take()
         writes = operation.get("op") != "get"
         if writes:
-            document["idempotency_key"] = f"{self.client_id}/{number}"
+            document["idempotency_key"] = f"{self._client_id}/{number}"
         body = msgspec.json.encode(document) + b"\n"
         self._bytes += len(body)
         self._keys.add(_key_of(operation))
-        attempts = Attempts(write=writes, keyed=writes, random=self.requests.random)
+        attempts = Attempts(write=writes, keyed=writes, random=self._requests.random)
         deadline = asyncio.get_running_loop().time() + LINE_SECONDS_MAX
         if not self._has_responded:
-            deadline = min(deadline, self.requests.deadline())
+            deadline = min(deadline, self._requests.deadline())
         return _Line(number, _key_of(operation), body, attempts, deadline)
 
     async def _send_all(self) -> None:
         """Opens one stream after another until every line has its result."""
-        nodes = self.requests.nodes
+        nodes = self._requests.nodes
         request = Request("POST", "/v1/batch", headers={"Content-Type": "application/x-ndjson"})
-        attempts = Attempts(write=True, keyed=True, random=self.requests.random)
+        attempts = Attempts(write=True, keyed=True, random=self._requests.random)
         origin = nodes.choose(to_leader=True)
         # A paused node must leave time for the others.
         attempt_timeout_s = ATTEMPT_SECONDS_FIRST if len(nodes.endpoints) > 1 else math.inf
         while await self._more_to_send():
             settled_before = self._numbers.settled
-            response, step = await self.requests.open_stream(
+            response, step = await self._requests.open_stream(
                 attempts, request, self._body(), origin, timeout_s=min(attempt_timeout_s, self._patience_s())
             )
             if response is not None and isinstance(step, Accept):
@@ -145,7 +154,7 @@ class Batch:
                         step = await self._match_responses(response, attempts)
             self._requeue(refused=attempts.last_outcome == "not_applied")
             if self._numbers.settled > settled_before:  # Progress resets the backoff.
-                attempts = Attempts(write=True, keyed=True, random=self.requests.random)
+                attempts = Attempts(write=True, keyed=True, random=self._requests.random)
             match step:
                 case Fail(error):
                     raise error
@@ -186,7 +195,7 @@ class Batch:
     async def _match_responses(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
         """Matches each response to its line. Returns Accept if the stream ended cleanly."""
         retry: Again | None = None
-        silence_s = SILENCE_SECONDS_MAX * 2 ** min(self._silent_streams, 2)
+        silence_s = SILENCE_SECONDS_MAX * 2 ** min(self._silent_streams, SILENCE_DOUBLINGS_MAX)
         try:
             async for text in read_lines(response, silence_s, is_idle=self._awaits_source):
                 self._silent_streams = 0
@@ -202,6 +211,7 @@ class Batch:
         return retry or Accept()
 
     def _awaits_source(self) -> bool:
+        """Whether the stream is silent only because the source is, so the node is not to blame."""
         return not (self._sent or self._to_retry or self._source_ended)
 
     def _handle_response(self, line: _Line, text: bytes) -> Again | None:
@@ -249,7 +259,7 @@ class Batch:
         self._bytes -= len(line.body)
         self._keys.discard(line.key)
         self._capacity_freed.set()
-        self.on_result(result)
+        self._on_result(result)
 
 
 def _key_of(operation: Operation) -> object:

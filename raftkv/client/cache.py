@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from raftkv.client.responses import Value
 
 ENTRY_BYTES = 400  # the estimated overhead of an entry, excluding its key and value
+CHARACTER_BYTES_MAX = 4  # in a str
 
 
 @dataclass(slots=True)
@@ -52,7 +53,7 @@ class Cache:
         self._bytes = 0
         self._revision_seen = 0  # of the newest write that a read has returned
         self._reads: set[Read] = set()
-        self._writing: Counter[str | None] = Counter()  # None: any key
+        self._writing: Counter[str | None] = Counter()  # the writes in flight by key; None stands for any key
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -109,13 +110,11 @@ class Cache:
             self._invalidate(key)
 
     def _store(self, read: Read, entry: Entry) -> None:
-        other = self._entries.get(read.key)
-        if (
-            read.invalidated
-            or self._has_write_in_flight(read.key)
-            or (other and other.current_at > read.sent_at)
-        ):
+        if read.invalidated or self._has_write_in_flight(read.key):
             return
+        cached = self._entries.get(read.key)
+        if cached is not None and cached.current_at > read.sent_at:
+            return  # A later read has overtaken this one.
         self._drop(read.key)
         if _size(read.key, entry.value) > self._bytes_max:
             return  # It would evict everything else, and then itself.
@@ -144,4 +143,5 @@ class Cache:
 
 
 def _size(key: str, value: Value | None) -> int:
-    return ENTRY_BYTES + 4 * len(key) + (0 if value is None else len(value.value) + len(value.content_type))
+    value_bytes = 0 if value is None else len(value.value) + len(value.content_type)
+    return ENTRY_BYTES + CHARACTER_BYTES_MAX * len(key) + value_bytes

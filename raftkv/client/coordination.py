@@ -32,7 +32,14 @@ from raftkv.client.errors import (
     Unavailable,
     transient,
 )
-from raftkv.client.requests import TIMEOUT_SECONDS_MAX, Query, Request, Requests, json_request
+from raftkv.client.requests import (
+    TIMEOUT_SECONDS_MAX,
+    TIMEOUT_SECONDS_MIN,
+    Query,
+    Request,
+    Requests,
+    json_request,
+)
 from raftkv.client.responses import integer_of
 from raftkv.system.clock import now_s
 
@@ -216,6 +223,9 @@ def fence(lock: Fence | None) -> dict[str, str | int]:
 
 
 class _State(Enum):
+    """A `Lock` goes through these in order, and then is IDLE again. One that is not acquired skips GRANTED,
+    and one that is lost skips RELEASING."""
+
     IDLE = auto()  # Only now may a block enter the lock.
     WAITING = auto()
     GRANTED = auto()  # It may have expired since.
@@ -249,7 +259,7 @@ class Lock:
         self._held_until = 0.0  # the lock is certainly held until then, by `now_s`
         self._keepalive_task: asyncio.Task[None] | None = None
         self._holder: asyncio.Task[Any] | None = None  # the task that runs the block
-        self._cancelled = 0  # the holder's `cancelling()` count on entry
+        self._cancellations_before = 0  # the holder's `cancelling()` count on entry
 
     @property
     def held(self) -> bool:
@@ -260,6 +270,7 @@ class Lock:
         if self._state is not _State.IDLE:
             raise RuntimeError("this Lock is in use; call `client.lock` for each block that needs one")
         self._state = _State.WAITING
+        # The client chooses the id, so that it can revoke the lease even if no response ever arrives.
         self.lease = f"{secrets.randbits(62) + 1:x}"
         self.token, self.lost = 0, False
         try:
@@ -269,7 +280,7 @@ class Lock:
             raise
         self._holder = asyncio.current_task()
         assert self._holder is not None
-        self._cancelled = self._holder.cancelling()
+        self._cancellations_before = self._holder.cancelling()
         self._keepalive_task = asyncio.create_task(self._keep_alive())
         return self
 
@@ -278,7 +289,7 @@ class Lock:
         deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
         # The lease's TTL counts from the request, so a late response leaves less of it.
         attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
-        late_since = math.inf  # when a grant first arrived after its TTL
+        late_since: float | None = None  # when a grant first arrived after its TTL
         while not self.held:
             sent_at = now_s()
             try:
@@ -291,12 +302,14 @@ class Lock:
             self._state = _State.GRANTED
             self._held_until = sent_at + self._ttl_s
             if not self.held:
-                late_since = min(late_since, now_s())
+                if late_since is None:
+                    late_since = now_s()
                 give_up_at = max(deadline, late_since + self._client._requests.timeout_s)
                 self._report_late_grant(now_s() - sent_at, give_up_at)
 
     def _report_late_grant(self, took_s: float, give_up_at: float) -> None:
-        """One late grant may be due to a pause or an election. On a slow cluster, every one is late."""
+        """Logs a grant that arrived after its TTL, or raises Unavailable after `give_up_at`. One late grant
+        may be due to a pause or an election, but on a slow cluster every one is late."""
         detail = (
             f"acquiring the lock takes {took_s:.1f} s, by when its TTL of {self._ttl_s:g} s has passed: "
             f"choose a TTL of at least {KEEPALIVES_PER_TTL} times what a write takes"
@@ -306,9 +319,10 @@ class Lock:
         log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
     async def _try_acquire(self, wait_s: float) -> Json:
+        """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
         body = {
             "ttl": f"{self._ttl_s:.3f}s",
-            "wait": f"{wait_s:.3f}s" if wait_s >= 0.001 else 0,
+            "wait": f"{wait_s:.3f}s" if wait_s >= TIMEOUT_SECONDS_MIN else 0,
             "value": self._value,
             "lease": self.lease,
         }
@@ -329,10 +343,9 @@ class Lock:
             return
         self._state = _State.IDLE
         # As in `asyncio.timeout`, the lock takes back its own cancellation. Any that remains is another's.
-        cancelled_by_loss = self.lost and self._holder.uncancel() <= self._cancelled
-        if isinstance(error, Exception | None) or (
-            cancelled_by_loss and isinstance(error, asyncio.CancelledError)
-        ):
+        cancelled_by_loss = self.lost and self._holder.uncancel() <= self._cancellations_before
+        is_own_cancellation = cancelled_by_loss and isinstance(error, asyncio.CancelledError)
+        if error is None or isinstance(error, Exception) or is_own_cancellation:
             detail = f"the lock {self.name} was lost while it was in use"
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "unknown", retryable=False)) from error
         # Any other exception ends the task or the program. As LockLost it could be swallowed.
@@ -351,10 +364,11 @@ class Lock:
         pause_s = 0.0  # RETRY_S after a renewal that failed
         while (remaining_s := self._held_until - now_s()) > 0:
             due_in_s = remaining_s - self._ttl_s * (1 - 1 / KEEPALIVES_PER_TTL)
-            await asyncio.sleep(max(due_in_s, min(pause_s, remaining_s / 2)))
+            retry_in_s = min(pause_s, remaining_s / 2)  # leaves time for the renewal itself
+            await asyncio.sleep(max(due_in_s, retry_in_s))
             sent_at = now_s()
             pause_s = RETRY_S
-            timeout_s = max(0.001, min(self._held_until - sent_at, TIMEOUT_SECONDS_MAX))
+            timeout_s = max(TIMEOUT_SECONDS_MIN, min(self._held_until - sent_at, TIMEOUT_SECONDS_MAX))
             try:
                 await self._client.keep_lease(self.lease, timeout_s=timeout_s)
                 self._held_until = sent_at + self._ttl_s

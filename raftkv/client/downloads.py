@@ -1,4 +1,9 @@
-"""Reads a value like a file. A large value is streamed, and continues on another node after a failure."""
+"""Reads a value like a file. A large value is streamed, and continues on another node after a failure.
+
+A small value arrives whole. Of a large one, only the current block is in memory. After a seek or a broken
+connection, the reader requests the rest with a Range header. That request names the revision, so the bytes of
+two writes are never mixed.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +13,7 @@ import errno
 import hashlib
 import re
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Final
 
 import aiohttp
@@ -50,7 +56,7 @@ class ValueReader:
         revision = revision_of(response.headers)
         digest = _DIGEST.search(response.headers.get("repr-digest", ""))
         size = len(response.body) if self._stream is None else self._stream.content_length
-        if revision is None or size is None or response.status != 200:
+        if revision is None or size is None or response.status != HTTPStatus.OK:
             self.close()
             raise not_a_raftkv(
                 f"a value was requested, but status {response.status} has no ETag or no length"
@@ -110,7 +116,7 @@ class ValueReader:
         end = min(self.size, at + BLOCK_BYTES)
         failures = 0
         while at < end:
-            stream = self._stream = self._stream or await self._resume(at)
+            stream = self._stream or await self._resume(at)
             try:
                 async with asyncio.timeout_at(self._requests.deadline(self._timeout_s)):
                     piece = await stream.content.read(end - at)
@@ -129,7 +135,7 @@ class ValueReader:
         return b"".join(pieces)
 
     async def _resume(self, at: int) -> aiohttp.ClientResponse:
-        """Requests the rest of the same revision, from the history if the key has changed."""
+        """Opens `_stream` at this offset of the same revision, from the history if the key has changed."""
         headers = {"Range": f"bytes={at}-", "If-Match": f'"{self.revision}"'}
         request = self._request
         query = {**request.query, "min_revision": self.revision}  # A stale read may reach a lagging node.

@@ -1,4 +1,12 @@
-"""The thread on which a `SyncClient` runs its `Client`."""
+"""The thread on which a `SyncClient` runs its `Client`.
+
+A caller hands a coroutine to the thread's event loop, and blocks until it has ended. The loop goes on between
+calls, so it keeps renewing locks and updating mirrors.
+
+Three things can interfere. A signal such as Ctrl-C can interrupt the caller at any point, and its call must
+then be cancelled. A user's callback can block the loop, so that no timeout fires there; the loop is then
+*stalled*, and the caller gives up by itself. A fork copies the client but not its thread.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +18,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from raftkv.client.asynchronous import Client
 from raftkv.client.connections import CLOSED
@@ -55,7 +63,7 @@ class LoopThread:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None  # stays None under gevent
         self._ident: int | None = None
-        self._pid = 0  # the pid that owns the thread; `is_alive` can be wrong after a signal
+        self._pid: int | None = None  # owns the thread; `is_alive` can be wrong after a signal
         self._stop: Callable[[], object] = lambda: None
         self._closed = False
         self._stalled = False  # a call has given up on the loop, which has run nothing since
@@ -65,7 +73,7 @@ class LoopThread:
 
     @property
     def is_forked(self) -> bool:
-        return self._pid not in (0, os.getpid())
+        return self._pid not in (None, os.getpid())
 
     def run(self, call: Coroutine[Any, Any, T]) -> T:
         """Runs the coroutine on the loop and returns its result. Interrupting the caller cancels it."""
@@ -74,20 +82,20 @@ class LoopThread:
     def run_within(self, call: Coroutine[Any, Any, T], limit: Limit | None) -> T:
         """Like `run`. The coroutine keeps its own timeout, but can't while a callback blocks the loop. Then
         this raises a ClientError in its place."""
-        is_abandoned = False
-        started, loop, ended = self._begin(call, lambda: is_abandoned)
+        pending = _Call(call)
+        loop = self._submit(pending)
         try:
             if limit is None:
-                ended.wait()
-            elif not _wait_while_running(loop, ended, limit.timeout_s):
-                is_abandoned = True
+                pending.ended.wait()
+            elif not _wait_while_running(loop, pending.ended, limit.timeout_s):
+                pending.is_abandoned = True  # must come first: a call without a task now never runs
                 self._note_stall(loop)
-                raise stalled(may_have_written=limit.writes and bool(started))
+                raise stalled(may_have_written=limit.writes and pending.task is not None)
         except BaseException:
             with suppress(RuntimeError):  # the loop is closed, and all its calls have ended
-                loop.call_soon_threadsafe(lambda: started[0].cancel())
+                loop.call_soon_threadsafe(pending.cancel)
             raise
-        return _result_of(started.pop())
+        return pending.take_result()
 
     def check_running(self) -> None:
         """Raises Unavailable if the loop stays blocked for the client's timeout."""
@@ -100,9 +108,11 @@ class LoopThread:
         if self.is_forked:
             call.close()
             return
-        started, loop, ended = self._begin(call, lambda: False)
-        if not (quietly and self._stalled) and _wait_while_running(loop, ended, self.timeout_s):
-            _result_of(started.pop())
+        pending = _Call(call)
+        loop = self._submit(pending)
+        skips_wait = quietly and self._stalled  # An earlier call has already waited for this stall.
+        if not skips_wait and _wait_while_running(loop, pending.ended, self.timeout_s):
+            pending.take_result()
             return
         self._note_stall(loop)
         if not quietly:
@@ -116,23 +126,12 @@ class LoopThread:
             self._closed = True
         self._stop()
 
-    def _begin(
-        self, call: Coroutine[Any, Any, T], is_abandoned: Callable[[], bool]
-    ) -> tuple[list[asyncio.Task[T]], asyncio.AbstractEventLoop, Wakeup]:
-        """Returns a list that will get the call's task, the loop, and an event for the end of the task."""
-        started: list[asyncio.Task[T]] = []
-        ended = Wakeup()
-
-        def begin() -> None:
-            started.append(asyncio.get_running_loop().create_task(call))
-            started[0].add_done_callback(lambda _: ended.set())
-            if is_abandoned():
-                started[0].cancel()
-
+    def _submit(self, call: _Call[T]) -> asyncio.AbstractEventLoop:
+        """Hands the call to the loop, and returns the loop. Raises RuntimeError if the client is unusable."""
         try:
-            return started, self._call_soon(begin), ended
+            return self._call_soon(call.begin)
         except RuntimeError:
-            call.close()
+            call.coroutine.close()  # or Python would warn that it was never awaited
             raise
 
     def _note_stall(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -172,8 +171,39 @@ class LoopThread:
         return runner.loop
 
 
+class _Call(Generic[T]):
+    """One call, as its caller and the loop share it. `begin` and `cancel` run on the loop, in that order."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        self.coroutine = coroutine
+        self.task: asyncio.Task[T] | None = None  # from `begin` until `take_result`
+        self.ended = Wakeup()
+        self.is_abandoned = False  # The caller has given up, and may have reported that nothing was written.
+
+    def begin(self) -> None:
+        self.task = asyncio.get_running_loop().create_task(self.coroutine)
+        self.task.add_done_callback(lambda _: self.ended.set())
+        if self.is_abandoned:
+            self.task.cancel()
+
+    def cancel(self) -> None:
+        assert self.task is not None
+        self.task.cancel()
+
+    def take_result(self) -> T:
+        """Returns the result of a call that has ended, or raises its error."""
+        assert self.task is not None
+        try:
+            return self.task.result()
+        except asyncio.CancelledError:  # by `_Runner._shut_down`
+            raise RuntimeError(CLOSED) from None
+        finally:
+            self.task = None  # An error's traceback refers to this call, which would make a cycle.
+
+
 class _Runner:
-    """What the thread itself holds. That excludes the `LoopThread`, which could never be collected."""
+    """The thread's own state. It must not refer to the `LoopThread`, or the running thread would keep an
+    unused client from being garbage collected."""
 
     def __init__(self, client: Client) -> None:
         self.loop: asyncio.AbstractEventLoop
@@ -234,13 +264,6 @@ class _Runner:
             self.loop.stop()
 
 
-def _result_of(task: asyncio.Task[T]) -> T:
-    try:
-        return task.result()
-    except asyncio.CancelledError:
-        raise RuntimeError(CLOSED) from None
-
-
 def _wait_while_running(loop: asyncio.AbstractEventLoop, ended: Wakeup, timeout_s: float) -> bool:
     """Returns False if the loop is blocked after the timeout. A call that outlasts it on a running loop, such
     as an upload, is making progress, and gets the whole timeout for each further stall."""
@@ -259,6 +282,7 @@ def _wait_while_running(loop: asyncio.AbstractEventLoop, ended: Wakeup, timeout_
 
 
 def stalled(*, may_have_written: bool) -> ClientError:
+    """Returns the error for a call that has given up on a stalled loop."""
     detail = "the client's thread is blocked, for example by a callback; move slow work to another thread"
     if may_have_written:
         return OutcomeUnknown(Problem(NO_STATUS, "deadline", detail, "unknown", retryable=True))

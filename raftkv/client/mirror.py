@@ -30,6 +30,8 @@ PATIENCE_S_MIN: Final = 0.5  # or a loop of short waits would keep reconnecting
 
 _REQUIRED: Final[Any] = object()
 
+_Values = dict[str, bytes | Item]  # An Item stands for a large value, which is not copied.
+
 
 class Mirrors:
     """The method of `Client` that mirrors a prefix."""
@@ -58,7 +60,7 @@ class Snapshot(Mapping[str, bytes]):
 
     __slots__ = ("_values", "revision")
 
-    def __init__(self, revision: int, values: dict[str, bytes | Item]) -> None:
+    def __init__(self, revision: int, values: _Values) -> None:
         self.revision = revision
         self._values = values
 
@@ -174,12 +176,7 @@ class Mirror:
         try:
             async with asyncio.timeout_at(deadline):
                 while self._current is None or self._current.revision < revision:
-                    progress = self._watch.progress
-                    try:
-                        async with asyncio.timeout(patience_s):
-                            await self._wait_for_update()
-                    except TimeoutError:
-                        self._watch.leave_if_still_at(progress)
+                    if not await self._expect_update(patience_s):
                         patience_s *= 2
         except TimeoutError:
             self._watch.note_timeout(now_s(), PATIENCE_S)
@@ -201,6 +198,7 @@ class Mirror:
                 yield current
 
     async def _follow(self) -> None:
+        """Applies updates until the block ends. After a ClientError it resumes from the last snapshot."""
         while True:
             after = None if self._current is None else self._current.revision
             try:
@@ -218,23 +216,8 @@ class Mirror:
                 return
 
     def _apply(self, update: Update) -> None:
-        """If no value changes, the new snapshot shares the old one's dict. `updates` relies on that."""
         before = {} if self._current is None else self._current._values
-        values = before
-        if update.is_listing:
-            values = {}
-        elif update.changes:
-            values = dict(before)
-        for change in update.changes:
-            key = change.key[len(self.prefix) :]
-            if change.item is None:
-                values.pop(key, None)
-            elif change.item.is_large:
-                values[key] = change.item
-            else:
-                values[key] = change.value or b""
-        unchanged = values is before or values == before
-        self._current = Snapshot(update.revision, before if unchanged else values)
+        self._current = Snapshot(update.revision, _values_after(before, update, self.prefix))
         self._last_contact_at = now_s()
         self._error = None
         self._notify()
@@ -247,6 +230,18 @@ class Mirror:
         if self._task is None or self._task.done():
             raise RuntimeError("this Mirror is not running; use it inside its block") from self.error
         await self._updated.wait()
+
+    async def _expect_update(self, patience_s: float) -> bool:
+        """Returns False if no update comes in time. If the node has sent nothing at all, it may be frozen, so
+        the watch moves to another one."""
+        progress = self._watch.progress
+        try:
+            async with asyncio.timeout(patience_s):
+                await self._wait_for_update()
+        except TimeoutError:
+            self._watch.leave_if_still_at(progress)
+            return False
+        return True
 
     async def _stop(self) -> None:
         assert self._task is not None
@@ -264,3 +259,19 @@ class Mirror:
     def _unavailable(self, reason: str) -> Unavailable:
         detail = f"the mirror of {self.prefix!r} {reason}" + (f": {self.error}" if self.error else "")
         return Unavailable(transient("not_ready", detail))
+
+
+def _values_after(before: _Values, update: Update, prefix: str) -> _Values:
+    """Returns `before` itself if no value changes, so that `Mirror.updates` can compare by identity."""
+    if not update.is_listing and not update.changes:
+        return before
+    values = {} if update.is_listing else dict(before)
+    for change in update.changes:
+        key = change.key[len(prefix) :]
+        if change.item is None:
+            values.pop(key, None)
+        elif change.item.is_large:
+            values[key] = change.item
+        else:
+            values[key] = change.value or b""
+    return before if values == before else values

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from http import HTTPStatus
 
 from yarl import URL
 
@@ -31,28 +32,14 @@ class Race:
     ) -> Response:
         """Returns the response to this attempt, or to an earlier one. Raises NoResponse if this one fails, or
         if no byte of any response has arrived for `timeout_s`."""
-        loop = asyncio.get_running_loop()
         link = Link()
-        newest = loop.create_task(
+        newest = asyncio.create_task(
             self._connections.request(method, url, body, headers, fresh=False, link=link)
         )
         self._open[newest] = link
-        received_bytes = self._received_bytes()
-        until = loop.time() + timeout_s
-        while True:
-            await asyncio.wait(self._open, timeout=until - loop.time(), return_when=asyncio.FIRST_COMPLETED)
-            ended = [task for task in self._open if task.done()]
-            for task in ended:
-                del self._open[task]
-                # The caller has already counted each earlier attempt as lost, so its failure is no news.
-                if task is newest or (task.exception() is None and task.result().status < 500):
-                    return task.result()
-            if ended:
-                continue
-            if self._received_bytes() <= received_bytes or until >= self._deadline:
-                break
-            received_bytes = self._received_bytes()
-            until = min(loop.time() + timeout_s, self._deadline)
+        response = await self._first_response(newest, timeout_s)
+        if response is not None:
+            return response
         # An attempt without a connection is reported as not sent, so it must never get one.
         if link.established and self._connections.overdue < OVERDUE_MAX:
             self._connections.overdue += 1
@@ -66,6 +53,27 @@ class Race:
         for task in list(self._open):
             self._abandon(task)
 
+    async def _first_response(self, newest: asyncio.Task[Response], timeout_s: float) -> Response | None:
+        """Returns None after `timeout_s` of silence, or at the deadline. A response that is still arriving
+        extends the wait, because another copy would only compete with it for the link."""
+        clock = asyncio.get_running_loop().time
+        received_bytes = self._received_bytes()
+        until = clock() + timeout_s
+        while True:
+            await asyncio.wait(self._open, timeout=until - clock(), return_when=asyncio.FIRST_COMPLETED)
+            ended = [task for task in self._open if task.done()]
+            for task in ended:
+                del self._open[task]
+                # The caller has already counted each earlier attempt as lost, so its failure is no news.
+                if task is newest or not _has_failed(task):
+                    return task.result()
+            if ended:
+                continue
+            if self._received_bytes() <= received_bytes or until >= self._deadline:
+                return None
+            received_bytes = self._received_bytes()
+            until = min(clock() + timeout_s, self._deadline)
+
     def _received_bytes(self) -> int:
         return sum(link.received_bytes for link in self._open.values())
 
@@ -73,6 +81,10 @@ class Race:
         del self._open[task]
         task.cancel()
         task.add_done_callback(_discard)
+
+
+def _has_failed(attempt: asyncio.Task[Response]) -> bool:
+    return attempt.exception() is not None or attempt.result().status >= HTTPStatus.INTERNAL_SERVER_ERROR
 
 
 def _discard(task: asyncio.Task[Response]) -> None:

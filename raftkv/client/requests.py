@@ -20,9 +20,10 @@ import secrets
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -32,6 +33,7 @@ from yarl import URL
 from raftkv.client.cache import Cache
 from raftkv.client.connections import Connections, NoResponse
 from raftkv.client.encoding import Json, fields_of_key
+from raftkv.client.errors import deadline_exceeded
 from raftkv.client.nodes import Nodes
 from raftkv.client.race import Race
 from raftkv.client.responses import Response
@@ -53,6 +55,8 @@ Query = Mapping[str, str | int]
 
 @dataclass(frozen=True, slots=True)
 class Request:
+    """A request that can be sent to any node. `path` is already percent-encoded."""
+
     method: str
     path: str
     query: Query = field(default_factory=dict)
@@ -75,6 +79,18 @@ def at_key(key: str, query: Query) -> tuple[str, Query]:
     if _PLAIN_KEY.fullmatch(key):
         return f"/v1/kv/{key}", query
     return "/v1/kv", {**fields_of_key(key), **query}
+
+
+class _Pace(Enum):
+    """How soon a request turns from a silent node to another one."""
+
+    # The silence may be legitimate, or the request can't be repeated. Each attempt gets its full timeout.
+    RELAXED = auto()
+    # A healthy node responds at once. The first attempt gets at most half of the time, so that a paused node
+    # can't use up a short timeout.
+    PROMPT = auto()
+    # A late response is worthless, as for a lease. Every attempt but the last gets at most half of the rest.
+    URGENT = auto()
 
 
 class Requests:
@@ -102,7 +118,7 @@ class Requests:
         self._numbers = KeyNumbers()
         self._number_freed = asyncio.Condition()
         self._loop: asyncio.AbstractEventLoop | None = None  # to which that condition belongs
-        self.has_reached_a_node = False
+        self.has_reached_a_node = False  # Until then, silence may mean that the endpoints are wrong.
 
     @property
     def client_id(self) -> str:
@@ -124,8 +140,9 @@ class Requests:
         """Sends a GET to any node, or to the node with the URL `only`."""
         attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
         request = Request("GET", path, query or {}, b"", headers or {})
-        is_prompt = self._patient and "timeout" not in request.query
-        return await self._race(attempts, request, self.deadline(timeout_s), only=only, is_prompt=is_prompt)
+        waits_on_node = "timeout" in request.query
+        pace = _Pace.PROMPT if self._patient and not waits_on_node else _Pace.RELAXED
+        return await self._race(attempts, request, self.deadline(timeout_s), only=only, pace=pace)
 
     async def send(
         self, request: Request, deadline: float, *, to_leader: bool = False, only: str | None = None
@@ -141,7 +158,9 @@ class Requests:
     async def renew(self, request: Request, timeout_s: float | None) -> Response:
         """Like `send_to_leader`, for a request that is even harmless if two attempts run at once."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
-        return await self._race(attempts, request, self.deadline(timeout_s), to_leader=True, is_urgent=True)
+        return await self._race(
+            attempts, request, self.deadline(timeout_s), to_leader=True, pace=_Pace.URGENT
+        )
 
     async def write(
         self,
@@ -170,9 +189,10 @@ class Requests:
         attempts = Attempts(write=True, keyed=True, random=self.random)
         headers = {**request.headers, "Idempotency-Key": idempotency_key}
         keyed = Request(request.method, request.path, request.query, request.body, headers)
-        return await self._race(attempts, keyed, deadline, to_leader=True, is_prompt=True)
+        return await self._race(attempts, keyed, deadline, to_leader=True, pace=_Pace.PROMPT)
 
     def writing(self, key: str | None) -> AbstractContextManager[None]:
+        """Keeps the cache from serving the key while the block writes it. None stands for any key."""
         return nullcontext() if self.cache is None else self.cache.writing(key)
 
     @asynccontextmanager
@@ -185,7 +205,7 @@ class Requests:
                 await self._number_freed.wait_for(self._numbers.free)
                 number = self._numbers.take()
         except TimeoutError:
-            raise Attempts(write=True, keyed=True, random=self.random).out_of_time() from None
+            raise deadline_exceeded() from None
         try:
             yield number
         finally:
@@ -198,10 +218,21 @@ class Requests:
         allowed_s = self.timeout_s if timeout_s is None else _checked_timeout(timeout_s)
         return asyncio.get_running_loop().time() + allowed_s
 
-    async def _race(self, attempts: Attempts, request: Request, deadline: float, **options: Any) -> Response:
+    async def _race(
+        self,
+        attempts: Attempts,
+        request: Request,
+        deadline: float,
+        *,
+        pace: _Pace,
+        to_leader: bool = False,
+        only: str | None = None,
+    ) -> Response:
         """Like `_run`, but an attempt that is overdue stays open beside the next."""
         with closing(Race(self.connections, deadline)) as race:
-            return await self._run(attempts, request, deadline, race=race, **options)
+            return await self._run(
+                attempts, request, deadline, pace=pace, to_leader=to_leader, only=only, race=race
+            )
 
     async def _run(
         self,
@@ -211,31 +242,29 @@ class Requests:
         *,
         to_leader: bool = False,
         only: str | None = None,
-        is_prompt: bool = False,
-        is_urgent: bool = False,
+        pace: _Pace = _Pace.RELAXED,
         race: Race | None = None,
     ) -> Response:
-        """Makes one attempt after another until `attempts` says to stop, or the deadline passes. A request
-        `is_prompt` if it can be repeated, and does not ask the node to wait for something. If it
-        `is_urgent`, no attempt waits alone for more than half of the time that is left."""
+        """Makes one attempt after another until `attempts` says to stop, or the deadline passes. With `only`,
+        all of them go to the node with that URL."""
         loop = asyncio.get_running_loop()
         attempt_timeout_s = _first_attempt_timeout_s(attempts, request)
-        if is_prompt and only is None and len(self.nodes.endpoints) > 1:
-            # A paused node must not use up a short timeout, or the others would never be asked.
+        if pace is _Pace.PROMPT and only is None and len(self.nodes.endpoints) > 1:
             attempt_timeout_s = min(attempt_timeout_s, (deadline - loop.time()) / 2)
         origin = only or self.nodes.choose(to_leader=to_leader)
         # With less time than this left, a further attempt is unlikely to get its response.
         last_attempt_s = min(ANSWER_SECONDS, (deadline - loop.time()) / 4)
         while True:
-            remaining_s = deadline - loop.time()
+            sent_at = loop.time()
+            remaining_s = deadline - sent_at
             if remaining_s <= 0:
                 raise attempts.out_of_time()
-            share = 0.5 if is_urgent and remaining_s > last_attempt_s else 1.0
+            share = 0.5 if pace is _Pace.URGENT and remaining_s > last_attempt_s else 1.0
             timeout_s = min(share * remaining_s, attempt_timeout_s)
             try:
                 response, step = await self._attempt(attempts, request, origin, timeout_s, race)
             except asyncio.CancelledError:
-                self._note_cancellation(origin, deadline - remaining_s, is_prompt=is_prompt)
+                self._note_cancellation(origin, sent_at, pace)
                 raise
             match step:
                 case Accept():
@@ -248,21 +277,24 @@ class Requests:
                         attempt_timeout_s = min(2 * attempt_timeout_s, ATTEMPT_SECONDS_MAX)
                     self.nodes.skip_node(origin)
                     origin = only or self.nodes.current
-                    await asyncio.sleep(min(delay_s, max(0.0, deadline - loop.time())))
+                    await back_off(delay_s, deadline)
                     if not attempts.repeatable and deadline - loop.time() < last_attempt_s:
-                        raise attempts.out_of_time()  # One that is cut off would leave the outcome unknown.
+                        # So far nothing was applied. An attempt that is cut off would leave that unknown.
+                        raise attempts.out_of_time()
 
-    def _note_cancellation(self, origin: str, sent_at: float, *, is_prompt: bool) -> None:
-        """Without this, a caller whose timeout is shorter than an attempt would never leave a paused node."""
+    def _note_cancellation(self, origin: str, sent_at: float, pace: _Pace) -> None:
+        """Moves on from a node that had not responded when the caller gave up. Otherwise a caller whose own
+        timeout is shorter than an attempt would never leave a paused node."""
         now = asyncio.get_running_loop().time()
         if now - sent_at >= SUSPECT_SECONDS:
             self.nodes.skip_node(origin)
-            if is_prompt:
+            if pace is _Pace.PROMPT:
                 self.nodes.note_silence(origin, now)
 
     async def _attempt(
         self, attempts: Attempts, request: Request, origin: str, timeout_s: float, race: Race | None
     ) -> tuple[Response | None, Step]:
+        """Returns the node's response, or None if there was none, and what to do next."""
         url = request.url(origin)
         send = race.request if race else partial(self.connections.request, fresh=not attempts.repeatable)
         try:
@@ -298,7 +330,7 @@ class Requests:
             try:
                 response, step = await self.open_stream(attempts, request, None, origin, timeout_s=timeout_s)
             except asyncio.CancelledError:
-                self._note_cancellation(origin, sent_at, is_prompt=True)
+                self._note_cancellation(origin, sent_at, _Pace.PROMPT)
                 raise
             match step:
                 case Accept():
@@ -310,7 +342,7 @@ class Requests:
                     self.nodes.skip_node(origin)
                     origin = self.nodes.current
                     attempt_timeout_s = min(2 * attempt_timeout_s, ATTEMPT_SECONDS_MAX)
-                    await asyncio.sleep(min(delay_s, max(0.0, deadline - loop.time())))
+                    await back_off(delay_s, deadline)
 
     async def open_stream(
         self,
@@ -336,6 +368,12 @@ class Requests:
             return response, Accept()
         self._note_leader_hint(response)
         return None, attempts.responded(response)
+
+
+async def back_off(delay_s: float, deadline: float) -> None:
+    """Sleeps between two attempts, but not beyond the deadline."""
+    remaining_s = max(0.0, deadline - asyncio.get_running_loop().time())
+    await asyncio.sleep(min(delay_s, remaining_s))
 
 
 def _first_attempt_timeout_s(attempts: Attempts, request: Request) -> float:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from random import Random
 from urllib.parse import urlsplit
 
@@ -37,6 +38,7 @@ IN_FLIGHT_MAX = 256  # the API's limit on one client's concurrent writes with id
 SPAN_MAX = 1000  # the cluster keeps a client's last 1,024 outcomes: no write may lag further behind than this
 BACKOFF_SECONDS_FIRST = 0.02
 BACKOFF_SECONDS_MAX = 0.5  # about an election timeout
+BACKOFF_DOUBLINGS_MAX = 16  # A watch may retry for ever, and the power would overflow a float.
 RETRY_AFTER_SECONDS_MAX = 5.0
 
 
@@ -54,12 +56,14 @@ class Again:
 
 @dataclass(frozen=True, slots=True)
 class Fail:
+    """Give up, and raise the error."""
+
     error: ClientError
 
 
 Step = Accept | Again | Fail
 
-CUT_OFF = "no response in time"
+CUT_OFF = "no response in time"  # ends the description of an attempt that has timed out
 
 
 class Attempts:
@@ -68,7 +72,7 @@ class Attempts:
 
     def __init__(self, *, write: bool, keyed: bool, random: Random, patient: bool = True) -> None:
         self._write = write
-        self.repeatable = keyed or not write
+        self.repeatable = keyed or not write  # whether it is harmless if the request arrives twice
         self._random = random
         self.patient = patient
         self._ambiguous_problem: Problem | None = None  # of the latest attempt that may have written
@@ -78,7 +82,7 @@ class Attempts:
 
     def responded(self, response: Response) -> Step:
         """Returns the next step after a response."""
-        if response.status < 300 or response.status == 304:
+        if response.status < 300 or response.status == HTTPStatus.NOT_MODIFIED:
             return Accept()
         if response.status < 400:
             return Fail(_redirected(response))
@@ -86,8 +90,10 @@ class Attempts:
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Step:
         """Returns the next step after a rejection."""
-        final = not problem.retryable and (self._ambiguous_problem is None or problem.outcome == "unknown")
-        if problem.settled or final:
+        # A rejection that says "not applied" speaks only for its own attempt.
+        hides_earlier_attempt = self.in_doubt and problem.outcome != "unknown"
+        is_final = not problem.retryable and not hides_earlier_attempt
+        if problem.settled or is_final:
             return Fail(error_of(problem, headers))
         return self._retry(problem, _retry_after(problem, headers))
 
@@ -95,13 +101,13 @@ class Attempts:
         """Handles a failure to connect: no node received the request."""
         last = self._last
         if last is not None and last.code == "unreachable" and detail.endswith(CUT_OFF):
-            return self._retry(last, 0)  # the earlier error is more informative than a timeout
-        return self._retry(transient("unreachable", detail), 0)
+            return self._retry(last)  # the earlier error is more informative than a timeout
+        return self._retry(transient("unreachable", detail))
 
     def lost(self, detail: str) -> Step:
         """Handles a request that may have been sent, but got no complete response."""
         outcome: Outcome = "unknown" if self._write else "not_applied"
-        return self._retry(Problem(NO_STATUS, "connection_lost", detail, outcome, retryable=True), 0)
+        return self._retry(Problem(NO_STATUS, "connection_lost", detail, outcome, retryable=True))
 
     @property
     def in_doubt(self) -> bool:
@@ -123,9 +129,11 @@ class Attempts:
             return Unavailable(replace(no_leader, detail=f"{no_leader.detail} (last attempt: {last.detail})"))
         return deadline_exceeded() if last is None else Unavailable(last)
 
-    def _retry(self, problem: Problem, delay_s_min: float) -> Step:
+    def _retry(self, problem: Problem, delay_s_min: float = 0) -> Step:
+        """Records a failed attempt. Returns a backoff with jitter, or Fail if the request must not be sent
+        again."""
         self._last = problem
-        if problem.status:  # It is 0 unless a node has responded.
+        if problem.status != NO_STATUS:
             self._no_leader = problem if problem.code == "no_leader" else None
         if self._write and problem.outcome == "unknown":
             self._ambiguous_problem = problem
@@ -134,7 +142,7 @@ class Attempts:
         if not self.patient:
             return Fail(OutcomeUnknown(problem) if problem.outcome == "unknown" else Unavailable(problem))
         ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_FIRST * 2**self._retries)
-        self._retries = min(self._retries + 1, 16)
+        self._retries = min(self._retries + 1, BACKOFF_DOUBLINGS_MAX)
         log.debug("retry code=%s reason=%s", problem.code, problem.detail)
         return Again(max(delay_s_min, ceiling * self._random.uniform(0.5, 1.0)))
 
@@ -150,7 +158,7 @@ def _retry_after(problem: Problem, headers: Mapping[str, str]) -> float:
     """Honors Retry-After only if the node is overloaded. During an election, which takes about a second,
     whole seconds are too coarse, and another request costs the node almost nothing."""
     text = headers.get("retry-after", "")
-    if problem.status != 429 or not (text.isascii() and text.isdigit()):
+    if problem.status != HTTPStatus.TOO_MANY_REQUESTS or not (text.isascii() and text.isdigit()):
         return 0
     return min(float(text), RETRY_AFTER_SECONDS_MAX)
 
@@ -176,6 +184,7 @@ class KeyNumbers:
         self._in_flight: dict[int, None] = {}  # in order of number
 
     def free(self) -> bool:
+        """Whether `take` may be called now."""
         if len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
         oldest = next(iter(self._in_flight), self._next)

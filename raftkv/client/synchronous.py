@@ -2,6 +2,9 @@
 
 Each method wraps the asynchronous one: `get = _reading(Client.get)`. The wrappers keep the signature for
 type checkers, and the docstring for `help()`, without its `await`s.
+
+There is one wrapper for each shape of method: coroutines, iterators and context managers. Each also says how
+long its caller may have to wait, so that `loop_thread.py` can tell a long call from a blocked loop.
 """
 
 from __future__ import annotations
@@ -52,7 +55,8 @@ class _Synchronous:
         """Fetches items on demand, batching those that arrive within `batch_window_s`. On a busy machine each
         handoff between threads takes a millisecond or more."""
 
-        async def fetch() -> bool:
+        async def fetch(ready: list[T]) -> bool:
+            """Adds one batch to `ready`. Returns False once there are no more items."""
             clock = asyncio.get_running_loop().time
             until = clock() + batch_window_s
             async for item in items:
@@ -65,7 +69,7 @@ class _Synchronous:
         while more:
             ready: list[T] = []
             try:
-                more = self.run(fetch()) if limit is None else self._thread.run_within(fetch(), limit)
+                more = self._thread.run_within(fetch(ready), limit)
             except Exception:  # the items before an error are still valid
                 yield from ready
                 raise
@@ -91,7 +95,7 @@ class _Block(Generic[T]):
 
     def __init__(self, block: AbstractAsyncContextManager[T]) -> None:
         self._block = block
-        self._mutex = asyncio.Lock()
+        self._mutex = asyncio.Lock()  # makes `leave` wait until `enter` has succeeded or failed
         self._entering: asyncio.Task[Any] | None = None
         self._entered = False
 
@@ -114,12 +118,14 @@ class _Block(Generic[T]):
 
 
 def _blocking(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, writes: bool = True
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, writes: bool
 ) -> Callable[Concatenate[_Synchronous, P], T]:
     """Wraps a coroutine that has a timeout. With `writes`, an overdue call has an unknown outcome."""
 
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._run_in_time(method(self._asynchronous, *args, **kwargs), _seconds(kwargs), writes=writes)
+        return self._run_in_time(
+            method(self._asynchronous, *args, **kwargs), _timeout_of(kwargs), writes=writes
+        )
 
     return _copy_metadata(method, call)
 
@@ -129,6 +135,13 @@ def _reading(
 ) -> Callable[Concatenate[_Synchronous, P], T]:
     """Wraps a coroutine that has a timeout and changes nothing."""
     return _blocking(method, writes=False)
+
+
+def _writing(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[_Synchronous, P], T]:
+    """Wraps a coroutine that has a timeout and may change something."""
+    return _blocking(method, writes=True)
 
 
 def _calling_back(
@@ -149,7 +162,7 @@ def _listing(
     """Wraps an iterator over items that exist already. They come in batches, each within the timeout."""
 
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        limit = Limit(_seconds(kwargs) or self._thread.timeout_s, writes=False)
+        limit = Limit(_timeout_of(kwargs) or self._thread.timeout_s, writes=False)
         return self._iterate(method(self._asynchronous, *args, **kwargs), BATCH_WINDOW_S, limit)
 
     return _copy_metadata(method, call)
@@ -162,7 +175,7 @@ def _watching(
     the call has a timeout of its own."""
 
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        timeout_s = _seconds(kwargs)
+        timeout_s = _timeout_of(kwargs)
         limit = Limit(timeout_s, writes=False) if timeout_s else None
         return self._iterate(method(self._asynchronous, *args, **kwargs), batch_window_s=0.0, limit=limit)
 
@@ -175,7 +188,7 @@ def _entering(
     """Wraps a context manager, such as a lock, that may wait for ever unless the call sets a limit."""
 
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
-        return self._enter(method(self._asynchronous, *args, **kwargs), _seconds(kwargs))
+        return self._enter(method(self._asynchronous, *args, **kwargs), _timeout_of(kwargs))
 
     return _copy_metadata(method, call)
 
@@ -188,7 +201,7 @@ def _opening(
     @contextmanager
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[ValueFile]:
         block = method(self._asynchronous, *args, **kwargs)
-        timeout_s = _seconds(kwargs) or self._thread.timeout_s
+        timeout_s = _timeout_of(kwargs) or self._thread.timeout_s
         with self._enter(block, timeout_s) as reader, ValueFile(reader, self._thread) as file:
             yield file
 
@@ -206,7 +219,7 @@ def _converting(
     return _copy_metadata(method, call)
 
 
-def _seconds(kwargs: dict[str, Any]) -> float | None:
+def _timeout_of(kwargs: dict[str, Any]) -> float | None:
     """Returns a call's own time limit, if it has one. The call itself rejects an invalid one."""
     seconds = kwargs.get("timeout_s", kwargs.get("wait_s"))
     return seconds if isinstance(seconds, int | float) and seconds >= 0 else None
@@ -219,7 +232,7 @@ def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable
     returned = str(signature.return_annotation).removeprefix("Async")
     # `inspect` reads this attribute, which functions do not declare.
     call.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
-    text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", method.__doc__ or "")
+    text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", method.__doc__ or "")  # (await f()).x becomes f().x
     call.__doc__ = text.replace("await ", "").replace("async ", "")
     return call
 
@@ -243,6 +256,8 @@ class ValueFile(io.BufferedReader):
 
 
 class _RawValue(io.RawIOBase):
+    """The unbuffered file below a `ValueFile`. Each read is one call on the client's thread."""
+
     def __init__(self, reader: ValueReader, thread: LoopThread) -> None:
         self._reader = reader
         self._limit = Limit(reader._timeout_s or thread.timeout_s, writes=False)  # for each read
@@ -267,18 +282,19 @@ class _RawValue(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         reader = self._reader
-        reader.seek(offset + {os.SEEK_SET: 0, os.SEEK_CUR: reader.tell(), os.SEEK_END: reader.size}[whence])
+        origins = {os.SEEK_SET: 0, os.SEEK_CUR: reader.tell(), os.SEEK_END: reader.size}
+        reader.seek(origins[whence] + offset)
         return reader.tell()
 
 
 class SyncQueue(_Synchronous):
     """A `Queue` for code without an event loop."""
 
-    put = _blocking(Queue.put)
+    put = _writing(Queue.put)
     take = _entering(Queue.take)
     jobs = _listing(Queue.jobs)
-    retry = _blocking(Queue.retry)
-    delete = _blocking(Queue.delete)
+    retry = _writing(Queue.retry)
+    delete = _writing(Queue.delete)
 
 
 class SyncMirror(_Synchronous):
@@ -361,16 +377,16 @@ class SyncClient(_Synchronous):
     get_json = _reading(Client.get_json)
     get_item = _reading(Client.get_item)
     open = _opening(Client.open)
-    put = _blocking(Client.put)
-    put_json = _blocking(Client.put_json)
-    delete = _blocking(Client.delete)
-    append = _blocking(Client.append)
-    touch = _blocking(Client.touch)
-    incr = _blocking(Client.incr)
+    put = _writing(Client.put)
+    put_json = _writing(Client.put_json)
+    delete = _writing(Client.delete)
+    append = _writing(Client.append)
+    touch = _writing(Client.touch)
+    incr = _writing(Client.incr)
 
     list = _listing(Client.list)
-    delete_prefix = _blocking(Client.delete_prefix)
-    txn = _blocking(Client.txn)
+    delete_prefix = _writing(Client.delete_prefix)
+    txn = _writing(Client.txn)
     batch = _calling_back(Client.batch)  # `on_result` is called on the client's own thread
     export = _listing(Client.export)
     export_lines = _listing(Client.export_lines)
@@ -380,9 +396,9 @@ class SyncClient(_Synchronous):
     revision = _reading(Client.revision)
     mirror = _converting(Client.mirror, SyncMirror)
 
-    grant_lease = _blocking(Client.grant_lease)
-    keep_lease = _blocking(Client.keep_lease)
-    end_lease = _blocking(Client.end_lease)
+    grant_lease = _writing(Client.grant_lease)
+    keep_lease = _writing(Client.keep_lease)
+    end_lease = _writing(Client.end_lease)
     leases = _reading(Client.leases)
     lease = _reading(Client.lease)
     lock = _entering(Client.lock)
@@ -398,23 +414,23 @@ class SyncClient(_Synchronous):
     metrics = _reading(Client.metrics)
     check_ready = _reading(Client.check_ready)
     values_in_store = _reading(Client.values_in_store)
-    set_values_in_store = _blocking(Client.set_values_in_store)
-    add_member = _blocking(Client.add_member)
-    remove_member = _blocking(Client.remove_member)
-    promote_member = _blocking(Client.promote_member)
-    transfer_leadership = _blocking(Client.transfer_leadership)
-    create_token = _blocking(Client.create_token)
+    set_values_in_store = _writing(Client.set_values_in_store)
+    add_member = _writing(Client.add_member)
+    remove_member = _writing(Client.remove_member)
+    promote_member = _writing(Client.promote_member)
+    transfer_leadership = _writing(Client.transfer_leadership)
+    create_token = _writing(Client.create_token)
     tokens = _reading(Client.tokens)
-    revoke_token = _blocking(Client.revoke_token)
+    revoke_token = _writing(Client.revoke_token)
     roles = _reading(Client.roles)
-    set_role = _blocking(Client.set_role)
-    delete_role = _blocking(Client.delete_role)
+    set_role = _writing(Client.set_role)
+    delete_role = _writing(Client.delete_role)
 
     snapshots = _reading(Client.snapshots)
-    create_snapshot = _blocking(Client.create_snapshot)
-    start_snapshot = _blocking(Client.start_snapshot)
+    create_snapshot = _writing(Client.create_snapshot)
+    start_snapshot = _writing(Client.start_snapshot)
     verify_snapshot = _reading(Client.verify_snapshot)
     snapshot = _reading(Client.snapshot)
     snapshot_manifest = _reading(Client.snapshot_manifest)
     snapshot_chunk = _reading(Client.snapshot_chunk)
-    delete_snapshot = _blocking(Client.delete_snapshot)
+    delete_snapshot = _writing(Client.delete_snapshot)

@@ -18,7 +18,7 @@ from typing import IO, Final
 
 from raftkv.client.connections import Connections, NoResponse
 from raftkv.client.errors import NO_STATUS, OutcomeUnknown, Problem
-from raftkv.client.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
+from raftkv.client.requests import ATTEMPT_SECONDS_FIRST, Request, Requests, back_off
 from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail, Step
 from raftkv.system.threads import in_thread
@@ -29,12 +29,16 @@ SEND_BYTES: Final = 256 << 10  # Progress is measured in these steps.
 
 
 class Source:
-    """A binary file, from its current position to its end. `head` is its start. `size` is None for a pipe
-    that is longer than that. The constructor blocks."""
+    """A binary file, from its current position to its end.
+
+    The constructor blocks while it reads `head`, the first STREAMED_BYTES_MIN bytes, which show whether the
+    value needs streaming at all. `size` is None for a pipe that is not shorter than that.
+    """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
         self._lock = threading.Lock()  # A failed attempt's read may still be running.
+        # Where the value begins in the file, or None for a pipe.
         self._start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
         self.is_repeatable = True  # until a pipe is read beyond `head`
         self.head = self._read(STREAMED_BYTES_MIN)
@@ -107,7 +111,7 @@ async def upload(
             attempt_timeout_s *= 2
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
-        await asyncio.sleep(min(step.delay_s, max(0.0, deadline - loop.time())))
+        await back_off(step.delay_s, deadline)
     raise attempts.out_of_time()
 
 
@@ -122,11 +126,15 @@ def _with_upload_headers(request: Request, size: int | None, idempotency_key: st
 
 
 class _Attempt:
-    """The node has `accept_s` to request the body, and then `stall_s` for each further step. Time spent
-    waiting for the file does not count.
+    """Sends the file to one node, under a timeout that moves with the progress.
 
-    Sending again the `sent_before` bytes that an earlier attempt has sent is no progress. If those were all,
-    the response is due by `deadline`, plus the time of the transfer."""
+    The node has `accept_s` to request the body, and then `stall_s` for each further step. Time spent waiting
+    for the file does not count.
+
+    An earlier attempt may have sent the whole file already (`sent_before`). Sending it again is no progress,
+    or an upload that never gets a response would go on for ever. The response is then due by `deadline`, plus
+    the time of the transfer.
+    """
 
     def __init__(
         self,
@@ -188,6 +196,7 @@ class _Attempt:
         self._reset_timeout(self._stall_s if self.sent > self._sent_before else left_s)
 
     def _reset_timeout(self, seconds: float | None) -> None:
+        """Notes progress, and allows that long for the next step. None suspends the timeout."""
         self.progressed_at = asyncio.get_running_loop().time()
         if self._is_running and not self._timeout.expired():
             self._timeout.reschedule(None if seconds is None else self.progressed_at + seconds)

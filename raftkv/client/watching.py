@@ -1,4 +1,16 @@
-"""Watches. If a node fails, a watch continues on another one."""
+"""Watches. If a node fails, a watch continues on another one.
+
+All nodes have the same history, so a watch needs to remember only the last revision that it has delivered. A
+node sends one JSON message per line, and a field tells their kinds apart:
+
+    items      a page of the initial listing
+    ready      the end of that listing
+    changes    everything that one revision did to the watched keys
+    code       an error, which ends the stream
+
+A message with only a `revision` reports progress. `Client.watch` yields single changes. `follow` yields whole
+revisions, for mirrors and replicated objects, which must never show half of a transaction.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +19,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from typing import Any, Final, Literal, Self
 
 import aiohttp
@@ -16,7 +29,7 @@ from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.encoding import fields_of_key, fields_of_keys, key_of
 from raftkv.client.errors import Compacted, Problem, deadline_exceeded
-from raftkv.client.requests import ANSWER_SECONDS, Query, Requests
+from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Query, Requests
 from raftkv.client.responses import Item, integer_of, item_of
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
@@ -66,6 +79,7 @@ class OpenWatch:
         return None if self.response is None else (self.response, self.response.content.total_bytes)
 
     def leave_if_still_at(self, progress: object) -> None:
+        """Closes the stream if nothing has arrived since `progress`. `follow` then tries the next node."""
         if self.response is not None and self.progress == progress:
             self.response.close()
 
@@ -138,7 +152,7 @@ class Watching:
         until = clock() + timeout_s
         query: dict[str, str | int] = {**fields_of_key(prefix, "prefix"), "after": after, "limit": 1}
         while True:
-            query["timeout"] = f"{max(0.001, min(WAIT_S, until - clock())):.3f}s"
+            query["timeout"] = f"{max(TIMEOUT_SECONDS_MIN, min(WAIT_S, until - clock())):.3f}s"
             asked_at = clock()
             try:
                 async with asyncio.timeout_at(max(until, asked_at) + ANSWER_SECONDS):
@@ -147,13 +161,15 @@ class Watching:
                 self._note_silence(asked_at, clock())
                 return False
             self._silence = None
-            if response.status != 304:
+            if response.status != HTTPStatus.NOT_MODIFIED:
                 return True
             if clock() >= until:
                 return False
 
     def _note_silence(self, since: float, until: float) -> None:
-        """A polling loop survives the same outages as any other call, and learns of longer ones."""
+        """Records that a call of `changed` got no response, and raises Unavailable once that has lasted for
+        the client's timeout. Silences of successive calls add up. So a loop of short calls survives the same
+        outages as any other call, and learns of longer ones."""
         if self._silence is not None and since - self._silence.until < self._requests.timeout_s:
             since = min(since, self._silence.since)
         self._silence = _Silence(since, until)
@@ -194,12 +210,27 @@ class _Changes:
 
 @dataclass(slots=True)
 class _Position:
-    """All changes up to `after` have been delivered. `listed` holds the keys of an unfinished initial
-    listing, and `cut` those of interrupted listings. Any of these that is not listed again was deleted."""
+    """What a watch has delivered.
 
-    after: int | None
-    listed: set[str] = field(default_factory=set)
-    cut: set[str] = field(default_factory=set)
+    An initial listing that is interrupted starts again at a later revision. If a key was delivered before and
+    is not listed again, it was deleted in between, and no node will report that. So the client does.
+    """
+
+    after: int | None  # All changes up to this revision are delivered. None until the watch has a start.
+    listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
+    listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
+
+    def restart_listing(self) -> None:
+        self.listed_before |= self.listed
+        self.listed.clear()
+
+    def advance(self, revision: int) -> list[Change]:
+        """Records a complete revision or listing. Returns the deletes that an interruption has hidden."""
+        self.after = revision
+        vanished = sorted(self.listed_before - self.listed)
+        self.listed_before.clear()
+        self.listed.clear()
+        return [Change(revision, "delete", key, item=None, cause="deleted") for key in vanished]
 
 
 async def _watch(
@@ -207,7 +238,6 @@ async def _watch(
 ) -> AsyncGenerator[Change, None]:
     """Yields the changes from one node after another. All progress is recorded in `position`, so that a new
     generator can continue where a cancelled one has stopped."""
-    listed, cut = position.listed, position.cut
     while True:
         parameters = dict(query) if position.after is None else {**query, "after": position.after}
         if initial and position.after is None:
@@ -216,8 +246,7 @@ async def _watch(
         response, origin = await requests.open("/v1/watch", parameters, accept=_NDJSON, deadline=deadline)
         if position.after is None and not initial:
             position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
-        cut |= listed
-        listed.clear()
+        position.restart_listing()
         async with response:
             async for message in _messages(response):
                 if message.get("code") == "compacted":
@@ -226,14 +255,11 @@ async def _watch(
                     break
                 for change in _changes(message):
                     yield change
-                listed.update(key_of(item) for item in message.get("items", ()))
-                if "items" in message:
-                    continue  # there may be more pages
-                position.after = message["revision"]
-                for key in sorted(cut - listed):
-                    yield Change(message["revision"], "delete", key, None, "deleted")
-                cut.clear()
-                listed.clear()
+                if "items" in message:  # there may be more pages
+                    position.listed.update(map(key_of, message["items"]))
+                else:
+                    for change in position.advance(message["revision"]):
+                        yield change
         requests.nodes.skip_node(origin)
 
 
