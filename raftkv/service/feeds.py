@@ -3,6 +3,10 @@
 Watchers with the same ranges and message format share a `Feed`, which encodes each message once.
 `service/watches.py` schedules them. If a message needs cold values, the feed stops at that change, and
 `Watches` has them fetched. Its other watchers, and all other feeds, go on meanwhile.
+
+A *position* is a revision up to which a watcher has every change. A *batch* is the message that takes a
+watcher from one position to a later one. One revision can change millions of keys, so a batch is built in
+*steps*, each with a bounded amount of work.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raftkv.errors import Compacted, RaftkvError, ValueNotInline
 from raftkv.kv.history import Change
-from raftkv.kv.machine import Machine, beginning
+from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.kv.segment import Segment
 from raftkv.model import Reference
@@ -93,17 +97,16 @@ class Watcher(Protocol):
 
 
 class Feed:
-    """The messages for all watchers with the same ranges and form. `Watches` creates it, and sets the states.
-
-    `needs` has the values that must be fetched before the feed can continue at a position."""
+    """The messages for all watchers with the same ranges and form. `Watches` creates the feed, and maintains
+    `watchers`, `waiting` and `blocked`."""
 
     def __init__(self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form) -> None:
         self.ranges = ranges
         self.form = form
         self.watchers: dict[Watcher, WatcherState] = {}
         self.waiting: dict[Watcher, None] = {}  # exactly those that are WAITING, so that a write finds them
-        self.needs: dict[int, list[Reference]] = {}
         self.blocked: dict[int, dict[Watcher, None]] = {}  # exactly those that are BLOCKED, by position
+        self.needs: dict[int, list[Reference]] = {}  # the cold values that the batch at a position waits for
         self.work = 0.0  # spent on encoding and sending, since the start
         self._machine = machine
         self._batches: dict[int, EventBatch] = {}  # by the position that they follow, for other watchers
@@ -138,6 +141,7 @@ class Feed:
         return False
 
     def overlaps(self, first: Key, last: Key) -> bool:
+        """Whether the feed may have a key from `first` to `last`, inclusive."""
         return any(start <= last and (end is None or first < end) for start, end in self.ranges)
 
     def forget(self) -> None:
@@ -175,8 +179,11 @@ class Feed:
         return batch
 
     def _build(self, position: int) -> Steps:
-        """Yields None where a step's work is used up in the middle of a revision, and references where it
-        needs their values."""
+        """Builds the batch after `position`, which always ends between two revisions.
+
+        It yields None if a step's work is used up in the middle of a revision, and a list of references if it
+        needs their values.
+        """
         machine = self._machine()
         history, newest = machine.history, machine.revision
         segments = history.for_watchers(position)
@@ -190,12 +197,12 @@ class Feed:
         latest = 0  # the last one in `revisions`
         parts: list[bytes] = []  # of that revision
         for segment in segments:
-            if self.work >= work_max or overdue:
-                if segment.revisions[0] != scanned:
-                    return self._make_batch(scanned, revisions)
-                if self.work >= work_max:
-                    yield None
-                    overdue, work_max = True, self.work + STEP_WORK
+            is_step_over = self.work >= work_max
+            if (is_step_over or overdue) and segment.revisions[0] != scanned:  # between two revisions
+                return self._make_batch(scanned, revisions)
+            if is_step_over:
+                yield None
+                overdue, work_max = True, self.work + STEP_WORK
             for revision, group in groupby(self._matching(segment), lambda change: change.revision):
                 continues = revision == latest
                 if size >= PIECE_BYTES and not continues:
@@ -203,10 +210,7 @@ class Feed:
                 changes = list(group)
                 if machine.objects.count and (cold := self._cold(changes)):
                     _check_size(revision, size + sum(reference.length for reference in cold))
-                    values = self._read_ahead
-                    if any(reference.digest not in values for reference in cold):
-                        yield cold + self._cold_after(segment, revision)
-                        values = self._fetched.pop(position)
+                    values = yield from self._values_for(cold, position, segment, revision)
                     changes = [filled_change(change, values) for change in changes]
                 part = self._encode(changes)
                 size += len(part)
@@ -218,6 +222,16 @@ class Feed:
             scanned = segment.revisions[-1]
         return self._make_batch(max(newest, position), revisions)
 
+    def _values_for(
+        self, cold: list[Reference], position: int, segment: Segment, revision: int
+    ) -> Generator[list[Reference], None, Values]:
+        """Returns these cold values. Unless the last fetch has read them ahead, it suspends the batch at
+        `position` until `supply` has provided them."""
+        if all(reference.digest in self._read_ahead for reference in cold):
+            return self._read_ahead
+        yield cold + self._cold_after(segment, revision)
+        return self._fetched.pop(position)
+
     def _cold(self, changes: Iterable[Change]) -> list[Reference]:
         return cold_references([data for change in changes for data in self.form.records(change)])
 
@@ -225,7 +239,8 @@ class Feed:
         """Returns what the next batches need, so that a watcher does not wait for the store at each
         change."""
         cold = self._cold(change for change in self._matching(segment) if change.revision > revision)
-        return cold[: bisect_right(list(accumulate(reference.length for reference in cold)), BATCH_BYTES)]
+        total_bytes = list(accumulate(reference.length for reference in cold))
+        return cold[: bisect_right(total_bytes, BATCH_BYTES)]
 
     def _encode(self, changes: Sequence[Change]) -> bytes:
         self.work += len(changes) / CHANGES_ENCODED_PER_WORK_UNIT
@@ -235,6 +250,7 @@ class Feed:
         return EventBatch(position, self.form.changes(revisions) if revisions else b"")
 
     def _matching(self, segment: Segment) -> Iterator[Change]:
+        """Returns the segment's changes to this feed's keys, and counts the search as work."""
         if not any(segment.may_have(start, end) for start, end in self.ranges):
             self.work += 1 / SEGMENTS_SKIPPED_PER_WORK_UNIT
             return iter(())
@@ -255,39 +271,3 @@ def _check_size(revision: int, size_bytes: int) -> None:
             f"the changes of revision {revision} have more than {REVISION_BYTES_MAX:,} bytes of values from "
             "the store; watch without previous values, or start after this revision"
         )
-
-
-class FeedIndex:
-    """Finds the feeds that contain a key in a few lookups, however many feeds there are.
-
-    Each range is filed under the common prefix of its two ends, because every key in it has that prefix."""
-
-    def __init__(self) -> None:
-        self._feeds: dict[bytes, dict[Feed, None]] = {}  # by such a prefix
-        self._lengths: dict[int, int] = {}  # the lengths of those prefixes, ascending, with their counts
-
-    def add(self, feed: Feed) -> None:
-        for prefix in {beginning(*bounds) for bounds in feed.ranges}:
-            if prefix not in self._feeds:
-                self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
-                if self._lengths[len(prefix)] == 1:
-                    self._lengths = dict(sorted(self._lengths.items()))
-            self._feeds.setdefault(prefix, {})[feed] = None
-
-    def remove(self, feed: Feed) -> None:
-        for prefix in {beginning(*bounds) for bounds in feed.ranges}:
-            feeds = self._feeds[prefix]
-            del feeds[feed]
-            if not feeds:
-                del self._feeds[prefix]
-                self._lengths[len(prefix)] -= 1
-                if not self._lengths[len(prefix)]:
-                    del self._lengths[len(prefix)]
-
-    def at(self, key: Key) -> Iterator[Feed]:
-        for length in self._lengths:
-            if length > len(key):
-                return
-            for feed in self._feeds.get(key[:length], ()):
-                if feed.has(key):
-                    yield feed

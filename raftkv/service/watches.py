@@ -14,6 +14,10 @@ exactly one `WatcherState`, at first DUE:
               they can't be fetched, so the watch fails  PAUSED
     PAUSED    it calls `resume`                          DUE
 
+**Turns.** In its turn, a watcher takes one batch from its feed (`feeds.py`). Watchers that are due take turns
+round robin. After a bounded amount of work the scheduler yields to the event loop, so that a write with
+thousands of watchers delays no heartbeat.
+
 **Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
 proves that the node is up to date, and a share of the waiting watchers then report their progress. If none
 succeeds for `STALE_S`, the node may be missing changes, and its watches fail so that clients move to another
@@ -35,7 +39,8 @@ from raftkv.errors import InternalError, NoLeader, RaftkvError
 from raftkv.kv.history import History
 from raftkv.kv.machine import Machine
 from raftkv.kv.segment import Segment
-from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Taken, Watcher, WatcherState
+from raftkv.service.feed_index import FeedIndex
+from raftkv.service.feeds import Feed, Form, Range, Taken, Watcher, WatcherState
 from raftkv.service.first_change import AnyChange, FirstChange
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.values.resolver import Resolver
@@ -85,8 +90,8 @@ class Watches:
         self._announced = 0  # feeds have been woken for all changes up to this revision
         self._gaps: tuple[tuple[int, int], ...] = ()  # the history's, as of `_announced`
         self._due: deque[tuple[Feed, Watcher]] = deque()  # all that are DUE, and some that have left since
-        self._read: dict[Feed, None] = {}  # feeds that were read since the queue was last empty
-        self._next_turn = _Scheduled(soon, self._turn)  # pending whenever a watcher or its progress is due
+        self._feeds_in_use: dict[Feed, None] = {}  # They cache batches until `_due` is empty.
+        self._next_round = _Scheduled(soon, self._run_round)  # pending while anything is due
 
         self._tick_s = min(TICK_S, progress_s)
         self._next_tick = _Scheduled(partial(later, self._tick_s), self._tick)  # An idle node does not tick.
@@ -106,11 +111,11 @@ class Watches:
         self._progress.add(watcher, feed)
         self._next_tick.request()
         self._queue(feed, watcher)
-        self._next_turn.request()
+        self._next_round.request()
         return feed
 
     def leave(self, feed: Feed, watcher: Watcher) -> None:
-        """Call it exactly once for each watcher."""
+        """Ends a watcher, in any state. Call it exactly once for each."""
         self.count -= 1
         del feed.watchers[watcher]
         feed.waiting.pop(watcher, None)
@@ -125,14 +130,14 @@ class Watches:
         """Queues a watcher whose client is reading again."""
         if feed.watchers.get(watcher) is WatcherState.PAUSED:
             self._queue(feed, watcher)
-            self._next_turn.request()
+            self._next_round.request()
 
     def reached(self, feed: Feed, watcher: Watcher) -> int | None:
         """Returns the revision that the watcher may report as its progress. Returns None while it has changes
         to take, or while this node does not know that it is up to date."""
-        if feed.watchers.get(watcher) is not WatcherState.WAITING or self._unconfirmed_ticks > 1:
-            return None
-        return self._machine().revision
+        is_caught_up = feed.watchers.get(watcher) is WatcherState.WAITING
+        is_node_current = self._unconfirmed_ticks <= 1
+        return self._machine().revision if is_caught_up and is_node_current else None
 
     async def changed(
         self, ranges: tuple[Range, ...], after: int, *, deadline: Deadline, outlasts_close: bool = False
@@ -156,7 +161,7 @@ class Watches:
         self.closing = True
         for feed in self._feeds.values():
             self._wake(feed, self._announced)
-        self._next_turn.request()
+        self._next_round.request()
 
     def applied(self) -> None:
         """Wakes the feeds whose keys have changed. Call it whenever entries or a snapshot were applied."""
@@ -172,6 +177,7 @@ class Watches:
         self._gaps = history.gaps
 
     def _wake_changed(self, history: History, before: int) -> None:
+        """Wakes the feeds whose keys have changed after the revision `before`."""
         retained = history.for_watchers(before)
         if retained is None or history.gaps != self._gaps:
             # After a snapshot or a restore, each watcher has to check that its position still exists.
@@ -185,6 +191,7 @@ class Watches:
             self._wake_by_lookup(segments)
 
     def _wake_by_search(self, segments: Sequence[Segment], before: int) -> None:
+        """Searches the changed keys once for each feed, which is faster if there are many keys."""
         keys = sorted(chain.from_iterable(segment.keys for segment in segments if not segment.is_run))
         # Deleted ranges may have millions of keys, so only their ends count. A needless wake is harmless.
         ends = sorted(segment.keys[at] for segment in segments if segment.is_run for at in (0, -1))
@@ -193,6 +200,7 @@ class Watches:
                 self._wake(feed, before)
 
     def _wake_by_lookup(self, segments: Sequence[Segment]) -> None:
+        """Looks up each changed key in the index, which is faster if there are few keys."""
         feeds_at = self._index.at
         for segment in segments:
             for revision, key in zip(segment.revisions, segment.keys, strict=True):
@@ -213,15 +221,20 @@ class Watches:
 
     def _tick(self) -> None:
         history = self._machine().history
-        self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
-        if self._overflow_ticks * self._tick_s >= OVERFLOW_S:
-            history.drop_overflow()
+        self._expire_overflow(history)
         if self.count or history.overflow:
             self._next_tick.request()
         if self.count:
             self.check_freshness()
         else:
             self._unconfirmed_ticks = 0
+
+    def _expire_overflow(self, history: History) -> None:
+        """The *overflow* holds changes that left the history's window before any watcher could take them. It
+        takes memory beyond the history's limits, so it is dropped after `OVERFLOW_S`."""
+        self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
+        if self._overflow_ticks * self._tick_s >= OVERFLOW_S:
+            history.drop_overflow()
 
     def check_freshness(self) -> None:
         """Starts the read barrier that is due at every tick."""
@@ -234,49 +247,52 @@ class Watches:
             self._barrier_ended(error)
 
     def _barrier_ended(self, error: RaftkvError | None) -> None:
+        """Reports progress after a success. Ends the waiting watches once barriers have failed for long."""
         if error is None:
             self._unconfirmed_ticks = 0
             self._progress.advance()
-            self._next_turn.request()
+            self._next_round.request()
         elif self._unconfirmed_ticks * self._tick_s >= STALE_S:
             stale = NoLeader(
                 f"this node has not been in step with a leader for {STALE_S} s and may be missing changes; "
                 "resume the watch on another node"
             )
-            for watcher in [parked for feed in self._feeds.values() for parked in feed.waiting]:
+            waiting = [watcher for feed in self._feeds.values() for watcher in feed.waiting]
+            for watcher in waiting:  # a copy, because a watcher that fails may leave at once
                 watcher.fail(stale)
 
-    def _turn(self) -> None:
+    def _run_round(self) -> None:
+        """Sends some of the progress messages that are due, and gives some watchers their turn."""
         for _ in range(min(len(self._progress.due), TURN_WORK)):
             watcher, feed = self._progress.due.popleft()
             revision = self.reached(feed, watcher)
             if revision is not None:
                 watcher.progress(revision)
         if self._progress.due:
-            self._next_turn.request()
+            self._next_round.request()
         self._serve(TURN_WORK)
 
     def _serve(self, work_max: int) -> None:
         """Serves the watchers round robin, so that one that is far behind delays nobody."""
-        due, read = self._due, self._read
+        due, in_use = self._due, self._feeds_in_use
         work = 0.0
         while due and work < work_max:
             feed, watcher = due.popleft()
             before = feed.work
             if feed.watchers.get(watcher) is WatcherState.DUE:
                 self._give_turn(feed, watcher)
-            work += 1 + feed.work - before
-            read[feed] = None
+            work += 1 + feed.work - before  # the write to the socket, and what the feed did for it
+            in_use[feed] = None
         if due:
-            self._next_turn.request()
+            self._next_round.request()
             return
-        for feed in read:
+        for feed in in_use:
             feed.forget()
-        read.clear()
+        in_use.clear()
 
     def _give_turn(self, feed: Feed, watcher: Watcher) -> None:
         states = feed.watchers
-        states[watcher] = WatcherState.PAUSED
+        states[watcher] = WatcherState.PAUSED  # stays if it is not reading, and lets it call `resume`
         taken = watcher.take(last=self.closing)
         if states.get(watcher) is not WatcherState.PAUSED:
             return  # It has called `leave` or `resume` during its turn.
@@ -289,6 +305,7 @@ class Watches:
             self._queue(feed, watcher)
 
     def _block(self, feed: Feed, watcher: Watcher) -> None:
+        """Parks the watcher until its cold values arrive. Watchers at one position share the fetch."""
         feed.watchers[watcher] = WatcherState.BLOCKED
         position = watcher.position
         if position not in feed.blocked:
@@ -301,21 +318,24 @@ class Watches:
     async def _fetch(self, feed: Feed, position: int) -> None:
         try:
             values = await self._resolver.fetch(feed.needs[position], deadline_in(STALE_S), keep=False)
-        except Exception as error:  # a blocked watcher must not wait forever
-            if not isinstance(error, RaftkvError):
-                log.exception("watch_failed position=%d", position)
-            failure = error if isinstance(error, RaftkvError) else InternalError("see this node's log")
-            feed.supply(position, None)
-            failed = feed.blocked.pop(position)
-            feed.watchers.update(dict.fromkeys(failed, WatcherState.PAUSED))
-            for watcher in failed:
-                watcher.fail(failure)
+        except RaftkvError as error:
+            self._fail_blocked(feed, position, error)
+        except Exception:  # a blocked watcher must not wait forever
+            log.exception("watch_failed position=%d", position)
+            self._fail_blocked(feed, position, InternalError("see this node's log"))
         else:
             feed.supply(position, values)
-            self._read[feed] = None  # so that it drops the values even if no watcher is left at the position
-            self._next_turn.request()
+            self._feeds_in_use[feed] = None  # so that it drops the values even if their watchers have left
+            self._next_round.request()
             for watcher in feed.blocked.pop(position):
                 self._queue(feed, watcher)
+
+    def _fail_blocked(self, feed: Feed, position: int, error: RaftkvError) -> None:
+        feed.supply(position, None)
+        failed = feed.blocked.pop(position)
+        feed.watchers.update(dict.fromkeys(failed, WatcherState.PAUSED))
+        for watcher in failed:
+            watcher.fail(error)
 
 
 class _Scheduled:

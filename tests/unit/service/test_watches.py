@@ -17,7 +17,8 @@ from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHistory, Put, Transaction
 from raftkv.service import feeds, watches
-from raftkv.service.feeds import Feed, FeedIndex, Range, Revision, Taken
+from raftkv.service.feed_index import FeedIndex
+from raftkv.service.feeds import Feed, Range, Revision, Taken
 from raftkv.service.watches import Watches
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
