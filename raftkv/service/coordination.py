@@ -27,8 +27,8 @@ from raftkv.model import Item
 from raftkv.service.past import STEPS_AT_ONCE
 
 
-class Claim(NamedTuple):
-    """One key of a lock. `token` is the revision at which it was created."""
+class QueueEntry(NamedTuple):
+    """A claim as it is stored: one key of a lock. `token` is the revision at which it was created."""
 
     token: int
     item: Item
@@ -38,23 +38,22 @@ def lock_prefix(name: bytes) -> bytes:
     return name + b"/"
 
 
-def claims(machine: Machine, prefix: bytes) -> list[Claim]:
+def claims(machine: Machine, prefix: bytes) -> list[QueueEntry]:
     """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if there are too many
     keys to scan, since the holder's may be among the rest."""
-    queue = [Claim(token, record.item(key, data)) for token, key, data in claim_records(machine, prefix)]
+    queue = [QueueEntry(token, record.item(key, data)) for token, key, data in claim_records(machine, prefix)]
     return sorted(queue, key=lambda claim: claim.token)
 
 
-def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> Claim | None:
+def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> QueueEntry | None:
     """Returns the claim with `token`, or the holder's by default. It costs a seventh of `claims`."""
     queue = claim_records(machine, prefix)
-    matching = (
-        queue if token is None else [(token, key, data) for created, key, data in queue if created == token]
-    )
-    if not matching:
+    if token is not None:
+        queue = [(created, key, data) for created, key, data in queue if created == token]
+    if not queue:
         return None
-    token, key, stored = min(matching)
-    return Claim(token, record.item(key, stored))
+    token, key, stored = min(queue)
+    return QueueEntry(token, record.item(key, stored))
 
 
 def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Record]]:
@@ -74,10 +73,12 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
 async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
     """Returns whether the history shows that the claim was released, rather than ending with its lease."""
     history = machine.history
+    if token <= history.floor:
+        return False
     # The token is the revision that created the claim. That change names the key, and the key's next removal
     # has the cause.
     claim_key: Key | None = None
-    for number, segment in enumerate(history.after(token - 1) if token > history.floor else (), 1):
+    for number, segment in enumerate(history.after(token - 1), 1):
         if number % STEPS_AT_ONCE == 0:
             await asyncio.sleep(0)
         if claim_key is not None and not segment.may_have(claim_key, claim_key + b"\0"):

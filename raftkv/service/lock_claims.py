@@ -61,11 +61,16 @@ class LockRequest:
     deadline: Deadline  # of the response, if the request does not wait
     timeout_s: float  # of each write and read barrier while it waits
     wait_s: float = math.inf
-    ttl_ms: int = 0  # if set, the node grants the lease and renews it while the request waits
+    ttl_ms: int = 0  # of the lease to grant; 0 if the client manages its lease
     replaces_value: bool = False  # of a claim that an earlier request made
     comeback: Comeback = Comeback.NEVER
     owner: str = ""  # the id of the caller's token
     forwards: bool = True  # a follower may forward the writes
+
+    @property
+    def manages_lease(self) -> bool:
+        """Whether the node grants the lease, and renews it while the request waits."""
+        return self.ttl_ms != 0
 
     def step_deadline(self, seconds: float) -> Deadline:
         """Returns the deadline of a step that may take that long, but must not make the response late."""
@@ -112,9 +117,9 @@ class Claim:
     def stored(self) -> Record:
         """Returns the claim's record. Raises NoSuchLease if it is gone, even if a newer claim has its key."""
         stored = self._service.machine.lookup(self._request.key)
-        if stored is None or (
-            self.state is ClaimState.QUEUED and record.create_revision(stored) != self.token
-        ):
+        if stored is None:
+            raise self._lease_ended()
+        if self.state is ClaimState.QUEUED and record.create_revision(stored) != self.token:
             raise self._lease_ended()
         return stored
 
@@ -126,6 +131,7 @@ class Claim:
         return lease.ttl_ms
 
     async def remove(self) -> None:
+        """Leaves the queue. If the first attempt fails, the removal continues in the background."""
         if self.state is not ClaimState.ABSENT:
             await _Removal(
                 self._service, self._request, self._removal(), retries=self._retries_removal
@@ -148,11 +154,12 @@ class Claim:
     def _removal(self) -> Command:
         request = self._request
         # Nobody else knows the lease of a client that won't come back, so it can end unconditionally.
-        if request.ttl_ms and request.comeback is Comeback.NEVER:
+        if request.manages_lease and request.comeback is Comeback.NEVER:
             return EndLease(request.lease)
-        return AbandonLock(request.key, request.lease, self._waiter_id, revokes=bool(request.ttl_ms))
+        return AbandonLock(request.key, request.lease, self._waiter_id, revokes=request.manages_lease)
 
     async def _send(self, command: Command) -> Result:
+        """Writes the command. The claim is then IN_DOUBT, unless the write was certainly not applied."""
         request = self._request
         before = self.state
         self.state = ClaimState.IN_DOUBT  # It is set first, because the request may be cancelled meanwhile.
@@ -202,6 +209,8 @@ class _Removal:
         self._service.writes.write_own(self._command, self._ended, deadline)
 
     def _ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
+        """Schedules the next attempt after a failure. A node that is shutting down has no later chance, so it
+        retries quickly, a limited number of times, before it lets `wait` return."""
         retries = self._retries and isinstance(outcome, RaftkvError)
         if retries and isinstance(outcome, Draining) and self._retries_while_draining:
             self._retries_while_draining -= 1  # the request stays open, which keeps the node running

@@ -1,9 +1,13 @@
 """Waits for locks and elections, for every protocol. `coordination.py` describes their keys.
 
-A request joins the queue with one write, which any node can forward to the leader. It then
-waits on the node that its client is connected to, by watching the key ahead of its own. Waiting needs no
-leader, so it continues through elections and outages, and it takes nothing from other requests.
-`lock_claims.py` makes the writes.
+1. A request joins the lock's queue by writing a key, its *claim* (`lock_claims.py`). Any node can forward
+   that write to the leader.
+2. It waits on the node that its client is connected to, by watching the claim just ahead of its own. Waiting
+   needs no leader, so it continues through elections and outages.
+3. Once its claim is the first, it confirms that with the cluster. This node's state may be stale, and the
+   claim's lease may have ended meanwhile.
+
+If the node has granted the lease for this request, it also renews the lease during the wait.
 """
 
 from __future__ import annotations
@@ -46,24 +50,24 @@ HOLDER_FETCH_S: Final = 1.0
 UNAVAILABLE_GRACE_S: Final = 2.0  # an election takes less
 CLOSING_GRACE_S: Final = 1.0  # on a node that stops; most locks are held for less, so the request succeeds
 
+_LONG_AGO: Final = -math.inf  # as the time of the last renewal, it makes the next one due at once
 _UNAVAILABLE: Final = (NoLeader, LeaderChanged, CommitTimeout, NotReady)
 
 
 class Client(NamedTuple):
-    """`recheck_token` raises Unauthenticated. `waited` is called with the seconds spent waiting."""
+    """What a waiter needs from the connection of its request."""
 
     is_gone: Callable[[], bool]
-    recheck_token: Callable[[], None]
-    waited: Callable[[float], None]
+    recheck_token: Callable[[], None]  # raises Unauthenticated
+    waited: Callable[[float], None]  # is told the seconds that were spent waiting
 
 
 class Acquired(NamedTuple):
-    """The fencing token is the item's `create_revision`. `claimed` is the store's revision when the request
-    joined the queue. `ttl_ms` is the lease's, which may have existed before."""
+    """A lock that the request now holds."""
 
-    item: Item
-    claimed: int
-    ttl_ms: int
+    item: Item  # the claim; its `create_revision` is the fencing token
+    claimed: int  # the store's revision when the request joined the queue
+    ttl_ms: int  # of the lease, which may have existed before with another TTL
 
 
 async def acquire(service: KVService, request: LockRequest, client: Client) -> Acquired:
@@ -80,6 +84,7 @@ async def acquire(service: KVService, request: LockRequest, client: Client) -> A
         if not _comes_back(request.comeback, error):
             await claim.remove()
         if claim.state is ClaimState.IN_DOUBT and isinstance(error, NoLeader | NotReady | Overloaded):
+            # These errors would promise the client that nothing was applied.
             raise CommitTimeout(
                 f"an earlier attempt to join the lock's queue may still be applied; the last got {error.code}"
             ) from error
@@ -96,7 +101,7 @@ def _comes_back(comeback: Comeback, error: BaseException) -> bool:
 
 
 class _Waiter:
-    """Waits until a claim is the first in its queue. A time that does not apply is infinite."""
+    """Takes one request through the three steps above."""
 
     def __init__(self, service: KVService, request: LockRequest, client: Client, claim: Claim) -> None:
         self._service = service
@@ -104,15 +109,19 @@ class _Waiter:
         self._client = client
         self._claim = claim
         self._ttl_ms = request.ttl_ms  # the lease's, as of its last renewal
-        self._wait_ends = monotonic() + request.wait_s
-        self._renew_at = math.inf  # only if this node renews the lease
-        self._unavailable_since = math.inf  # the first failure since the claim or the last renewal
-        self._sent_away_at = math.inf  # set once, when this node begins to stop
+        # Such a client keeps its position if the request fails, so it can be sent to another node.
+        self._client_can_move = request.comeback is not Comeback.NEVER
+        self._unavailable_since: float | None = None  # the first failure since the claim or the last renewal
+
+        # The waiter sleeps until the earliest of these, on the monotonic clock. Infinity means never.
+        self._wait_ends = monotonic() + request.wait_s  # then it raises LockHeld
+        self._renew_at = math.inf  # then it renews the lease, if that is this node's job
+        self._grace_ends = math.inf  # then it raises Draining; set once, when this node begins to stop
 
     async def run(self) -> Acquired:
         claim_records(self._service.machine, self._request.prefix)  # raises if this cannot be a lock
         claimed = await self._join_queue()
-        # Being first in this node's state is not enough: it may be stale, and the lease may have ended.
+        # A write that has renewed the lease is a confirmation too, so a free lock costs only that write.
         confirmed = self._claim.renews_lease
         predecessor: Key | None = None
         while True:
@@ -138,20 +147,26 @@ class _Waiter:
                 if claim.state is ClaimState.ABSENT or self._gives_up():
                     raise
             else:
-                self._renewed(began if claim.renews_lease else -math.inf, claim.ttl_ms())
+                renewed_at = began if claim.renews_lease else _LONG_AGO
+                self._note_renewal(renewed_at, claim.ttl_ms())
                 return revision
             await asyncio.sleep(RETRY_S)
             self._check_client()
 
     def _predecessor(self, previous: Key | None) -> Key | None:
         """Returns the claim just ahead of ours. Reads the whole queue only if the `previous` one has gone."""
-        machine = self._service.machine
-        stored = None if previous is None else machine.lookup(previous)
-        if stored is not None and record.lease(stored) and record.create_revision(stored) < self._claim.token:
-            return previous
-        queue = claim_records(machine, self._request.prefix)
+        if previous is not None and self._is_ahead(previous):
+            return previous  # New claims join at the end, so none can have come between.
+        queue = claim_records(self._service.machine, self._request.prefix)
         earlier = {token: key for token, key, _ in queue if token < self._claim.token}
         return earlier[max(earlier)] if earlier else None
+
+    def _is_ahead(self, key: Key) -> bool:
+        """Whether the key is still a claim, and older than ours."""
+        stored = self._service.machine.lookup(key)
+        if stored is None or not record.lease(stored):
+            return False
+        return record.create_revision(stored) < self._claim.token
 
     async def _wait_for(self, predecessor: Key) -> None:
         """Returns when that key or our own has changed, and at the latest after `RECHECK_S`."""
@@ -159,13 +174,13 @@ class _Waiter:
         if began >= self._wait_ends:
             raise await self._lock_held()
         if service.watches.closing:
-            self._sent_away_at = min(self._sent_away_at, began + CLOSING_GRACE_S)
-        if began >= self._sent_away_at:
+            self._grace_ends = min(self._grace_ends, began + CLOSING_GRACE_S)
+        if began >= self._grace_ends:
             raise Draining("this node is shutting down; try another node")
         if began >= self._renew_at:
             await self._confirm()
         else:
-            next_duty_at = min(self._wait_ends, self._renew_at, self._sent_away_at, began + RECHECK_S)
+            next_duty_at = min(self._wait_ends, self._renew_at, self._grace_ends, began + RECHECK_S)
             await self._watch(predecessor, Deadline(next_duty_at))
         self._client.waited(monotonic() - began)
 
@@ -177,8 +192,8 @@ class _Waiter:
             await watches.changed(keys, revision, deadline=deadline, outlasts_close=watches.closing)
         except Compacted:
             pass  # The caller reads the state, and needs no history.
-        except NoLeader:  # This node is cut off. Only a client that keeps its position is sent elsewhere.
-            if self._request.comeback is not Comeback.NEVER:
+        except NoLeader:  # This node is cut off.
+            if self._client_can_move:
                 raise
 
     async def _confirm(self) -> bool:
@@ -187,8 +202,8 @@ class _Waiter:
         service, request, began = self._service, self._request, monotonic()
         deadline = request.step_deadline(request.timeout_s)
         try:
-            if request.ttl_ms:
-                self._renewed(began, await service.leases.renew(request.lease, deadline=deadline))
+            if request.manages_lease:
+                self._note_renewal(began, await service.leases.renew(request.lease, deadline=deadline))
             else:
                 await service.read_barrier(LINEARIZABLE, deadline=deadline)
         except (*_UNAVAILABLE, Overloaded):
@@ -199,20 +214,22 @@ class _Waiter:
         return True
 
     def _gives_up(self) -> bool:
-        """Decides whether to fail while the cluster is unavailable. This node may be the partitioned one, so
-        a client that can keep its queue position is sent to another node after a while. Others would lose
-        theirs."""
-        now = monotonic()
-        self._unavailable_since = min(self._unavailable_since, now)
-        return now >= self._wait_ends or (
-            self._request.comeback is not Comeback.NEVER
-            and now - self._unavailable_since >= UNAVAILABLE_GRACE_S
-        )
+        """Notes that the cluster is unavailable, and decides whether the request fails now.
 
-    def _renewed(self, began: float, ttl_ms: int) -> None:
-        self._unavailable_since = math.inf
+        This node may be the partitioned one, so a client that can move is sent to another node after a while.
+        Any other client would lose its position in the queue, so its request goes on waiting.
+        """
+        now = monotonic()
+        if self._unavailable_since is None:
+            self._unavailable_since = now
+        if now >= self._wait_ends:
+            return True
+        return self._client_can_move and now - self._unavailable_since >= UNAVAILABLE_GRACE_S
+
+    def _note_renewal(self, began: float, ttl_ms: int) -> None:
+        self._unavailable_since = None
         self._ttl_ms = ttl_ms
-        if self._request.ttl_ms:
+        if self._request.manages_lease:
             self._renew_at = began + ttl_ms / 1000 / RENEWALS_PER_TTL
 
     def _check_client(self) -> None:
@@ -221,6 +238,7 @@ class _Waiter:
         self._client.recheck_token()
 
     async def _lock_held(self) -> LockHeld:
+        """Returns the error for a wait that has timed out. It names the holder."""
         queue = claim_records(self._service.machine, self._request.prefix)
         token, key, stored = min(queue)
         holder = record.item(key, stored)

@@ -61,7 +61,7 @@ class _OlderClaim(Claim):
         """Grants the lease and writes the key, unless an earlier request has. Returns None if it has."""
         request, machine = self._request, self._service.machine
         self._service.check_leads()  # only the leader can renew
-        if request.ttl_ms and machine.leases.get(request.lease) is None:
+        if request.manages_lease and machine.leases.get(request.lease) is None:
             await self._send(GrantLease(request.ttl_ms, request.lease))
         put = partial(LeasedPut, request.key, request.value, lease=request.lease)
         old = machine.lookup(request.key)
@@ -76,7 +76,7 @@ class _OlderClaim(Claim):
         if self._used_lock_command:
             return super()._removal()
         request = self._request
-        if request.ttl_ms:
+        if request.manages_lease:
             return EndLease(request.lease)
         same = (Compare(request.key, "create_revision", "==", self.token),) if self.token else ()
         return Transaction(same, (Delete(request.key),), ())
