@@ -12,9 +12,10 @@ from raftkv.node.raft_node import RaftNode
 from raftkv.raft.disk_stages import Disk, cut_delay_s
 from raftkv.raft.status import Room
 from raftkv.service import resources
-from raftkv.service.capacity import Reading, memory_of
+from raftkv.service.capacity import Reading
 from raftkv.service.history_cut import HistoryCut
 from raftkv.service.kv_service import KVService
+from raftkv.service.memory import memory_of
 from raftkv.service.outcome_expiry import OutcomeExpiry
 
 CAPACITY_POLL_S: Final = 1.0

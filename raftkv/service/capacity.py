@@ -4,15 +4,13 @@ A write that grows the data is rejected if it would exceed `--quota-bytes`, or w
 Deletes are always accepted, so a client can always get back below the quota. So are values that don't grow,
 except on the last megabytes of the disk, because they too take space in the journal and the history.
 
-The rules for the disk are in `raft/disk_stages.py`. This module remembers the stage, and applies it.
+A *reading* is a periodic measurement of disk and memory. `raft/disk_stages.py` derives the disk's stage from
+it, and `memory.py` whether memory is low. This module applies both to writes. A disk's *room* is the space
+that will be left after its next snapshot.
 
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
 quota.
-
-Python returns the memory of small objects to the system only in arenas of 1 MiB, and a single live object
-pins an arena. So deleting small keys hardly lowers the resident memory, although new keys reuse it. Such
-memory counts toward the minimum, or a node that was full once would reject writes until its next restart.
 """
 
 from __future__ import annotations
@@ -40,6 +38,7 @@ from raftkv.raft.disk_stages import (
     stage_of,
 )
 from raftkv.raft.status import Room
+from raftkv.service.memory import Memory
 
 log = logging.getLogger("raftkv.service.capacity")
 
@@ -48,9 +47,6 @@ log = logging.getLogger("raftkv.service.capacity")
 FULL_ROOM_BYTES = 2 << 20
 FULL_ROOM_DIVISOR = 64
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
-KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
-# Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.
-REUSABLE_SHARE_MAX = 0.75
 TIGHT_FACTOR = 4  # memory and disk are tight below this multiple of their minimum
 FOLLOWERS_ARE_LOW = (
     "too few members have disk space left to form a majority, so writes that add data are rejected: free "
@@ -86,30 +82,11 @@ class Reading:
     memory_reserved: int = 0  # must stay available too, on top of the minimum
 
 
-def memory_of(machine: Machine) -> int:
-    """Estimates the memory that the keys and values take, in bytes."""
-    return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys
-
-
 class _Onset(NamedTuple):
     """The last reading before the disk's current shortage, or the latest one if there is none."""
 
     at: float
     data_bytes: int
-
-
-class _ReusableMemory:
-    """Estimates the memory that was freed since the data was largest, but is still resident."""
-
-    def __init__(self) -> None:
-        self._peak_data_bytes = 0
-        self._resident_at_peak = 0
-
-    def update(self, data_bytes: int, resident: int) -> int:
-        if data_bytes >= self._peak_data_bytes:
-            self._peak_data_bytes, self._resident_at_peak = data_bytes, resident
-        returned = max(0, self._resident_at_peak - resident)
-        return max(0, self._peak_data_bytes - data_bytes - returned)
 
 
 class Capacity:
@@ -142,9 +119,7 @@ class Capacity:
         self._own_stage = Stage.AMPLE
         self._onset = _Onset(0.0, 0)
 
-        # The message for clients while memory is low, and otherwise "".
-        self._memory_shortage = ""
-        self._reusable = _ReusableMemory()
+        self._memory = Memory()
 
         # The quota itself needs no state. These serve only the log and the alarm.
         self._over_quota = False  # as last logged
@@ -169,7 +144,7 @@ class Capacity:
 
     @property
     def _stops_growth(self) -> bool:
-        return bool(self._memory_shortage) or self.stage >= Stage.RECLAIMING
+        return self._memory.is_low or self.stage >= Stage.RECLAIMING
 
     @property
     def room_bytes(self) -> int | None:
@@ -205,11 +180,12 @@ class Capacity:
 
     def successor_room_bytes_min(self, state_bytes: int) -> int | None:
         """The room that makes another member a better leader, if room is all that this one lacks."""
-        if self._own_stage is not Stage.LOW or self._memory_shortage or self._quota_is_full(state_bytes):
+        if self._own_stage is not Stage.LOW or self._memory.is_low or self._quota_is_full(state_bytes):
             return None
         return disk_stages.successor_room_bytes_min(self._disk())
 
-    def _holds(self, value_bytes: int, copies: int = COPIES_ON_DISK) -> bool:
+    def _disks_hold(self, value_bytes: int, copies: int = COPIES_ON_DISK) -> bool:
+        """Whether this node, and the followers that it depends on, have room for values of this size."""
         return self.reading.room is None or holds(self.least_room_bytes(copies), value_bytes)
 
     def _disk(self) -> Disk:
@@ -218,6 +194,7 @@ class Capacity:
         return Disk(room, self.room_bytes_min, Usage() if gauge is None else gauge.usage())
 
     def _check_disk(self) -> None:
+        """Updates this node's own stage, and logs when a shortage begins or ends."""
         before = self._own_stage
         now = self.reading.taken_at
         shortage = None
@@ -251,22 +228,16 @@ class Capacity:
         return available is not None and available < TIGHT_FACTOR * self.memory_available_bytes_min
 
     def _check_memory(self) -> None:
-        reading, minimum = self.reading, self.memory_available_bytes_min
-        available = max(0, (reading.memory_available or 0) - reading.memory_reserved)
-        reusable = self._reusable.update(self._data_bytes, reading.memory_resident or 0)
-        left = available + min(reusable, int(minimum * REUSABLE_SHARE_MAX))
-        was_low = bool(self._memory_shortage)
-        is_low = reading.memory_available is not None and left < (
-            clear_level(minimum) if was_low else minimum
+        reading, memory, minimum = self.reading, self._memory, self.memory_available_bytes_min
+        was_low = memory.is_low
+        memory.update(
+            available=reading.memory_available,
+            reserved=reading.memory_reserved,
+            resident=reading.memory_resident or 0,
+            data_bytes=self._data_bytes,
+            minimum=minimum,
         )
-        _log_change("memory", left, minimum, was_low=was_low, is_low=is_low)
-        self._memory_shortage = ""
-        if is_low:
-            self._memory_shortage = (
-                f"the node has {available} bytes of memory left; below {minimum} "
-                "(--memory-available-bytes-min) writes that add data are rejected, until there are "
-                f"{clear_level(minimum)}: add memory, or delete keys"
-            )
+        _log_change("memory", memory.left_bytes, minimum, was_low=was_low, is_low=memory.is_low)
 
     def update_quota(self, state_bytes: int) -> None:
         """Logs when the state reaches the quota, and when it is below it again."""
@@ -290,16 +261,21 @@ class Capacity:
         """Like `refusing`, without what any other leader would lack as well: the followers' disks."""
         reasons: dict[str, str] = {}
         if self._quota_is_full(state_bytes):
-            reasons["quota"] = str(self._quota_exceeded(state_bytes))
+            reasons["quota"] = str(self._quota_error(state_bytes))
         if self._own_stage >= Stage.LOW:
             reasons["disk"] = self._disk_detail()
-        if self._memory_shortage:
-            reasons["memory"] = self._memory_shortage
+        if self._memory.is_low:
+            reasons["memory"] = self._memory.describe_shortage()
         return reasons
 
     def _quota_is_full(self, state_bytes: int) -> bool:
-        room_bytes_min = min(FULL_ROOM_BYTES, self.quota_bytes // FULL_ROOM_DIVISOR)
-        return 0 < self.quota_bytes <= state_bytes + (room_bytes_min if self._full_near_quota else 0)
+        if not self.quota_bytes:
+            return False
+        margin = min(FULL_ROOM_BYTES, self.quota_bytes // FULL_ROOM_DIVISOR) if self._full_near_quota else 0
+        return state_bytes + margin >= self.quota_bytes
+
+    def _exceeds_quota(self, state_bytes: int) -> bool:
+        return self.quota_bytes != 0 and state_bytes > self.quota_bytes
 
     def has_rejected(self, state_bytes: int) -> bool:
         """Whether the quota has rejected a write here, and no space has been freed since."""
@@ -315,20 +291,21 @@ class Capacity:
         total size of their values. Call this only if `bounded`, and not for commands that were applied
         already."""
         used_bytes = machine.bytes + in_flight_bytes
-        may_exceed_quota = 0 < self.quota_bytes < used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands)
+        used_bytes_max = used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands)
+        may_exceed_quota = self.quota_bytes != 0 and used_bytes_max > self.quota_bytes
         room_bytes = self.room_bytes
         if room_bytes is not None and room_bytes < self.room_bytes_min and self._own_stage < Stage.RECLAIMING:
             self._check_disk()  # Writes have used up the room since the last reading.
-        only_deletes = not self._holds(in_flight_bytes + size_bytes)
+        only_deletes = not self._disks_hold(in_flight_bytes + size_bytes)
         is_low = self._stops_growth
         if not (may_exceed_quota or is_low or only_deletes):
             return len(commands)  # They fit even if each adds a key, so none has to be looked up.
         for number, command in enumerate(commands):
             sizes = Sizes(machine)
             growth = command.growth(sizes)
-            if only_deletes and command.size_bytes and any(size is not None for size in sizes.values()):
+            if only_deletes and _stores_bytes(command, sizes):
                 return number
-            if growth > 0 and (is_low or 0 < self.quota_bytes < used_bytes + growth):
+            if growth > 0 and (is_low or self._exceeds_quota(used_bytes + growth)):
                 return number
             used_bytes += max(growth, 0)
         return len(commands)
@@ -350,28 +327,29 @@ class Capacity:
         return error
 
     def _lasting_refusal(self, command: Command, machine: Machine, in_flight_bytes: int) -> NoRoom | None:
+        """Returns the error for a shortage that somebody must resolve, or None if it ends by itself."""
         if self._own_stage >= Stage.LOW:
             return DiskSpaceLow(self._disk_detail())
-        if self._memory_shortage:
-            return MemoryLow(self._memory_shortage)
+        if self._memory.is_low:
+            return MemoryLow(self._memory.describe_shortage())
         if self.stage >= Stage.LOW:
             return DiskSpaceLow(FOLLOWERS_ARE_LOW)
         if self.stage is Stage.RECLAIMING:
             return None
-        if not self._holds(command.size_bytes, copies=0):  # even without the writes in flight
+        if not self._disks_hold(command.size_bytes, copies=0):  # even without the writes in flight
             return DiskSpaceLow(
                 "the disk of the leader, or of a follower that it needs, has no room for this write: free "
                 "some space, or delete keys"
             )
         growth = command.growth(Sizes(machine))
-        if growth <= 0 or not 0 < self.quota_bytes < machine.bytes + in_flight_bytes + growth:
+        if growth <= 0 or not self._exceeds_quota(machine.bytes + in_flight_bytes + growth):
             return None
         # Below half of the quota, the write was too large, and space is not short.
         if self._full_near_quota and machine.bytes >= self.quota_bytes // 2:
             self._rejected_at_bytes = machine.bytes
-        return self._quota_exceeded(machine.bytes)
+        return self._quota_error(machine.bytes)
 
-    def _quota_exceeded(self, state_bytes: int) -> QuotaExceeded:
+    def _quota_error(self, state_bytes: int) -> QuotaExceeded:
         return QuotaExceeded(
             f"keys and values have {state_bytes} bytes; with this write they would have more than the quota "
             f"of {self.quota_bytes} (--quota-bytes): delete keys, which is always allowed, or raise it",
@@ -379,6 +357,11 @@ class Capacity:
             size=state_bytes,
             flag="--quota-bytes",
         )
+
+
+def _stores_bytes(command: Command, sizes: Sizes) -> bool:
+    """Whether the command does more than delete. `sizes` is as the command's `growth` has left it."""
+    return command.size_bytes > 0 and any(size is not None for size in sizes.values())
 
 
 def _log_change(what: str, left: int, minimum: int, *, was_low: bool, is_low: bool) -> None:
