@@ -15,15 +15,18 @@ read the state machine directly once `reads.py` has found it fresh enough.
     cold_writes.py       proposes a write again with the values that it needs from the store
     reservations.py      reserves objects in the store for uploads
     stored_values.py     turns values in the store on and off, and runs the leader's work on them
+    announcements.py     tells the cluster about this member's settings for the store
     scans.py             a range of any size at one revision, read in steps
     exports.py           limits the number of concurrent exports
     past.py              reads at an earlier revision
     watches.py           schedules watchers and reports their progress; `feeds.py` encodes their messages
+    feed_index.py        finds the feeds that a changed key belongs to
     first_change.py      the watcher of a caller that only waits for a change
     leases.py            renews leases in batches
     locks.py             waits for locks and elections; `coordination.py` defines their keys
     lock_claims.py       writes and removes a request's key in the queue of a lock
     capacity.py          rejects writes that add data when space is short; `resources.py` measures that space
+    memory.py            decides for it whether memory is low
     history_cut.py       shortens the history while the disk is low
     outcome_expiry.py    expires the outcomes of keyed writes while no other writes do
     older/               what differs while the cluster has members of an earlier release

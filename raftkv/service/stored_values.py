@@ -10,16 +10,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from raftkv.backup.restorable import Restorable
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.operations import Command
-from raftkv.kv.operations.values import NameMirror, NameRetention, NominateStore, SetMarks, SetValueMode
+from raftkv.kv.operations.values import SetValueMode
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Applied, Result
+from raftkv.service.announcements import Announcements
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes import Writes
@@ -35,7 +35,6 @@ log = logging.getLogger("raftkv.values")
 PROPOSE_S: Final = 10.0
 POLL_S: Final = 0.05  # At 100 MB/s, the data grows by 5 MB in this time.
 RETRY_S: Final = 1.0
-NOMINATE_S: Final = 0.25
 COLLECT_S: Final = 10.0
 
 
@@ -89,9 +88,12 @@ class StoredValues:
 
     async def turn_off(self, deadline: Deadline) -> None:
         """Starts moving the values back into memory. Raises BadRequest or NoRoom if they don't fit."""
+        if self._consensus.machine.level >= WITH_STORED_VALUES:
+            self._check_values_fit_in_memory()
+            await self.propose(SetValueMode("draining"), deadline)
+
+    def _check_values_fit_in_memory(self) -> None:
         machine, capacity = self._consensus.machine, self._capacity
-        if machine.level < WITH_STORED_VALUES:
-            return
         objects = machine.objects
         if objects.large_count:
             raise BadRequest(
@@ -108,14 +110,14 @@ class StoredValues:
                 flag="--quota-bytes",
             )
         available = capacity.reading.memory_available
-        if available is not None and objects.live_bytes > max(
-            0, available - capacity.memory_available_bytes_min
-        ):
+        if available is None:
+            return
+        spare_bytes = max(0, available - capacity.memory_available_bytes_min)
+        if objects.live_bytes > spare_bytes:
             raise MemoryLow(
                 f"the values in the store have {objects.live_bytes} bytes, and the node has {available} "
                 "bytes of memory left: delete keys, or give it more"
             )
-        await self.propose(SetValueMode("draining"), deadline)
 
     def start(
         self, supervisor: Supervisor, *, restorable: Callable[[], Restorable], log_time_ms: Callable[[], int]
@@ -136,6 +138,7 @@ class StoredValues:
         collector = Collector(
             store, lambda: consensus.machine, self.propose, restorable=restorable, log_time_ms=log_time_ms
         )
+        announcements = Announcements(self._name, store, lambda: consensus.machine, self.propose)
 
         async def start_once_configured() -> float | None:
             if not consensus.machine.objects.is_configured:
@@ -143,53 +146,23 @@ class StoredValues:
                     await self._attempt("turn_on", lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
                 return POLL_S if store.enabled else RETRY_S
             supervisor.repeat("hold_objects", self.holds.renew)
-            supervisor.repeat("share_marks", partial(self._share_marks, store, mover))
+            supervisor.repeat("share_marks", partial(self._share_marks, store, mover, announcements))
             supervisor.repeat("move_values", partial(self._move, mover))
             supervisor.repeat("collect_garbage", partial(self._collect, collector, mover))
             return None
 
         supervisor.repeat("turn_on_values", start_once_configured)
-        supervisor.repeat("nominate_store", partial(self._nominate, store))
+        supervisor.repeat("nominate_store", announcements.announce_stores)
 
-    async def _nominate(self, store: ValueStore) -> float:
-        """Tells the others if this member's `--snapshots` is not the cluster's store, or is that again, and
-        if its `--mirror` or its retention has changed."""
-        machine = self._consensus.machine
-        recorded, wanted = store.recorded, store.stores.own.url
-        if recorded is None or store.level < NominateStore.since or machine.level < WITH_STORED_VALUES:
-            return NOMINATE_S
-        # A member that has announced nothing counts as having named and found the recorded store.
-        is_named = (machine.objects.nominee(self._name) or recorded.url) == wanted
-        found = machine.objects.found_store(self._name)
-        is_found = found == store.own_store_id or (
-            not found and store.stores.of(recorded) is store.stores.own
-        )
-        if not (is_named and is_found):
-            await self._announce(NominateStore(self._name, wanted, store.own_store_id))
-        mirror = "" if store.stores.mirror is None else store.stores.mirror.url
-        if machine.objects.mirror(self._name) != mirror:
-            await self._announce(NameMirror(self._name, mirror))
-        if store.level >= NameRetention.since and (
-            named := store.retention.announcement(self._name, machine.objects)
-        ):
-            await self._announce(named)
-        return NOMINATE_S
-
-    async def _share_marks(self, store: ValueStore, mover: Mover) -> float:
+    async def _share_marks(self, store: ValueStore, mover: Mover, announcements: Announcements) -> float:
         """Publishes this member's marks, and adopts the lowest ones of all members."""
         objects = self._consensus.machine.objects
         own = (self._marks.move, self._marks.stall)
         published = [marks for member in store.members if (marks := objects.marks(member))]
         mover.marks = Marks(*min([own, *published]))
         self._writes.throttle.stall_bytes = mover.marks.stall
-        if objects.mode == "on" and objects.marks(self._name) != own:
-            await self._announce(SetMarks(self._name, *own))
+        await announcements.announce_marks(self._marks)
         return RETRY_S
-
-    async def _announce(self, command: Command) -> None:
-        """Ignores a failure, because the job's next round finds the same difference and tries again."""
-        with suppress(RaftkvError):
-            await self.propose(command)
 
     def makes_room(self) -> bool:
         """Whether values are leaving memory, so that a write that does not fit now will fit soon."""
@@ -200,6 +173,7 @@ class StoredValues:
         return works and will_move and not mover.is_exhausted and "move" not in self._failures
 
     def _is_responsible(self) -> bool:
+        """Whether this node should move and collect values now. Only a leader with a usable store does."""
         consensus = self._consensus
         leads = consensus.leadership.role == "leader" and not self._writes.draining
         return leads and self._store is not None and self._store.ready
