@@ -11,7 +11,7 @@ clients down to the speed of the store before the quota has to reject anything, 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -22,7 +22,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import KeyWrite, Operation
 from raftkv.kv.operations.values import WithValues
-from raftkv.model import Applied, Cold
+from raftkv.model import Applied, Cold, Reference
 from raftkv.raft.proposals import Done
 from raftkv.service.idempotency import IdempotencyKeys, keys_of
 from raftkv.system.clock import Deadline, seconds_until
@@ -35,7 +35,7 @@ Outcome = Sequence[Applied] | RaftkvError
 
 
 def may_need_values(command: Command) -> bool:
-    """Whether this kind of command can have the result `Cold`."""
+    """Whether this kind of command can have the result `Cold`. Those that can override `Operation.needs`."""
     return type(command).needs is not Operation.needs
 
 
@@ -89,17 +89,7 @@ class ColdWrites:
             if not missing:
                 attached = tuple((digest, values[digest]) for digest in needed)
                 return WithValues(command, attached, command.idempotency) if needed else command
-            if any(reference.large for reference in missing):
-                raise ValueNotInline(
-                    "a large value can be compared for equality, but not ordered or extended"
-                )
-            size = sum(reference.length for reference in needed.values())
-            if size > HELD_BYTES_MAX and len(needed) > 1:
-                raise BadRequest(
-                    f"nothing was done: the transaction appends to, orders or sorts {size:,} bytes of values "
-                    f"that are in the store, and the limit is {HELD_BYTES_MAX:,}"
-                )
-            size += command.size_bytes
+            size = command.size_bytes + _attached_bytes(needed.values(), missing)
             if self._bytes and self._bytes + size > self._bytes_max:
                 raise Overloaded("too many requests are waiting for values from the store; try again shortly")
             self._bytes += size
@@ -125,7 +115,20 @@ class ColdWrites:
                 raise NotReady("nothing was written: a value could not be read from the store in time")
             attempt.submit(command, attempt.done, attempt.deadline)
         except RaftkvError as error:
-            attempt.done(self._keys.truthful(error, keys_of([command])))
+            attempt.done(self._keys.error_to_report(error, keys_of([command])))
+
+
+def _attached_bytes(needed: Collection[Reference], missing: Collection[Reference]) -> int:
+    """Returns the size of the needed values. Raises ValueNotInline or BadRequest if they are too large."""
+    if any(reference.large for reference in missing):
+        raise ValueNotInline("a large value can be compared for equality, but not ordered or extended")
+    size = sum(reference.length for reference in needed)
+    if size > HELD_BYTES_MAX and len(needed) > 1:
+        raise BadRequest(
+            f"nothing was done: the transaction appends to, orders or sorts {size:,} bytes of values "
+            f"that are in the store, and the limit is {HELD_BYTES_MAX:,}"
+        )
+    return size
 
 
 class Throttle:

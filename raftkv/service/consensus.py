@@ -1,4 +1,11 @@
-"""The interface between the service and the node that it runs on."""
+"""The interface between the service and the node that it runs on.
+
+`service/` never imports `node/`. So it knows nothing of threads, sockets and disks, and its tests can run on
+a stand-in. Every method is called on the node's event loop.
+
+A method that ends in `_soon` reports its result to a callback, which saves a task for each request. It either
+raises at once, or calls the callback exactly once.
+"""
 
 from __future__ import annotations
 

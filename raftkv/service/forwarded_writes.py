@@ -49,6 +49,7 @@ class ForwardedIntake:
         self._write(batch, start, len(batch.commands))
 
     def _write(self, batch: ForwardedWrites, start: int, end: int) -> None:
+        """Proposes `batch.commands[start:end]`, and sends their rejections to the follower."""
         first = batch.first + start
 
         def done(offset: int, count: int, outcome: Outcome) -> None:

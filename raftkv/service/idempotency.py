@@ -39,6 +39,7 @@ def keyed(
     `extra` covers parts of the request that are not in the command. `requested` is fingerprinted instead of
     `command` if this node's settings filled in something that the client left open."""
     fingerprint = hashlib.blake2b(meaning(requested or command) + extra, digest_size=16).digest()
+    # Each token has its own keys, so that no client can get the stored response of another.
     owned = b"%b\0%b" % (owner.encode(), key) if owner else key
     return msgspec.structs.replace(command, idempotency=Idempotency(owned, fingerprint))
 
@@ -121,13 +122,16 @@ class IdempotencyKeys:
             doubts.pop(idempotency.key, None)  # so that the newest is last
             doubts[idempotency.key] = self._consensus.last_index
 
-    def truthful(self, error: RaftkvError, keys: Sequence[Idempotency]) -> RaftkvError:
+    def error_to_report(self, error: RaftkvError, keys: Sequence[Idempotency]) -> RaftkvError:
         """Returns the error to report for a rejected write. The write itself did nothing, but if an earlier
         one under its key may still commit, the error must not promise that the write will not happen."""
-        decided = error.outcome == "unknown" or isinstance(error, NotLeader)  # the leader will know
-        if decided or not any(self._may_be_committed(idempotency.key) for idempotency in keys):
+        if error.outcome == "unknown":
             return error
-        return _in_doubt(error)
+        if isinstance(error, NotLeader):  # The request goes on to the leader, which will know.
+            return error
+        if any(self._may_be_committed(idempotency.key) for idempotency in keys):
+            return _in_doubt_error(error)
+        return error
 
     def reject_later(
         self, error: RaftkvError, idempotency: Idempotency, done: Done, deadline: Deadline
@@ -143,7 +147,10 @@ class IdempotencyKeys:
 
         def report(failure: RaftkvError | None) -> None:
             is_used = idempotency.key in self._in_flight or consensus.machine.outcome(idempotency) is not None
-            done(_in_doubt(rejection) if failure or is_used else self.truthful(rejection, (idempotency,)))
+            if failure is not None or is_used:
+                done(_in_doubt_error(rejection))
+            else:
+                done(self.error_to_report(rejection, (idempotency,)))
 
         try:
             consensus.read_soon(report, deadline=deadline)
@@ -188,7 +195,7 @@ class IdempotencyKeys:
         )
 
 
-def _in_doubt(rejection: RaftkvError) -> InFlight:
+def _in_doubt_error(rejection: RaftkvError) -> InFlight:
     return InFlight(
         "an earlier request with this idempotency key may still be committed; retry to get its "
         f"outcome. This request was rejected: {rejection}"

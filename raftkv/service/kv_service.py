@@ -1,4 +1,13 @@
-"""`KVService` combines the parts of this package into the operations that a node offers to clients."""
+"""`KVService` combines the parts of this package into the operations that a node offers to clients.
+
+Both APIs get one `KVService`. It builds the parts, and exposes them as fields: `writes`, `reads`, `leases`,
+`watches` and `exports`. Its own methods are those that need several parts, mostly because a result may refer
+to a *cold* value, which is in the store and must be fetched first. They skip that work if the state machine
+has no objects in the store.
+
+A node stops in two stages. After `retire` it reports that it is not ready, so that clients move away. After
+`drain` it also rejects new writes.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +87,7 @@ class KVService:
         self.retiring = False  # Once set, the node reports that it is not ready, but still serves.
         self.has_peer_tls = has_peer_tls
         self.list_bytes_max = list_bytes_max
-        self._long_read = asyncio.Lock()
+        self._long_read = asyncio.Lock()  # held by the one read that runs in a thread
         self._requires_token = requires_token
         self._extends_history = False  # whether a `MakeHistoryLast` is in flight
         self.capacity = capacity or Capacity()
@@ -104,12 +113,12 @@ class KVService:
         self.leases = Leases(consensus, self.writes, self.reads)
         self.exports = Exports(lambda: consensus.machine, self.holds, count_max=exports_max)
         self.watches = Watches(
-            lambda: consensus.machine,
-            lambda callback: asyncio.get_running_loop().call_soon(callback),
-            lambda seconds, callback: asyncio.get_running_loop().call_later(seconds, callback),
-            lambda done, timeout_s: consensus.read_soon(done, deadline=deadline_in(timeout_s)),
-            self.resolver,
-            progress_s,
+            machine=lambda: consensus.machine,
+            soon=lambda callback: asyncio.get_running_loop().call_soon(callback),
+            later=lambda seconds, callback: asyncio.get_running_loop().call_later(seconds, callback),
+            read_barrier=lambda done, timeout_s: consensus.read_soon(done, deadline=deadline_in(timeout_s)),
+            resolver=self.resolver,
+            progress_s=progress_s,
         )
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these.
@@ -206,8 +215,9 @@ class KVService:
         stored = self.machine.lookup(key)
         while stored is not None and (cold := cold_references((stored,))):
             values = await self.resolver.fetch(cold, deadline)
-            stored = self.machine.lookup(key)
-            stored = stored and filled(stored, values)
+            stored = self.machine.lookup(key)  # It may have changed during the fetch.
+            if stored is not None:
+                stored = filled(stored, values)
         return stored
 
     def make_history_last(self) -> None:
@@ -246,7 +256,8 @@ class KVService:
         if not dry_run:
             after = await self.consensus.change_membership(change, deadline=deadline)
         return Changed(
-            *(quorum_of(membership.voters, membership.learners, reachable) for membership in (before, after)),
+            before=quorum_of(before.voters, before.learners, reachable),
+            after=quorum_of(after.voters, after.learners, reachable),
         )
 
     async def transfer_leadership(self, to: str | None) -> Leadership:

@@ -32,10 +32,11 @@ Renewed = Callable[[int | RaftkvError], None]
 
 @dataclass(slots=True)
 class _Batch:
-    """`outcome` is the time to live of each lease, or the error for all of them."""
+    """The renewals of one command. Coroutines wait for `done`, and other callers have `callbacks`."""
 
     deadline: Deadline
-    ids: dict[int, None] = field(default_factory=dict)
+    ids: dict[int, None] = field(default_factory=dict)  # an ordered set, so a lease is renewed once
+    # Once `done` is set: the TTL in ms of each lease, or the error for all of them.
     outcome: dict[int, int] | RaftkvError = field(default_factory=dict)
     done: asyncio.Event = field(default_factory=asyncio.Event)
     callbacks: list[tuple[int, Renewed]] = field(default_factory=list)  # each with its lease
@@ -88,6 +89,7 @@ class Leases:
         return ttls_ms
 
     def _add(self, lease: int, deadline: Deadline) -> _Batch:
+        """Adds the lease to an open batch. A new batch is submitted in the loop's next iteration."""
         step = int(deadline / DEADLINE_STEP_S)
         batch = self._open.get(step)
         if batch is None or len(batch.ids) >= RENEWALS_PER_COMMAND:

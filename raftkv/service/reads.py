@@ -1,4 +1,10 @@
-"""Freshness requirements, and the read barrier that waits until this node meets them."""
+"""Freshness requirements, and the read barrier that waits until this node meets them.
+
+Every read is served from the node's own memory, so consistency is only a question of when. A linearizable
+read waits until the node has applied all that the leader had committed when the read arrived
+(`raft/read_index.py`), unless a read lease proves that it has. A stale read does not wait. It can only demand
+a revision, or recent contact with a leader.
+"""
 
 from __future__ import annotations
 

@@ -124,13 +124,13 @@ async def scan(
     step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
     with closing(table.view(start, end)) as view:
         while len(keys) < limit and (bytes_max is None or bytes_max > 0):
-            if keys:  # A collection must not walk through a long selection.
+            if keys:  # The garbage collector must not walk through a long selection.
                 keys, records = untracked(keys), untracked(records)
                 await pause()
             more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)
             if not more_keys:
                 return selection
-            following: Key | None = more_keys[-1] + b"\0"
+            following: Key | None = more_keys[-1] + b"\0"  # the smallest key after the last one
             if fold is not None and (prefix := fold(more_keys[0])) is not None:
                 more_keys, more_records, following = [prefix], [FOLDED], prefix_end(prefix)
                 view.skip_to(following)
@@ -190,20 +190,22 @@ def copy_of_items(machine: Machine) -> Machine:
 async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[list[Key], list[Record]]:
     """Reads the items as they are now: a short range at once, and a long one from a copy."""
     is_short = items.count_within(query.start, query.end) <= KEYS_PER_STEP
-    table = items if is_short else Table()
+    table = items
     if not is_short:
+        table = Table()
         table.copy_from(items)
 
     async def run(work: Callable[[], T]) -> T:
-        """Sorting a million keys takes a second."""
+        """Keeps a long range off the loop: sorting a million keys takes a second."""
         return work() if is_short else await asyncio.to_thread(work)
 
     matching = await run(partial(query.matching, table.blocks(query.start, query.end)))
-    if (
-        query.order != "value"
-        or table.extra_bytes is None
-        or not await run(lambda: any(references(list(block.values())) for block in matching))
-    ):
+
+    def has_cold_match() -> bool:
+        return any(references(list(block.values())) for block in matching)
+
+    may_order_cold_values = query.order == "value" and table.extra_bytes is not None
+    if not (may_order_cold_values and await run(has_cold_match)):
         return await run(partial(query.first, matching))
     # Only the store can order cold values, so all matches are ranked before the limit is applied.
     by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)

@@ -3,6 +3,17 @@
 The number and size of writes in flight are limited. Nothing awaits between `write_soon` and the handoff to
 consensus, so a caller's writes are proposed in call order. The leader admits forwarded writes by the same
 rules as those of its own clients.
+
+Every write enters through `Writes.write_soon`, and takes one of three paths:
+
+    _forward    A follower sends it to the leader, and completes it once it has applied it.
+    _replay     Its idempotency key has an outcome already, which is the response.
+    _propose    The leader admits it and hands it to consensus, with as many of the next ones as fit.
+
+A write is *in flight* from then until its outcome is known or its deadline passes (`_Pending`).
+
+This is the hot path, and it is compiled. It uses callbacks and plain arguments, so that a write costs no task
+and few objects.
 """
 
 from __future__ import annotations
@@ -50,8 +61,8 @@ Origin = tuple[int, int]  # of forwarded commands: their session, and the number
 
 
 class Writes:
-    """`in_flight` and `bytes_in_flight` count the writes that are waiting to commit.
-    `response_bytes_in_flight` counts the items in their responses."""
+    """The writes of one node. `in_flight_max` and `bytes_in_flight_max` bound those in flight, and
+    `response_bytes_max` bounds the response to one of them."""
 
     def __init__(
         self,
@@ -67,9 +78,10 @@ class Writes:
         stall_bytes: int,
         expects_room: Callable[[], bool],
     ) -> None:
-        self.in_flight = 0
+        # Each is the sum over all `_Pending` that have begun and are not released.
+        self.in_flight = 0  # commands
         self.bytes_in_flight = 0
-        self.response_bytes_in_flight = 0
+        self.response_bytes_in_flight = 0  # of the items that their responses will hold
         self.draining = False  # Once set, this node proposes nothing new. It still forwards.
         self.keys = keys
         self._consensus = consensus
@@ -128,19 +140,18 @@ class Writes:
             self._forward(commands[0], done, deadline, size_bytes, owner)
             return 1
         if self._consensus.leadership.role != "leader":
-            self.check_leads()
+            self.check_leads()  # raises
         if len(commands) == 1 and commands[0].idempotency is None:  # the common case
             return self._propose(commands, (), done, deadline, size_bytes, owner, origin)
-        new = self.keys.count_new(commands)
-        if not new and self._replay(commands[0], done, deadline, origin):
+        new_count = self.keys.count_new(commands)
+        if new_count == 0 and self._replay(commands[0], done, deadline, origin):
             return 1
-        if new < len(commands):
-            commands = commands[: new or 1]  # A key in doubt is proposed again, and the log decides.
+        if new_count < len(commands):
+            # If the first key is not new, it is in doubt. It is proposed again, alone, and the log decides.
+            commands = commands[: max(new_count, 1)]
             size_bytes = sum(command.size_bytes for command in commands)
         if size_bytes > TOGETHER_BYTES_MAX and len(commands) > 1:
-            sizes = list(accumulate(command.size_bytes for command in commands))
-            count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
-            commands, size_bytes = commands[:count], sizes[count - 1]
+            commands, size_bytes = _leading_within(commands, TOGETHER_BYTES_MAX)
         return self._propose(commands, keys_of(commands), done, deadline, size_bytes, owner, origin)
 
     def write_own(self, command: Command, done: Done, deadline: Deadline | None = None) -> None:
@@ -170,7 +181,7 @@ class Writes:
         start = 0
         while start < len(commands):
             group = _Group(done, start)
-            alone = forward and self._consensus.forwards_writes
+            alone = forward and self._consensus.forwards_writes  # A follower takes one at a time.
             try:
                 group.count = self.write_soon(
                     commands[start : start + 1] if alone else commands[start:],
@@ -223,19 +234,20 @@ class Writes:
         self.write_soon((command,), done, deadline=deadline, size_bytes=size, owner=owner, forward=forward)
 
     def _forward(self, command: Command, done: Done, deadline: Deadline, size_bytes: int, owner: str) -> None:
+        """Sends the command to the leader, unless this node has applied its idempotency key already."""
         idempotency = command.idempotency
         outcome = None if idempotency is None else self._consensus.machine.outcome(idempotency)
         if outcome is not None:
             done((outcome,))
             return
         if type(command) is not RenewLeases:  # as in `_admit`
-            self._free_slots(size_bytes)
+            self._free_slots(size_bytes)  # raises Overloaded
         pending = _Pending(self, (), 1, size_bytes, 0, done)
         pending.begin()
         try:
             self._consensus.forward_soon(command, pending.ended, deadline=deadline, owner=owner)
         except BaseException:
-            pending.end()
+            pending.release()
             raise
 
     def _propose(
@@ -253,6 +265,7 @@ class Writes:
         try:
             count = self._admit(commands, size_bytes, owner, keys)
             first, response_bytes = commands[0], 0
+            # The response to a plain put, the common case, holds no item.
             if count > 1 or type(first) is not Put or first.return_previous:
                 count, response_bytes = self._responses_that_fit(commands[:count])
             if count < len(commands):
@@ -265,13 +278,14 @@ class Writes:
                 proposed = commands if origin is None else _marked(commands, origin)
                 self._consensus.propose_soon(proposed, pending.ended, deadline=deadline)
             except BaseException:
-                pending.end()
+                pending.release()
                 raise
             if keys and owner:
                 self.keys.charge(owner, keys, response_bytes)
         except RaftkvError as error:
+            # The rejection says "not applied". That must also be true of earlier attempts with this key.
             keys = keys_of(commands[:1])
-            reported = self.keys.truthful(error, keys)
+            reported = self.keys.error_to_report(error, keys)
             if reported is error:
                 raise
             if not self.keys.reject_later(error, keys[0], done, deadline):
@@ -297,7 +311,7 @@ class Writes:
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
             size = command.response_bytes(Incoming(self._consensus.machine))
-            if size > limit and not number:  # If it may be that large at all, it goes alone.
+            if size > limit and number == 0:  # If it may be that large at all, it goes alone.
                 self.check_response_size(command, size)
                 total = size
                 commands = commands[:1]
@@ -305,7 +319,8 @@ class Writes:
             if total + size > limit:
                 return number, total
             total += size
-        if total and self.response_bytes_in_flight + total > self._bytes_in_flight_max and self.in_flight:
+        exceeds_limit = total > 0 and self.response_bytes_in_flight + total > self._bytes_in_flight_max
+        if exceeds_limit and self.in_flight:  # A lone write passes, as in `_free_slots`.
             raise Overloaded(
                 f"the responses to uncommitted writes take {self.response_bytes_in_flight} bytes "
                 f"already (--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
@@ -353,6 +368,13 @@ class Writes:
                 f"(--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
             )
         return free
+
+
+def _leading_within(commands: Sequence[Command], bytes_max: int) -> tuple[Sequence[Command], int]:
+    """Returns the leading commands that fit into `bytes_max`, at least one, and their size."""
+    sizes = list(accumulate(command.size_bytes for command in commands))
+    count = max(1, bisect_right(sizes, bytes_max))
+    return commands[:count], sizes[count - 1]
 
 
 def _draining() -> Draining:
@@ -430,16 +452,18 @@ class _Pending:
             writes.keys.begin(self.keys)
 
     def ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
-        self.end()
+        """Reports the outcome, and then resumes the writes that have waited for the same keys."""
+        self.release()
         if self.keys and isinstance(outcome, RaftkvError):
             if outcome.outcome == "unknown":
                 self.writes.keys.note_doubt(self.keys)
-            outcome = self.writes.keys.truthful(outcome, self.keys)
+            outcome = self.writes.keys.error_to_report(outcome, self.keys)
         self.done(outcome)
         if self.keys:
             self.writes.keys.wake(self.keys)
 
-    def end(self) -> None:
+    def release(self) -> None:
+        """Undoes `begin`."""
         writes = self.writes
         writes.in_flight -= self.count
         writes.bytes_in_flight -= self.size_bytes
