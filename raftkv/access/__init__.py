@@ -8,13 +8,14 @@ token once and caches the result until the token's record in the replicated stat
 
     caller.py          what a token permits: the only place that decides it
     key_ranges.py      the keys that etcd's permissions cover
+    rate_limit.py      limits the operations per second of a token
     guard.py           resolves a presented token to a caller
     verifier.py        verifies a token that the guard has not seen yet
     token_cache.py     what the guard remembers, and what a change of the tokens leaves of it
     hasher.py          runs slow hashes in a thread, and throttles guessing
     secret.py          the token format, hashing, and password-derived tokens
     sign_ins.py        users' tokens that expire
-    issuers.py         authentication by OpenID Connect token
+    issuers.py         authentication by OpenID Connect token; `issuer_keys.py` fetches the provider's keys
     certificates.py    authentication by TLS client certificate
     signing_keys.py    signs sign-ins and certificates' notes with the cluster secret
     bootstrap.py       the first administrator of a new cluster

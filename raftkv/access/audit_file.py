@@ -68,9 +68,8 @@ class AuditFile(logging.Handler):
         self._wake.set()
         self._thread.join(timeout=RETRY_S)
 
-    # --- the thread --------------------------------------------------------------------------------
-
     def _run(self) -> None:
+        """The thread. Only it uses `_file` and `_text`, and only it sets `failure`."""
         while True:
             self._wake.wait(RETRY_S if self.failure or self._text else None)
             self._wake.clear()

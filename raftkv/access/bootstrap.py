@@ -66,12 +66,20 @@ async def first_token(text: str, hasher: Hasher) -> Token:
     grants = (Grant("admin", b""),)
     now_ms = int(time.time() * 1000)
     if match := HASHED_TOKEN.fullmatch(text):
-        name, salt, digest = match.group(1, 2, 3)
+        name, salt, digest = match.groups()
         return Token(
-            name, NAME, grants, bytes.fromhex(salt), bytes.fromhex(digest), HASHED_TOKEN_COST, now_ms
+            name,
+            NAME,
+            grants,
+            salt=bytes.fromhex(salt),
+            hash=bytes.fromhex(digest),
+            cost=HASHED_TOKEN_COST,
+            created_ms=now_ms,
         )
     parts = split(text)
     assert parts is not None
     name, secret = parts
-    token = Token(name, NAME, grants, secrets.token_bytes(SALT_BYTES), b"", COST, now_ms)
+    token = Token(
+        name, NAME, grants, salt=secrets.token_bytes(SALT_BYTES), hash=b"", cost=COST, created_ms=now_ms
+    )
     return msgspec.structs.replace(token, hash=await hasher.hash(secret, token))

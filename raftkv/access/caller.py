@@ -28,21 +28,24 @@ from typing import NoReturn
 from urllib.parse import quote
 
 from raftkv.access.key_ranges import KeyRanges
-from raftkv.errors import Forbidden, RateLimited
+from raftkv.access.rate_limit import Bucket
+from raftkv.errors import Forbidden
 from raftkv.kv.machine import beginning, prefix_end
 from raftkv.kv.operations.operation import KeyRole
 from raftkv.kv.operations.users import as_permission
 from raftkv.kv.tokens import BUILT_IN, OPERATOR, ROOT, Grant, Permission, Role, Token, User
 
-NEVER = math.inf
+NEVER = math.inf  # the expiry of a token that has none
+EVERY_KEY = b""  # the prefix that all keys have
 QUOTED_BYTES_MAX = 80  # of a prefix in an error
 
 
 class Caller:
-    """A token's permissions, precomputed for fast checks. Each grant has its own prefix.
+    """A token's permissions, precomputed for fast checks.
 
-    `maker` is the caller whose token this one ends with. It expires no later, and shares the maker's rate
-    limit."""
+    A token can be bound to the token that created it, its `maker`. It then expires no later than the maker,
+    and its operations also count against the maker's rate limit.
+    """
 
     __slots__ = (
         "admins",
@@ -79,14 +82,14 @@ class Caller:
         self.ranges = KeyRanges(permissions)
         self.epoch: object = None  # the guard's current epoch as long as the token is unchanged
         self.switches = 0  # how often authentication had been enabled or disabled when it was made
-        self.origin: Caller | None = None  # whose epoch counts, see `until`
+        self.origin: Caller | None = None  # of a copy from `until`: the original, whose epoch counts
         self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
         self.is_sign_in = False  # if so, its expiry ends no request that has already begun
         # The prefixes for each role are tuples, so that one `startswith` checks all of them.
         self.admins = _prefixes(self.grants, ("admin",))
         self.reads = _prefixes(self.grants, ("read", "admin"))
         self.writes = _prefixes(self.grants, ("write", "admin"))
-        self.operates = b"" in self.admins or any(grant.role == OPERATOR for grant in self.grants)
+        self.operates = EVERY_KEY in self.admins or any(grant.role == OPERATOR for grant in self.grants)
         self.bucket = Bucket(token.rate) if token.rate else None
         if maker is not None:
             self.expires_s = min(self.expires_s, maker.expires_s)
@@ -149,7 +152,7 @@ class Caller:
 
     def check_cluster(self) -> None:
         """Raises Forbidden. Changing members or reading snapshots gives access to every key."""
-        if b"" not in self.admins:
+        if EVERY_KEY not in self.admins:
             raise Forbidden(
                 f"token {self.who} is not an administrator of every key: that needs admin with prefix ''"
             )
@@ -166,7 +169,7 @@ class Caller:
         """Whether this caller's admin grants cover everything that `token` permits. Roles without a prefix
         need an administrator of every key, since they can change."""
         if isinstance(token, User):
-            return b"" in self.admins
+            return EVERY_KEY in self.admins
         return bool(self.admins) and all(map(self.may_grant, token.grants))
 
     def may_grant(self, grant: Grant) -> bool:
@@ -185,35 +188,6 @@ class Caller:
         if self.ranges.permissions:
             has += ", and what the key ranges of its roles permit"
         raise Forbidden(f"token {self.who} has no {role} for {what}; it has {role} for the prefixes {has}")
-
-
-class Bucket:
-    """A token bucket for `rate` operations a second, with a burst of one second. Operations also count
-    against the bucket `parent`."""
-
-    __slots__ = ("_capacity", "_level", "_rate", "_refilled_at", "parent")
-
-    def __init__(self, rate: int) -> None:
-        self.parent: Bucket | None = None
-        self._rate = rate
-        self._capacity = self._level = float(max(rate, 1))
-        self._refilled_at = -math.inf
-
-    def take(self, now: float) -> None:
-        """Counts one operation at `now`, in seconds of a monotonic clock. Raises RateLimited."""
-        if now > self._refilled_at:
-            self._level = min(self._capacity, self._level + (now - self._refilled_at) * self._rate)
-            self._refilled_at = now
-        if self._level < 1.0:
-            wait_s = (1.0 - self._level) / self._rate
-            raise RateLimited(
-                f"this token is limited to {self._rate} operations per second on each node; try again in "
-                f"{wait_s:.3f} s",
-                retry_after_s=max(1, math.ceil(wait_s)),
-            )
-        if self.parent is not None:
-            self.parent.take(now)
-        self._level -= 1.0
 
 
 def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None) -> tuple[Grant, ...]:
@@ -235,7 +209,7 @@ def permitted_ranges(
 ) -> tuple[Permission, ...]:
     """The key ranges of the token's roles. If there are any, `grants` is added in the same form, so that a
     request may span both. Only an administrator of every key can give a role."""
-    if maker is not None and b"" not in maker.admins:
+    if maker is not None and EVERY_KEY not in maker.admins:
         return ()
     permissions = [permission for role in roles_of(token, roles) for permission in role.permissions]
     return (*permissions, *filter(None, map(as_permission, grants))) if permissions else ()
@@ -258,4 +232,6 @@ def _quoted(prefix: bytes) -> str:
 
 
 # The caller of requests that need no token.
-ANYONE = Caller(Token("", "anyone", (Grant("admin", b""),), b"", b"", (0, 0, 0), 0))
+ANYONE = Caller(
+    Token("", "anyone", (Grant("admin", EVERY_KEY),), salt=b"", hash=b"", cost=(0, 0, 0), created_ms=0)
+)

@@ -29,6 +29,7 @@ from raftkv.kv.tokens import CERTIFICATE
 
 NOTE: Final = re.compile(r"(rkc_([0-9a-f]{1,16})_((?:[0-9a-f]{2})+)_)((?:[0-9a-f]{64})+)", re.ASCII)
 NAMES_MAX: Final = 16  # a longer note would fill the head of each relayed request
+_MAC_DIGITS: Final = 64
 _PURPOSE: Final = b"raftkv client certificate 1"
 
 
@@ -69,7 +70,7 @@ class Notes:
             return None
         signed, expires_s, names, macs = match.groups()
         expected = self.keys.macs(signed.encode())
-        presented = [macs[at : at + 64] for at in range(0, len(macs), 64)]
+        presented = [macs[at : at + _MAC_DIGITS] for at in range(0, len(macs), _MAC_DIGITS)]
         if not any(hmac.compare_digest(mac, valid) for mac in presented for valid in expected):
             return None
         return Certificate(tuple(json.loads(bytes.fromhex(names))), int(expires_s, 16))

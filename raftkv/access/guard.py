@@ -1,11 +1,15 @@
-"""Resolves a token to its caller.
+"""Authenticates requests: resolves a token to its `Caller`, which knows what the token permits.
 
-Verifying a token is slow, and must never block the event loop. So `caller` only asks the cache
-(`token_cache.py`). If that has no verdict, `identify` waits for `verifier.py` to put one there.
+Verifying a token is slow, and must never block the event loop. So there are two paths:
 
-The cache drops an entry when the token's record changes, so a node rejects a revoked token as soon as it has
-applied the revocation. A request that has waited, such as a linearizable read, checks its token again with
-`recheck_token`. Tokens expire by this node's wall clock.
+    caller      only asks the cache (`token_cache.py`), and raises Unverified if that has no verdict
+    identify    also waits for `verifier.py` to put a verdict there
+
+A node rejects a revoked token as soon as it has applied the revocation. Each change of the tokens begins a
+new *epoch*, and only the callers that are still valid move to it. So a request that has waited, such as a
+watch or a linearizable read, notices a revocation with one comparison (`recheck_token`).
+
+Tokens expire by this node's wall clock.
 """
 
 from __future__ import annotations
@@ -44,9 +48,14 @@ class Superseded(Unauthenticated):
 
 
 class Guard:
-    """`tokens` returns the token table of this node's applied state. `refresh` is a read barrier, and may
-    raise RaftkvError. `issuers` verifies identity providers' tokens, if this node trusts any, and `notes`
-    verifies members' notes about certificates. `sign_ins` issues and verifies users' expiring tokens."""
+    """The authentication of one node.
+
+    - `tokens` returns the token table of this node's applied state.
+    - `refresh` is a read barrier, which brings that state up to date. It may raise RaftkvError.
+    - `issuers` verifies the tokens of identity providers, if this node trusts any.
+    - `notes` verifies what stands in for the token of a client with a certificate (`certificates.py`).
+    - `sign_ins` issues and verifies the expiring tokens of users who have signed in with a password.
+    """
 
     def __init__(
         self,
@@ -67,7 +76,8 @@ class Guard:
         self._verifier = Verifier(
             self._cache, hasher, refresh, issuers=issuers, notes=notes, sign_ins=sign_ins
         )
-        self.current = self._cache.current  # Every request calls it.
+        # Brings the cache up to date, and returns the epoch. Every request calls it, so it has no wrapper.
+        self.current = self._cache.current
 
     def caller(self, authorization: str | None) -> Caller:
         """Returns the caller for an `Authorization` header. Raises Unauthenticated or Unverified."""
@@ -103,8 +113,12 @@ class Guard:
         return self._sign_ins.issue(user, self._clock())
 
     def monitor(self, authorization: str | None) -> Caller | None:
-        """Returns a caller without permissions if this is the note of a valid certificate that has neither a
-        user nor a token. It does not ask the leader, since monitoring matters most when there is none."""
+        """Admits a monitoring system that has only a certificate.
+
+        If the certificate is valid, but matches no user and no token, this returns a caller without any
+        permissions. Otherwise it returns None. It does not ask the leader, since monitoring matters most when
+        there is none.
+        """
         if self._notes is None or authorization is None:
             return None
         certificate = self._notes.read(authorization.removeprefix("Bearer "))
@@ -116,23 +130,26 @@ class Guard:
         return caller
 
     async def identify(self, authorization: str | None, *, deadline: Deadline, address: str = "") -> Caller:
-        """Like `caller`, but verifies a new token. Also raises NotReady if the leader doesn't respond in
-        time."""
+        """Like `caller`, but verifies a new token. `address` is the client's, and decides its share of the
+        queue for verification. Also raises Overloaded, and NotReady if the leader doesn't respond in time."""
         try:
             return self.caller(authorization)
         except Unverified:
-            try:
-                async with asyncio.timeout(seconds_until(deadline)):
-                    await self._verifier.verify(bearer(authorization), address)
-            except TimeoutError:
-                raise NotReady(
-                    "the leader did not confirm in time whether it knows this token; try "
-                    "again, or try another node"
-                ) from None
+            await self._verify(bearer(authorization), address, deadline)
         try:
             return self.caller(authorization)
         except Unverified:  # the tokens changed meanwhile, or newer results replaced this one
             raise Overloaded("the token could not be checked in time; try again") from None
+
+    async def _verify(self, token: str, address: str, deadline: Deadline) -> None:
+        try:
+            async with asyncio.timeout(seconds_until(deadline)):
+                await self._verifier.verify(token, address)
+        except TimeoutError:
+            raise NotReady(
+                "the leader did not confirm in time whether it knows this token; try again, or try another "
+                "node"
+            ) from None
 
     def check_time(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token has expired."""
@@ -147,13 +164,19 @@ class Guard:
     def recheck_token(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token is no longer valid. Call this after a wait."""
         epoch = self.current()  # must come first, since it renews the callers' epochs
-        if (caller.origin or caller).epoch is not epoch:
-            successor = self._cache.callers.by_id.get(caller.id)
-            if successor is None or successor.switches != caller.switches:
-                raise unknown_token()
-            raise Superseded(successor)
-        if not caller.is_sign_in:
+        original = caller.origin or caller  # A copy with an earlier expiry has no epoch of its own.
+        if original.epoch is not epoch:
+            raise self._outdated(caller)
+        if not caller.is_sign_in:  # The expiry of a sign-in ends no request that has already begun.
             self.check_time(caller)
+
+    def _outdated(self, caller: Caller) -> Unauthenticated:
+        """Returns the error for a caller of an earlier epoch. It has no successor if its token is gone, or if
+        authentication has been switched off or on since."""
+        successor = self._cache.callers.by_id.get(caller.id)
+        if successor is None or successor.switches != caller.switches:
+            return unknown_token()
+        return Superseded(successor)
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Replaces the cluster secrets. If one is gone, all clients whose tokens it may have signed must

@@ -25,7 +25,8 @@ WAITING_MAX = 64  # tokens that wait for the scrypt thread: about 3 s of work
 
 
 class _Job:
-    """An entry in the queue for the scrypt thread."""
+    """An entry in the queue for the scrypt thread. As a `budget.Holder`, it can be evicted until it
+    starts."""
 
     is_idle = False
 
@@ -122,6 +123,7 @@ class Hasher:
             self._start_next()
 
     def _start_next(self) -> None:
+        """If the thread is free, starts the oldest job of the unthrottled caller that has the fewest."""
         waiting = [entry for entry in self._queue if not entry.started.done()]
         if self._throttle_timer is not None:
             waiting = [entry for entry in waiting if self._queue[entry] not in self._failed]

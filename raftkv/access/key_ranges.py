@@ -34,6 +34,7 @@ class KeyRanges:
         }
 
     def covers(self, role: KeyRole, start: bytes, end: bytes | None) -> bool:
+        """Whether the role permits all of `start <= key < end`. Spans don't touch, so one must contain it."""
         spans, start = self.spans[role], start or FIRST_KEY
         at = bisect_right(spans, start, key=_start)
         if not at:
@@ -53,12 +54,15 @@ class KeyRanges:
 
 
 def _merged(permissions: Iterable[Permission]) -> list[Span]:
-    spans: list[Span] = []
-    for start, end in sorted(
-        (Span(permission.key, permission.end) for permission in permissions), key=_start
-    ):
-        if not spans or (spans[-1].end is not None and spans[-1].end < start):
-            spans.append(Span(start, end))
-        elif spans[-1].end is not None and (end is None or end > spans[-1].end):
-            spans[-1] = Span(spans[-1].start, end)
-    return spans
+    """Returns sorted, disjoint spans that cover the same keys."""
+    spans = sorted((Span(permission.key, permission.end) for permission in permissions), key=_start)
+    merged = spans[:1]
+    for span in spans[1:]:
+        last = merged[-1]
+        if last.end is None:
+            break  # It covers all later ones.
+        if span.start > last.end:
+            merged.append(span)
+        elif span.end is None or span.end > last.end:
+            merged[-1] = Span(last.start, span.end)
+    return merged

@@ -44,7 +44,7 @@ def forms(secret: bytes) -> set[str]:
         return set()
     return {
         secret.decode(errors="backslashreplace"),
-        repr(secret)[2:-1],
+        repr(secret)[2:-1],  # without b'…'
         secret.hex(),
         base64.b64encode(secret).decode(),
     }
@@ -62,6 +62,7 @@ class Redacting(logging.Formatter):
     def hide(self, secrets: Iterable[bytes]) -> None:
         """Adds secrets to redact."""
         variants = {form for secret in secrets for form in forms(secret)}
+        # The longest go first, or a secret that contains another would be only partly removed.
         self._secrets = sorted(variants.union(self._secrets), key=len, reverse=True)
 
     def format(self, record: logging.LogRecord) -> str:

@@ -125,21 +125,29 @@ class Verdicts:
 
     def keep_unchanged(self, callers: Mapping[str, Caller]) -> None:
         """Keeps the verdicts whose record is still the same, and gives them the current permissions."""
-        self.valid = {
-            digest: caller if now in (caller, caller.origin) else now.until(caller.expires_s)
-            for digest, caller in self.valid.items()
-            if (now := callers.get(caller.id)) is not None
-            and now.token == caller.token
-            and not caller.is_sign_in  # it may have lost its signing key, and is cheap to verify again
-        }
+        valid = {}
+        for digest, caller in self.valid.items():
+            # A sign-in may have lost its signing key, and is cheap to verify again.
+            if caller.is_sign_in or not _is_current(caller.token, callers):
+                continue
+            latest = callers[caller.id]
+            is_same_caller = latest in (caller, caller.origin)
+            valid[digest] = caller if is_same_caller else latest.until(caller.expires_s)
+        self.valid = valid
+        # An id that had no record may have one now, so such a verdict is dropped too.
         self.invalid = {
             digest: token
             for digest, token in self.invalid.items()
-            if token is not None and (now := callers.get(token.id)) is not None and now.token == token
+            if token is not None and _is_current(token, callers)
         }
 
 
+def _is_current(token: Token, callers: Mapping[str, Caller]) -> bool:
+    return token.id in callers and callers[token.id].token == token
+
+
 def _remember(cache: dict[bytes, T], digest: bytes, entry: T) -> None:
+    """Adds the entry, and evicts the oldest one if the cache is full."""
     if len(cache) >= REMEMBERED_MAX:
         del cache[next(iter(cache))]
     cache[digest] = entry

@@ -67,13 +67,7 @@ class Verifier:
         digest = self._cache.verdicts.digest(text)
         task = self._verifying.get(digest)
         if task is None:
-            parts = split(text)
-            work = (
-                self._verify_signed(digest, text, address)
-                if parts is None
-                else self._verify_secret(digest, *parts, address)
-            )
-            task = asyncio.get_running_loop().create_task(work)
+            task = asyncio.create_task(self._verify(digest, text, address))
             self._verifying[digest] = task
             task.add_done_callback(lambda task: self._on_verified(digest, task))
         await asyncio.shield(task)  # A request that is cancelled must not cancel the others.
@@ -89,6 +83,14 @@ class Verifier:
         self._verifying.pop(digest, None)
         if not task.cancelled():
             task.exception()  # marks the error as seen: the requests that waited got it, or are gone
+
+    async def _verify(self, digest: bytes, text: str, address: str) -> None:
+        parts = split(text)
+        if parts is None:
+            await self._verify_signed(digest, text, address)
+        else:
+            name, secret = parts
+            await self._verify_secret(digest, name, secret, address)
 
     async def _verify_secret(self, digest: bytes, name: str, secret: bytes, address: str) -> None:
         if self._cache.by_id(name) is None:
@@ -122,9 +124,9 @@ class Verifier:
         user = self._cache.by_id(user_id)
         if user is None:
             raise unknown_token()
-        expires_s = (
-            None if self._sign_ins is None else self._sign_ins.expiry_s(cast(User, user.token), secret)
-        )
+        if self._sign_ins is None:
+            return None
+        expires_s = self._sign_ins.expiry_s(cast(User, user.token), secret)
         if expires_s is None:
             return None
         caller = user.until(expires_s)
@@ -132,7 +134,8 @@ class Verifier:
         return caller
 
     async def _verify_signed(self, digest: bytes, text: str, address: str) -> None:
-        """Raises Unauthenticated with the reason, which the holder of such a token may know."""
+        """Verifies a note or a provider's token. Raises Unauthenticated with the reason, which the holder of
+        such a token may know."""
         certificate = None if self._notes is None else self._notes.read(text)
         if certificate is not None:
             names = certificate.identities

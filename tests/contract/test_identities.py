@@ -20,16 +20,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from cluster.certificate_authority import Authority
-from raftkv.access import issuers
-from raftkv.access.issuers import (
-    KEYS_SECONDS_MAX,
-    LEEWAY_S,
-    LIFETIME_S_MAX,
-    PAUSE_S,
-    Issuers,
-    Keys,
-    Reader,
-)
+from raftkv.access import issuer_keys
+from raftkv.access.issuer_keys import KEYS_SECONDS_MAX, PAUSE_S, Keys, Reader
+from raftkv.access.issuers import LEEWAY_S, LIFETIME_S_MAX, Issuers
 from raftkv.client import Client, environment
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady, Unauthenticated
@@ -266,9 +259,9 @@ async def test_an_unavailable_issuer_blocks_no_request(
         async with asyncio.timeout(20):
             await keys.get("first")
             now += KEYS_SECONDS_MAX
-            monkeypatch.setattr(issuers, "READ_SECONDS_MAX", 0.001)
+            monkeypatch.setattr(issuer_keys, "READ_SECONDS_MAX", 0.001)
             await keys.get("first")
-            monkeypatch.setattr(issuers, "READ_SECONDS_MAX", 60.0)
+            monkeypatch.setattr(issuer_keys, "READ_SECONDS_MAX", 60.0)
             await keys.get("first")
     finally:
         unblocked.set()

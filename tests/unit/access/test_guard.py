@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from raftkv.access import hasher, token_cache
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
 from raftkv.access.bootstrap import first_token, make_first_token
-from raftkv.access.caller import ANYONE, Bucket, Caller
+from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate, Notes
 from raftkv.access.guard import Guard, Unverified
 from raftkv.access.hasher import Hasher
+from raftkv.access.rate_limit import Bucket
 from raftkv.access.redaction import REDACTED, Redacting, redacted
 from raftkv.access.secret import COST, RANDOM_SECRET_COST, hashed, is_secret_of, new_token, split
 from raftkv.errors import Forbidden, NoLeader, NotReady, Overloaded, RateLimited, Unauthenticated

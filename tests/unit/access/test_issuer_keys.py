@@ -8,9 +8,10 @@ from pathlib import Path
 import jwt
 import pytest
 
-from raftkv.access import issuers
+from raftkv.access import issuer_keys
 from raftkv.access.hasher import Hasher
-from raftkv.access.issuers import KEYS_SECONDS_MAX, LEEWAY_S, PAUSE_S, Identity, Issuers, Keys, Reader
+from raftkv.access.issuer_keys import KEYS_SECONDS_MAX, PAUSE_S, Keys, Reader
+from raftkv.access.issuers import LEEWAY_S, Identity, Issuers
 from raftkv.errors import ConfigError, NotReady
 from tests.contract.test_identities import issuer
 from tests.issuer import AUDIENCE, SUBJECT, Issuer
@@ -74,9 +75,9 @@ def test_a_document_must_be_a_json_object_of_bounded_size(
     with pytest.raises(ValueError, match="is not a JSON object"):
         read(str(tmp_path / "list.json"))
 
-    monkeypatch.setattr(issuers, "READ_BYTES_MAX", size)
+    monkeypatch.setattr(issuer_keys, "READ_BYTES_MAX", size)
     assert read(url) == issuer.document("/keys")
-    monkeypatch.setattr(issuers, "READ_BYTES_MAX", size - 1)
+    monkeypatch.setattr(issuer_keys, "READ_BYTES_MAX", size - 1)
     with pytest.raises(ValueError, match=f"has more than {size - 1} bytes"):
         read(url)
 
