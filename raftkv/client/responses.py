@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -177,7 +176,7 @@ def problem_of(response: Response, *, write: bool) -> Problem:
             document = response.json()
     if not document:
         document = {"detail": _describe_foreign_response(response)}
-    is_server_error = response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    is_server_error = response.status >= 500
     outcome = document.get("outcome")
     default: Outcome = "unknown" if is_server_error and write else "not_applied"
     return Problem(
@@ -210,11 +209,7 @@ def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
         return NotFound(problem, store_revision_of(headers))
     if problem.code == "precondition_failed":
         return PreconditionFailed(problem, problem.fields.get("current", revision_of(headers)))
-    if (
-        problem.retryable
-        or problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        or problem.status == HTTPStatus.TOO_MANY_REQUESTS
-    ):
+    if problem.retryable or problem.status >= 500 or problem.status == 429:
         return Unavailable(problem)
     return BadRequest(problem)
 

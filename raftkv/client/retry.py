@@ -15,7 +15,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from http import HTTPStatus
 from random import Random
 from urllib.parse import urlsplit
 
@@ -82,7 +81,7 @@ class Attempts:
 
     def responded(self, response: Response) -> Step:
         """Returns the next step after a response."""
-        if response.status < 300 or response.status == HTTPStatus.NOT_MODIFIED:
+        if response.status < 300 or response.status == 304:
             return Accept()
         if response.status < 400:
             return Fail(_redirected(response))
@@ -158,7 +157,7 @@ def _retry_after(problem: Problem, headers: Mapping[str, str]) -> float:
     """Honors Retry-After only if the node is overloaded. During an election, which takes about a second,
     whole seconds are too coarse, and another request costs the node almost nothing."""
     text = headers.get("retry-after", "")
-    if problem.status != HTTPStatus.TOO_MANY_REQUESTS or not (text.isascii() and text.isdigit()):
+    if problem.status != 429 or not (text.isascii() and text.isdigit()):
         return 0
     return min(float(text), RETRY_AFTER_SECONDS_MAX)
 

@@ -69,7 +69,8 @@ class _Synchronous:
         while more:
             ready: list[T] = []
             try:
-                more = self._thread.run_within(fetch(ready), limit)
+                call = fetch(ready)
+                more = self.run(call) if limit is None else self._thread.run_within(call, limit)
             except Exception:  # the items before an error are still valid
                 yield from ready
                 raise
