@@ -7,6 +7,7 @@ manual, and these must never disagree.
     kinds.py        the kinds of values that they take; `durations.py` parses `30s` and `1h30m`
     setting.py      derives a setting's flag, variable and error messages
     load.py         reads flags, environment variables and a TOML file into a frozen `Config`
+    consistency.py  checks the rules between settings
     secrets.py      reads secrets and keys; `secret_file.py` is the format of `--secret-file`
     deprecated.py   keeps the settings of earlier releases working
     variables.py    warns about misspelled variables

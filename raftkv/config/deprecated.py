@@ -6,7 +6,7 @@ Nothing may be removed from here: see docs/upgrading.md. `client/deprecated.py` 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftkv.config.kinds import SWITCH, integer
 from raftkv.config.setting import Setting
@@ -29,13 +29,18 @@ DEPRECATED: Final = (
 _KEPT_DEFAULT: Final = 10
 
 
-def snapshot_retention(values: Mapping[str, Any], *, has_window: bool) -> tuple[int, int] | None:
-    """Returns how many snapshots to keep and their maximum age in seconds (0: any age), or None if
-    `--backup-window` decides. `values` has each deprecated setting, None where it is not set."""
+class SnapshotRetention(NamedTuple):
+    snapshots: int
+    age_s_max: int  # 0 allows any age
+
+
+def snapshot_retention(values: Mapping[str, Any], *, has_window: bool) -> SnapshotRetention | None:
+    """Returns which snapshots to keep, or None if `--backup-window` decides. `values` has each deprecated
+    setting, None where it is not set."""
     count, age_s = values["snapshots_kept"], values["snapshots_age_seconds_max"]
     if has_window or (count is None and age_s is None):
         return None
-    return count or _KEPT_DEFAULT, age_s or 0
+    return SnapshotRetention(count or _KEPT_DEFAULT, age_s or 0)
 
 
 def deprecation_warnings(values: Mapping[str, Any], *, has_window: bool) -> list[str]:

@@ -1,4 +1,9 @@
-"""The kinds of values that settings take: how each is parsed, described, and checked by the Helm chart."""
+"""The kinds of values that settings take: how each is parsed, described, and checked by the Helm chart.
+
+A `Kind` keeps these together, so that an error message, `--help` and the chart's JSON schema can't disagree
+with the parser. Functions such as `integer` build the kinds that have bounds or choices. The other kinds are
+the constants at the end.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ def _require(condition: object, reason: str = "") -> None:
 
 
 def repeated(kind: Kind, collect: Callable[[Sequence[Any]], Any] = tuple) -> Kind:
+    """A kind whose flag may be given several times. `collect` may raise ValueError."""
     return replace(kind, schema={"type": "array", "items": kind.schema}, collect=collect)
 
 
@@ -57,10 +63,8 @@ def choice(*choices: str) -> Kind:
     )
 
 
-# --- numbers ---------------------------------------------------------------------------------------------
-
-
-def _bounds(number: str, minimum: float, maximum: float, pattern: str) -> dict[str, Any]:
+def _number_schema(number: str, minimum: float, maximum: float, pattern: str) -> dict[str, Any]:
+    """Accepts a JSON number within the bounds, or text that matches the pattern."""
     return {"type": [number, "string"], "minimum": minimum, "maximum": maximum, "pattern": pattern}
 
 
@@ -69,7 +73,7 @@ def integer(minimum: int, maximum: int) -> Kind:
         _require(re.fullmatch(r"\d{1,18}", text) and minimum <= int(text) <= maximum)
         return int(text)
 
-    schema = _bounds("integer", minimum, maximum, "^[0-9]+$")
+    schema = _number_schema("integer", minimum, maximum, "^[0-9]+$")
     return Kind("N", f"an integer from {minimum} to {maximum}", str(minimum), parse, schema=schema)
 
 
@@ -78,16 +82,20 @@ def size(minimum: int, maximum: int) -> Kind:
 
     def parse(text: str) -> int:
         match = _SIZE.fullmatch(text)
-        value = int(match[1]) * _SIZE_UNITS.get(match[2], 1) if match else -1
+        if match is None:
+            raise ValueError
+        number, unit = match.groups()
+        value = int(number) * _SIZE_UNITS.get(unit, 1)
         _require(minimum <= value <= maximum)
         return value
 
     expected = f"a size from {format_size(minimum)} to {format_size(maximum)}"
-    schema = _bounds("integer", minimum, maximum, "^[0-9]+ *(B|KiB|MiB|GiB)?$")
+    schema = _number_schema("integer", minimum, maximum, "^[0-9]+ *(B|KiB|MiB|GiB)?$")
     return Kind("SIZE", expected, format_size(minimum), parse, format_size, schema)
 
 
 def format_size(value: int) -> str:
+    """Uses the largest unit that divides the size exactly."""
     exact = (f"{value // unit}{name}" for name, unit in _SIZE_UNITS.items() if value and value % unit == 0)
     return next(exact, str(value))
 
@@ -107,7 +115,7 @@ def duration(minimum: float, maximum: float, unit: Unit = "s", *, or_zero: bool 
         return format_duration(value, unit)
 
     expected = f"{'0 or ' if or_zero else ''}a duration from {format(minimum)} to {format(maximum)}"
-    schema = _bounds("number", 0, maximum, _DURATION_PATTERN)
+    schema = _number_schema("number", 0, maximum, _DURATION_PATTERN)
     return Kind("DURATION", expected, format(minimum), parse, format, schema)
 
 
@@ -120,10 +128,7 @@ def whole_duration(minimum: int, maximum: int, unit: Unit = "s") -> Kind:
         _require(value.is_integer(), f"it is not a whole number of {name}")
         return int(value)
 
-    return replace(kind, parse=parse, schema=_bounds("integer", minimum, maximum, _DURATION_PATTERN))
-
-
-# --- addresses and URLs ----------------------------------------------------------------------------------
+    return replace(kind, parse=parse, schema=_number_schema("integer", minimum, maximum, _DURATION_PATTERN))
 
 
 def _parse_member(text: str) -> Member:
@@ -175,57 +180,71 @@ def _parse_switch(text: str) -> bool:
 
 
 SWITCH: Final = Kind(
-    "", "true or false", "true", _parse_switch, lambda on: str(on).lower(), {"type": "boolean"}
+    "",
+    expected="true or false",
+    example="true",
+    parse=_parse_switch,
+    format=lambda on: str(on).lower(),
+    schema={"type": "boolean"},
 )
-FILE: Final = Kind("FILE", "a file", "/etc/raftkv/FILE", Path)
-PEM_FILE: Final = Kind("FILE", "a PEM file", "/etc/raftkv/FILE.pem", Path)
-DIRECTORY: Final = Kind("DIR", "a directory", "/var/lib/raftkv", Path)
+FILE: Final = Kind("FILE", expected="a file", example="/etc/raftkv/FILE", parse=Path)
+PEM_FILE: Final = Kind("FILE", expected="a PEM file", example="/etc/raftkv/FILE.pem", parse=Path)
+DIRECTORY: Final = Kind("DIR", expected="a directory", example="/var/lib/raftkv", parse=Path)
 NAME: Final = matching(
-    "NAME", "1 to 63 letters, digits or _.- that start with a letter or digit", "n1", addresses.NAME
+    "NAME",
+    expected="1 to 63 letters, digits or _.- that start with a letter or digit",
+    example="n1",
+    pattern=addresses.NAME,
 )
 AUDIENCE: Final = matching(
     "NAME",
-    "1 to 255 letters, digits or _.:/- that start with a letter or digit",
-    "raftkv",
-    r"[A-Za-z0-9][A-Za-z0-9_.:/-]{0,254}",
+    expected="1 to 255 letters, digits or _.:/- that start with a letter or digit",
+    example="raftkv",
+    pattern=r"[A-Za-z0-9][A-Za-z0-9_.:/-]{0,254}",
 )
 ADDRESS: Final = Kind(
     "HOST:PORT",
-    "HOST:PORT, :PORT (all IPv4 addresses) or [::]:PORT (all addresses)",
-    "0.0.0.0:8400",
-    addresses.parse_address,
-    lambda address: "{}:{}".format(*address),
+    expected="HOST:PORT, :PORT (all IPv4 addresses) or [::]:PORT (all addresses)",
+    example="0.0.0.0:8400",
+    parse=addresses.parse_address,
+    format=lambda address: "{}:{}".format(*address),
 )
-HOSTS: Final = repeated(matching("HOST", "a host name", "kv.example.com", r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}"))
+HOSTS: Final = repeated(
+    matching(
+        "HOST", expected="a host name", example="kv.example.com", pattern=r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}"
+    )
+)
 ORIGINS: Final = repeated(
     matching(
         "ORIGIN",
-        "http(s)://HOST[:PORT] in lower case",
-        "https://app.example.com",
-        r"https?://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?",
+        expected="http(s)://HOST[:PORT] in lower case",
+        example="https://app.example.com",
+        pattern=r"https?://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?",
     )
 )
 MEMBERS: Final = repeated(
     Kind(
         "MEMBER",
-        "NAME=RAFT_HOST:PORT,http://API_HOST:PORT",
-        "n1=10.0.0.1:8401,http://10.0.0.1:8400",
-        _parse_member,
+        expected="NAME=RAFT_HOST:PORT,http://API_HOST:PORT",
+        example="n1=10.0.0.1:8401,http://10.0.0.1:8400",
+        parse=_parse_member,
     ),
     _collect_members,
 )
 ISSUERS: Final = repeated(
     Kind(
         "URL[=KEYS]",
-        "an https:// URL, or URL=KEYS where KEYS is an https:// URL or an absolute path",
-        "https://kubernetes.default.svc.cluster.local",
-        _parse_issuer,
+        expected="an https:// URL, or URL=KEYS where KEYS is an https:// URL or an absolute path",
+        example="https://kubernetes.default.svc.cluster.local",
+        parse=_parse_issuer,
     )
 )
 STORE: Final = Kind(
     "URL",
-    "file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE",
-    "rados://raftkv/prod",
-    _parse_store,
+    expected="file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE",
+    example="rados://raftkv/prod",
+    parse=_parse_store,
 )
-URL: Final = Kind("URL", "http(s)://HOST[:PORT][/PATH]", "http://127.0.0.1:4318", _parse_url)
+URL: Final = Kind(
+    "URL", expected="http(s)://HOST[:PORT][/PATH]", example="http://127.0.0.1:4318", parse=_parse_url
+)

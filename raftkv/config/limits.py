@@ -10,6 +10,12 @@ from typing import Any, Literal
 
 Unit = Literal["bytes", "seconds", "bytes_per_second", "count"]
 
+KIB = 1 << 10
+MIB = 1 << 20
+GIB = 1 << 30
+TIB = 1 << 40
+PIB = 1 << 50
+
 
 @dataclass(frozen=True, slots=True)
 class Limit:
@@ -25,146 +31,183 @@ class Limit:
         return "--" + self.name.replace("_", "-")
 
 
-def _limit(default: int, minimum: int, maximum: int, unit: Unit, help: str) -> Any:
-    return field(default=default, metadata={"row": (default, minimum, maximum, unit, help)})
+def _limit(default: int, unit: Unit, *, within: tuple[int, int], help: str) -> Any:
+    """Declares a field as a limit. `within` is the lowest and the highest value that an operator may set."""
+    minimum, maximum = within
+    description = {"default": default, "minimum": minimum, "maximum": maximum, "unit": unit, "help": help}
+    return field(default=default, metadata=description)
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
     """The effective limits."""
 
-    key_bytes_max: int = _limit(4096, 1, 4096, "bytes", "Maximum size of a key.")
+    key_bytes_max: int = _limit(4096, "bytes", within=(1, 4096), help="Maximum size of a key.")
     value_bytes_max: int = _limit(
-        1 << 20, 1, 8 << 20, "bytes", "Maximum size of a value. Larger ones need --values-in-store."
+        MIB, "bytes", within=(1, 8 * MIB), help="Maximum size of a value. Larger ones need --values-in-store."
     )
     large_value_bytes_max: int = _limit(
-        5 << 30,
-        1,
-        1 << 40,
+        5 * GIB,
         "bytes",
-        "Maximum size of a value that is streamed to the store, with --values-in-store.",
+        within=(1, TIB),
+        help="Maximum size of a value that is streamed to the store, with --values-in-store.",
     )
     value_cache_bytes_max: int = _limit(
-        256 << 20, 0, 1 << 50, "bytes", "Memory for the cache of cold values, with --values-in-store."
+        256 * MIB,
+        "bytes",
+        within=(0, PIB),
+        help="Memory for the cache of cold values, with --values-in-store.",
     )
-    content_type_bytes_max: int = _limit(256, 32, 1024, "bytes", "Maximum size of a stored Content-Type.")
-    body_bytes_max: int = _limit(4 << 20, 1024, 32 << 20, "bytes", "Maximum size of a JSON request body.")
-    batch_line_bytes_max: int = _limit(4 << 20, 1024, 64 << 20, "bytes", "Maximum size of a line in a batch.")
-    batch_in_flight_max: int = _limit(256, 1, 10_000, "count", "Maximum lines in flight for one batch.")
+    content_type_bytes_max: int = _limit(
+        256, "bytes", within=(32, 1024), help="Maximum size of a stored Content-Type."
+    )
+    body_bytes_max: int = _limit(
+        4 * MIB, "bytes", within=(1024, 32 * MIB), help="Maximum size of a JSON request body."
+    )
+    batch_line_bytes_max: int = _limit(
+        4 * MIB, "bytes", within=(1024, 64 * MIB), help="Maximum size of a line in a batch."
+    )
+    batch_in_flight_max: int = _limit(
+        256, "count", within=(1, 10_000), help="Maximum lines in flight for one batch."
+    )
     transaction_operations_max: int = _limit(
         128,
-        1,
-        1_000_000,
         "count",
-        "Maximum comparisons and operations in a transaction, counting both branches. Tens of thousands "
-        "also raise the default election timeouts.",
+        within=(1, 1_000_000),
+        help="Maximum comparisons and operations in a transaction, counting both branches. Tens of "
+        "thousands also raise the default election timeouts.",
     )
     transaction_keys_max: int = _limit(
         60_000_000,
-        1_000,
-        1 << 40,
         "count",
-        "Maximum keys that the ranges of one transaction cover in total. It grows in proportion for a "
+        within=(1_000, 1 << 40),
+        help="Maximum keys that the ranges of one transaction cover in total. It grows in proportion for a "
         "request whose timeout is above 5 seconds.",
     )
-    list_items_max: int = _limit(1000, 1, 100_000, "count", "Maximum items on one page of a list.")
+    list_items_max: int = _limit(
+        1000, "count", within=(1, 100_000), help="Maximum items on one page of a list."
+    )
     list_bytes_max: int = _limit(
-        8 << 20,
-        1024,
-        256 << 20,
+        8 * MIB,
         "bytes",
-        "Maximum size of the keys and values on one page, or in a transaction's response.",
+        within=(1024, 256 * MIB),
+        help="Maximum size of the keys and values on one page, or in a transaction's response.",
     )
-    delete_keys_max: int = _limit(10_000, 1, 100_000, "count", "Maximum keys that one prefix delete removes.")
+    delete_keys_max: int = _limit(
+        10_000, "count", within=(1, 100_000), help="Maximum keys that one prefix delete removes."
+    )
     exports_max: int = _limit(
-        4, 1, 100, "count", "Maximum concurrent exports. Each pins one revision in memory."
+        4, "count", within=(1, 100), help="Maximum concurrent exports. Each pins one revision in memory."
     )
-    request_line_bytes_max: int = _limit(16 << 10, 1024, 1 << 20, "bytes", "Maximum size of a request line.")
-    header_bytes_max: int = _limit(32 << 10, 1024, 1 << 20, "bytes", "Maximum size of a request's headers.")
-    headers_max: int = _limit(64, 8, 1024, "count", "Maximum number of headers in a request.")
-    header_seconds_max: int = _limit(10, 1, 600, "seconds", "Timeout for receiving a request's headers.")
+    request_line_bytes_max: int = _limit(
+        16 * KIB, "bytes", within=(1024, MIB), help="Maximum size of a request line."
+    )
+    header_bytes_max: int = _limit(
+        32 * KIB, "bytes", within=(1024, MIB), help="Maximum size of a request's headers."
+    )
+    headers_max: int = _limit(64, "count", within=(8, 1024), help="Maximum number of headers in a request.")
+    header_seconds_max: int = _limit(
+        10, "seconds", within=(1, 600), help="Timeout for receiving a request's headers."
+    )
     body_bytes_per_second_min: int = _limit(
         1024,
-        1,
-        1 << 30,
         "bytes_per_second",
-        "Minimum upload rate of a request body. Slower clients are disconnected after --header-seconds-max.",
+        within=(1, GIB),
+        help="Minimum upload rate of a request body. Slower clients are disconnected after "
+        "--header-seconds-max.",
     )
-    idle_seconds_max: int = _limit(75, 1, 3600, "seconds", "Timeout for closing an idle connection.")
+    idle_seconds_max: int = _limit(
+        75, "seconds", within=(1, 3600), help="Timeout for closing an idle connection."
+    )
     write_stall_seconds_max: int = _limit(
-        60, 1, 3600, "seconds", "Timeout for disconnecting a client that stops reading its response."
+        60,
+        "seconds",
+        within=(1, 3600),
+        help="Timeout for disconnecting a client that stops reading its response.",
     )
     connections_max: int = _limit(
-        10_000, 10, 1_000_000, "count", "Maximum client connections. Idle ones are closed to admit new ones."
+        10_000,
+        "count",
+        within=(10, 1_000_000),
+        help="Maximum client connections. Idle ones are closed to admit new ones.",
     )
     buffered_body_bytes_max: int = _limit(
-        256 << 20, 1 << 20, 1 << 40, "bytes", "Maximum memory for incomplete requests and unread responses."
+        256 * MIB,
+        "bytes",
+        within=(MIB, TIB),
+        help="Maximum memory for incomplete requests and unread responses.",
     )
-    writes_in_flight_max: int = _limit(10_000, 1, 1_000_000, "count", "Maximum writes waiting to commit.")
+    writes_in_flight_max: int = _limit(
+        10_000, "count", within=(1, 1_000_000), help="Maximum writes waiting to commit."
+    )
     write_bytes_in_flight_max: int = _limit(
-        64 << 20, 1 << 20, 1 << 40, "bytes", "Maximum total size of the writes waiting to commit."
+        64 * MIB, "bytes", within=(MIB, TIB), help="Maximum total size of the writes waiting to commit."
     )
     reads_in_flight_max: int = _limit(
-        20_000, 1, 1_000_000, "count", "Maximum linearizable reads waiting for the leader's confirmation."
+        20_000,
+        "count",
+        within=(1, 1_000_000),
+        help="Maximum linearizable reads waiting for the leader's confirmation.",
     )
-    timeout_seconds_max: int = _limit(60, 1, 3600, "seconds", "Maximum ?timeout= of a request.")
-    timeout_seconds: int = _limit(5, 1, 600, "seconds", "Timeout of a request that has no ?timeout=.")
+    timeout_seconds_max: int = _limit(60, "seconds", within=(1, 3600), help="Maximum ?timeout= of a request.")
+    timeout_seconds: int = _limit(
+        5, "seconds", within=(1, 600), help="Timeout of a request that has no ?timeout=."
+    )
     idempotency_bytes_max: int = _limit(
-        256 << 20,
-        1 << 20,
-        1 << 40,
+        256 * MIB,
         "bytes",
-        "Maximum memory for the results stored under idempotency keys. Beyond it, writes with such a key "
-        "get 429. Each token can use as much as remains free.",
+        within=(MIB, TIB),
+        help="Maximum memory for the results stored under idempotency keys. Beyond it, writes with such a "
+        "key get 429. Each token can use as much as remains free.",
     )
     history_changes_max: int = _limit(
         100_000,
-        1_000,
-        10_000_000,
         "count",
-        "Maximum changes retained for watches and historical reads. The leader's value applies.",
+        within=(1_000, 10_000_000),
+        help="Maximum changes retained for watches and historical reads. The leader's value applies.",
     )
     history_bytes_max: int = _limit(
-        64 << 20,
-        1 << 20,
-        1 << 40,
+        64 * MIB,
         "bytes",
-        "Maximum size of the retained changes, including the values they replaced.",
+        within=(MIB, TIB),
+        help="Maximum size of the retained changes, including the values they replaced.",
     )
-    history_seconds_max: int = _limit(86_400, 60, 1 << 31, "seconds", "Maximum age of the retained changes.")
+    history_seconds_max: int = _limit(
+        86_400, "seconds", within=(60, 1 << 31), help="Maximum age of the retained changes."
+    )
     memory_bytes_max: int = _limit(
         0,
-        0,
-        1 << 50,
         "bytes",
-        "Memory that this node may use: at least 256MiB, or 0 for no limit. The defaults of the other "
+        within=(0, PIB),
+        help="Memory that this node may use: at least 256MiB, or 0 for no limit. The defaults of the other "
         "memory limits are derived from it.",
     )
     quota_bytes: int = _limit(
         0,
-        0,
-        1 << 50,
         "bytes",
-        "Maximum total size of keys, values and content types. Beyond it, writes that add data get 507. 0 "
-        "means no quota.",
+        within=(0, PIB),
+        help="Maximum total size of keys, values and content types. Beyond it, writes that add data get "
+        "507. 0 means no quota.",
     )
     disk_free_bytes_min: int = _limit(
-        64 << 20,
-        0,
-        1 << 50,
+        64 * MIB,
         "bytes",
-        "The leader rejects writes that add data if less disk space would be left after its next snapshot. "
-        "It keeps 6 MiB in any case.",
+        within=(0, PIB),
+        help="The leader rejects writes that add data if less disk space would be left after its next "
+        "snapshot. It keeps 6 MiB in any case.",
     )
     memory_available_bytes_min: int = _limit(
-        64 << 20,
-        0,
-        1 << 50,
+        64 * MIB,
         "bytes",
-        "With less available memory, the leader rejects writes that add data. 0 disables this.",
+        within=(0, PIB),
+        help="With less available memory, the leader rejects writes that add data. 0 disables this.",
     )
-    tls_handshake_seconds_max: int = _limit(5, 1, 60, "seconds", "TLS handshake timeout on the API port.")
-    raft_handshake_seconds_max: int = _limit(5, 1, 60, "seconds", "Authentication timeout on the Raft port.")
+    tls_handshake_seconds_max: int = _limit(
+        5, "seconds", within=(1, 60), help="TLS handshake timeout on the API port."
+    )
+    raft_handshake_seconds_max: int = _limit(
+        5, "seconds", within=(1, 60), help="Authentication timeout on the Raft port."
+    )
 
     def flag(self, name: str) -> str:
         return LIMIT_BY_NAME[name].flag
@@ -173,15 +216,19 @@ class Limits:
     def etcd_value_bytes_max(self) -> int:
         """etcd's clients expect its limit of 1.5 MiB, unless the operator has chosen another one."""
         is_default = self.value_bytes_max == LIMIT_BY_NAME["value_bytes_max"].default
-        return 3 << 19 if is_default else self.value_bytes_max
+        return ETCD_VALUE_BYTES_MAX if is_default else self.value_bytes_max
 
 
-LIMITS = tuple(Limit(field.name, *field.metadata["row"]) for field in fields(Limits))
+LIMITS = tuple(Limit(field.name, **field.metadata) for field in fields(Limits))
 LIMIT_BY_NAME = {limit.name: limit for limit in LIMITS}
 
-PROCESS_BYTES = 96 << 20  # a node without data or clients
-MEMORY_BYTES_LEAST = 256 << 20
-LASTING_HISTORY_BYTES_MAX = 2 << 30  # etcd's default quota, which its history counts against
+ETCD_VALUE_BYTES_MAX = 1536 * KIB
+PAUSE_US_PER_OPERATION = 30  # see `transaction_pause_ms`
+PAUSE_MS_MAX = 5000
+
+PROCESS_BYTES = 96 * MIB  # a node without data or clients
+MEMORY_BYTES_LEAST = 256 * MIB
+LASTING_HISTORY_BYTES_MAX = 2 * GIB  # etcd's default quota, which its history counts against
 # How the rest of --memory-bytes-max is divided, in 64ths. Some data is briefly duplicated: the log during a
 # snapshot, and writes in flight to the disk and to peers. The remainder covers per-key overhead and
 # fragmentation.
@@ -227,4 +274,4 @@ def transaction_pause_ms(operations: int) -> int:
 
     A node sends no heartbeat while it decodes or applies one. The result is capped, because a huge limit
     usually just means "none", and must not slow down failover without bound."""
-    return min(operations * 30 // 1000, 5000)
+    return min(operations * PAUSE_US_PER_OPERATION // 1000, PAUSE_MS_MAX)

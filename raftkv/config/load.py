@@ -15,16 +15,13 @@ import difflib
 import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from raftkv.access.secret import HASHED_TOKEN
-from raftkv.config.deprecated import DEPRECATED, deprecation_warnings, snapshot_retention
-from raftkv.config.kinds import format_size
+from raftkv.config.consistency import check_consistency, tls_warnings
+from raftkv.config.deprecated import DEPRECATED, SnapshotRetention, deprecation_warnings, snapshot_retention
 from raftkv.config.limits import (
     LIMIT_BY_NAME,
-    MEMORY_BYTES_LEAST,
     Limits,
     transaction_pause_ms,
     within_memory,
@@ -49,7 +46,7 @@ class Config(Settings):
     bootstrap_token: str | None = field(default=None, repr=False)
     audit_key: bytes | None = field(default=None, repr=False)
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt
-    snapshots_kept: tuple[int, int] | None = None  # replaces the window; see `deprecated.py`
+    snapshots_kept: SnapshotRetention | None = None  # replaces the window; see `deprecated.py`
     warnings: tuple[str, ...] = ()  # about valid but risky settings; logged once at startup
 
     @property
@@ -79,13 +76,9 @@ def load(
     if config_file is None and environment.get(ENVIRONMENT_PREFIX + "CONFIG"):
         config_file = Path(environment[ENVIRONMENT_PREFIX + "CONFIG"])
     explicit = _parse_sources(flags, environment, config_file)
-    values = {setting.name: setting.default for setting in SETTINGS}
-    values |= own_defaults or {}
-    for name, maximum in within_memory(explicit.get("memory_bytes_max", 0)).items():
-        values[name] = min(maximum, values[name] or maximum)  # 0: no quota
-    old = {setting.name: explicit.pop(setting.name, None) for setting in DEPRECATED}
+    deprecated = {setting.name: explicit.pop(setting.name, None) for setting in DEPRECATED}
     has_window = "backup_window" in explicit
-    values |= explicit
+    values = _defaults(own_defaults or {}, explicit.get("memory_bytes_max", 0)) | explicit
     timeout_warnings = _fit_election_timeouts(values, explicit)
 
     raw_secret, source, warnings = read_secret_source(values["secret_file"], environment)
@@ -94,9 +87,10 @@ def load(
     backup_keys, backup_key_warnings = read_backup_keys(values["backup_key_file"], environment)
     audit_key, audit_key_warnings = read_audit_key(values["audit_key_file"])
     warnings += token_warnings + backup_key_warnings + audit_key_warnings + timeout_warnings
-    warnings += deprecation_warnings(old, has_window=has_window) + unknown_variable_warnings(environment)
+    warnings += deprecation_warnings(deprecated, has_window=has_window)
+    warnings += unknown_variable_warnings(environment)
 
-    values["members"] = values.pop("member")
+    values["members"] = values.pop("member")  # the flag is singular, because it is repeated
     values["limits"] = Limits(**{name: values.pop(name) for name in LIMIT_BY_NAME})
     config = Config(
         **values,
@@ -105,10 +99,20 @@ def load(
         bootstrap_token=token,
         backup_keys=backup_keys,
         audit_key=audit_key,
-        snapshots_kept=snapshot_retention(old, has_window=has_window),
+        snapshots_kept=snapshot_retention(deprecated, has_window=has_window),
     )
-    _check_consistency(config)
-    return replace(config, warnings=(*warnings, *_tls_warnings(config)))
+    check_consistency(config)
+    return replace(config, warnings=(*warnings, *tls_warnings(config)))
+
+
+def _defaults(own_defaults: Mapping[str, object], memory_bytes_max: int) -> dict[str, Any]:
+    """Returns each setting's default. `--memory-bytes-max` lowers those that bound memory."""
+    defaults = {setting.name: setting.default for setting in SETTINGS}
+    defaults.update(own_defaults)
+    for name, share in within_memory(memory_bytes_max).items():
+        is_unlimited = defaults[name] == 0
+        defaults[name] = share if is_unlimited else min(share, defaults[name])
+    return defaults
 
 
 def _fit_election_timeouts(values: dict[str, Any], explicit: Mapping[str, Any]) -> list[str]:
@@ -135,7 +139,7 @@ def _parse_sources(
     explicit = {}
     for setting in (*SETTINGS, *DEPRECATED):
         name = setting.name
-        if flags.get(name) not in (None, ()):
+        if flags.get(name) not in (None, ()):  # A repeatable flag that is absent is an empty tuple.
             explicit[name] = setting.parse(flags[name])
         elif text := environment.get(setting.environment):
             # Spaces separate repeated values, because members contain commas.
@@ -173,130 +177,3 @@ def _reject_unknown(names: Iterable[str], path: Path) -> None:
         suggestions = difflib.get_close_matches(name, SETTING_BY_NAME, n=1)
         hint = f"; did you mean {suggestions[0]}?" if suggestions else "; see `raftkv serve --help`"
         raise ConfigError(f"{path}: there is no setting {name}{hint}")
-
-
-def _check_consistency(config: Config) -> None:
-    """Validates the constraints between settings."""
-    names = [member.name for member in config.members]
-    if config.name not in names:
-        raise ConfigError(
-            f"--name {config.name} is not among the members ({', '.join(names)}); add --member "
-            f"{config.name}=..., or correct the name"
-        )
-    _check_timeouts(config)
-    _check_storage(config)
-    _check_authentication(config)
-    _check_audit(config)
-    _check_limits_consistency(config.limits)
-    _check_tls_consistency(config)
-    _check_listeners(config)
-
-
-def _check_timeouts(config: Config) -> None:
-    if config.election_timeout_ms_min <= 2 * config.heartbeat_ms:
-        raise ConfigError(
-            f"--election-timeout-ms-min ({config.election_timeout_ms_min}) must be more than twice "
-            f"--heartbeat-ms ({config.heartbeat_ms}), or one late heartbeat would depose a healthy leader. "
-            f"Example: --election-timeout-ms-min {5 * config.heartbeat_ms}"
-        )
-    if config.election_timeout_ms_max <= config.election_timeout_ms_min:
-        raise ConfigError(
-            f"--election-timeout-ms-max ({config.election_timeout_ms_max}) must be greater than "
-            f"--election-timeout-ms-min ({config.election_timeout_ms_min}), because randomized timeouts "
-            f"resolve split votes. Example: --election-timeout-ms-max {2 * config.election_timeout_ms_min}"
-        )
-
-
-def _check_storage(config: Config) -> None:
-    if config.encrypt_data_dir and not config.backup_keys:
-        raise ConfigError(
-            "--encrypt-data-dir needs a key: set --backup-key-file or RAFTKV_BACKUP_KEY. Create one with "
-            "`raftkv backup new-key`"
-        )
-    if config.values_in_store and config.snapshots is None:
-        raise ConfigError("--values-in-store needs a store for the values: set --snapshots")
-    if config.mirror is not None and config.snapshots in (None, config.mirror):
-        raise ConfigError("--mirror copies the store of --snapshots, so set --snapshots to another store")
-    if config.drill_interval and (config.snapshots is None or not config.archive_interval):
-        raise ConfigError(
-            "--drill-interval needs --snapshots, and an --archive-interval above 0: a drill restores "
-            "the newest state from the store's snapshots and log"
-        )
-
-
-def _check_authentication(config: Config) -> None:
-    if config.issuer and config.auth != "tokens":
-        raise ConfigError("--issuer needs --auth tokens: without it, clients are not authenticated")
-    if config.replace_lost and config.auth == "tokens" and HASHED_TOKEN.match(config.bootstrap_token or ""):
-        raise ConfigError(
-            "--replace-lost needs an administrator's token, but the bootstrap token is only a hash. Give the "
-            "token itself, or replace lost members with `raftkv init --replace`"
-        )
-
-
-def _check_listeners(config: Config) -> None:
-    listeners = [("--api", config.api), ("--raft", config.raft), ("--ops-listen", config.ops_listen)]
-    listeners += (("--extra-api", address) for address in config.extra_api)
-    for (flag, address), (other_flag, other) in combinations(listeners, 2):
-        if address is not None and address == other:
-            host, port = address
-            raise ConfigError(f"{flag} and {other_flag} are both {host}:{port}; give each its own port")
-
-
-def _check_audit(config: Config) -> None:
-    if config.audit != "admin" and config.auth == "off":
-        raise ConfigError(f"--audit {config.audit} needs --auth tokens: without it, clients are anonymous")
-    if config.audit_file is None and (config.audit != "admin" or config.audit_required):
-        flag = "--audit-required" if config.audit == "admin" else f"--audit {config.audit}"
-        raise ConfigError(f"{flag} needs --audit-file")
-
-
-def _check_tls_consistency(config: Config) -> None:
-    if (config.tls_cert is None) != (config.tls_key is None):
-        raise ConfigError("--tls-cert and --tls-key must be set together")
-    if config.tls_client_ca is not None and config.tls_cert is None:
-        raise ConfigError("--tls-client-ca needs --tls-cert and --tls-key: client certificates require TLS")
-    peer = (config.peer_tls_cert, config.peer_tls_key, config.peer_tls_ca)
-    if None in peer and peer != (None, None, None):
-        raise ConfigError("--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be set together")
-    if (config.peer_tls_client_cert is None) != (config.peer_tls_client_key is None):
-        raise ConfigError("--peer-tls-client-cert and --peer-tls-client-key must be set together")
-    if config.peer_tls_client_cert is not None and config.peer_tls_cert is None:
-        raise ConfigError("--peer-tls-client-cert needs --peer-tls-cert, --peer-tls-key and --peer-tls-ca")
-
-
-def _tls_warnings(config: Config) -> list[str]:
-    warnings = []
-    for key in dict.fromkeys((config.tls_key, config.peer_tls_key, config.peer_tls_client_key)):
-        try:
-            mode = key.stat().st_mode & 0o777 if key is not None else 0
-        except OSError:
-            continue  # reported when the key is loaded
-        if mode & 0o007:
-            warnings.append(f"key file {key} can be read by others (mode {mode:04o}); run: chmod 600 {key}")
-    if config.tls_cert is not None and config.client_url.startswith("http://"):
-        warnings.append(
-            f"the API port requires TLS, but --member advertises {config.client_url}; use https:// there, "
-            "unless a proxy accepts plain HTTP at that address"
-        )
-    return warnings
-
-
-def _check_limits_consistency(limits: Limits) -> None:
-    if 0 < limits.memory_bytes_max < MEMORY_BYTES_LEAST:
-        raise ConfigError(
-            f"--memory-bytes-max must be 0 or at least {format_size(MEMORY_BYTES_LEAST)}, not "
-            f"{format_size(limits.memory_bytes_max)}"
-        )
-    if limits.timeout_seconds > limits.timeout_seconds_max:
-        raise ConfigError(
-            f"--timeout-seconds ({limits.timeout_seconds}) must not exceed --timeout-seconds-max "
-            f"({limits.timeout_seconds_max})"
-        )
-    # Base64 takes 4 bytes for every 3, and a JSON escape up to 6 for one. The rest is for the other fields.
-    line_bytes = limits.value_bytes_max * 4 // 3 + 6 * limits.key_bytes_max + 1024
-    if limits.batch_line_bytes_max < line_bytes:
-        raise ConfigError(
-            f"--batch-line-bytes-max must be at least {line_bytes}, not {limits.batch_line_bytes_max}, to "
-            f"hold a key and a base64 value of --value-bytes-max ({limits.value_bytes_max})"
-        )

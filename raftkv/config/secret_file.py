@@ -15,7 +15,8 @@ HOW_TO_GENERATE = "Generate one with `openssl rand -hex 32`"
 
 
 def parse_secrets(raw: bytes, source: str) -> tuple[bytes, ...]:
-    """Raises ConfigError, which names `source` and never quotes a secret."""
+    """Returns the secrets, newest first. Raises ConfigError, which names `source` and never quotes a
+    secret."""
     lines = _secret_lines(raw)
     if not lines:
         raise ConfigError(
@@ -52,6 +53,7 @@ def legacy_secret(raw: bytes) -> bytes | None:
 
 
 def _secret_lines(raw: bytes) -> list[tuple[int, bytes]]:
+    """Returns each secret with its line number."""
     text: str | None
     try:
         text = decode_text(raw)

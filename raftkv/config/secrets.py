@@ -6,6 +6,7 @@ Each reader also returns warnings, such as for a file that other users can read.
 from __future__ import annotations
 
 import re
+import stat
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -78,21 +79,27 @@ def _without_comments(raw: bytes) -> bytes:
     """Strips comments. Binary data and a single word are left alone, since a password may begin with `#`."""
     with suppress(NotText):
         text = decode_text(raw)
-        if "".join(text.split()).isprintable():
-            return (strip_comments(text) if len(text.split()) > 1 else text.strip()).encode()
+        words = text.split()
+        if all(word.isprintable() for word in words):
+            content = strip_comments(text) if len(words) > 1 else text.strip()
+            return content.encode()
     return raw.strip()
 
 
 def _read_private(flag: str, description: str, path: Path) -> tuple[bytes, list[str]]:
-    """Returns the file's bytes, and a warning if other users can read it."""
+    """Returns the file's bytes, and a warning if other users can read it. Raises ConfigError."""
     try:
-        mode = path.stat().st_mode & 0o777
-        raw = path.read_bytes()
+        return path.read_bytes(), permission_warnings(description, path)
     except OSError as error:
         raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
-    if not mode & 0o007:  # group access is allowed, because Kubernetes mounts secrets that way
-        return raw, []
-    return raw, [f"{description} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
+
+
+def permission_warnings(description: str, path: Path) -> list[str]:
+    """Returns a warning if other users have access to the file. Raises OSError."""
+    mode = path.stat().st_mode & 0o777
+    if not mode & stat.S_IRWXO:  # group access is allowed, because Kubernetes mounts secrets that way
+        return []
+    return [f"{description} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
 
 
 def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:

@@ -53,8 +53,10 @@ class Setting:
 
     @property
     def example(self) -> str:
-        """A valid value."""
-        return (not self.switch and not self.default_help and self.default_text) or self.kind.example
+        """A valid value for messages: the default if a user could type it, and else the kind's example."""
+        if self.switch or self.default_help:
+            return self.kind.example
+        return self.default_text or self.kind.example
 
     def parse(self, raw: object, source: str = "") -> Any:
         """Parses a value, or a list of values if the setting is repeatable.
@@ -73,11 +75,12 @@ class Setting:
             raise ConfigError(f"{source}: {error}") from None
 
     def _parse_one(self, raw: object, source: str) -> Any:
+        """TOML has numbers and booleans. They become text first, so that all sources share one parser."""
         reason = ""
         if isinstance(raw, str | int | float | Path) and raw != "":
             try:
                 return self.kind.parse(str(raw).lower() if isinstance(raw, bool) else str(raw))
             except ValueError as error:
-                reason = str(error) and f" ({error})"
+                reason = f" ({error})" if str(error) else ""
         example = self.flag if self.switch else f"{self.flag} {self.example}"
         raise ConfigError(f"{source} must be {self.kind.expected}, not {raw!r}{reason}. Example: {example}")

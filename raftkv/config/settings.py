@@ -347,7 +347,8 @@ def _declared() -> Iterator[Setting]:
 
 
 def _from_limit(limit: Limit) -> Setting:
-    kind = {"bytes": size, "seconds": whole_duration}.get(limit.unit, integer)(limit.minimum, limit.maximum)
+    make_kind = {"bytes": size, "seconds": whole_duration}.get(limit.unit, integer)
+    kind = make_kind(limit.minimum, limit.maximum)
     return Setting(limit.name, kind, limit.help, limit.default, group="Limits")
 
 
