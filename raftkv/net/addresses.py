@@ -64,6 +64,13 @@ def parse_client_url(text: str) -> str:
     return text.rstrip("/")
 
 
+def port_of(url: str) -> int:
+    """Returns the port of an HTTP URL, which may be its scheme's default."""
+    parts = urlsplit(url)
+    default = 443 if parts.scheme == "https" else 80
+    return parts.port or default
+
+
 def _check_text(text: str) -> None:
     if not text.isprintable() or " " in text:
         raise ValueError("it has a space or a control character")

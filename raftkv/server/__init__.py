@@ -3,10 +3,19 @@
 **The problem.** A node's parts depend on each other, so they must start in one order and stop in the reverse,
 also when the start fails halfway.
 
-`node.py` starts a node and stops it in order, and `wiring.py` builds its objects from a `Config`. Neither
-changes anything process-wide, so `raftkv.embedded` uses them too. `main.py` is the process of `raftkv serve`.
-`log_setup.py` configures its logging, `log_writer.py` keeps that from blocking, and `systemd.py` notifies the
-service manager. `preflight.py` is `raftkv serve --check`, and `replace_lost.py` is `--replace-lost`.
-`capacity_check.py` measures disk and memory, and `client_url.py` checks that the node's URL leads to it, and
-`allocator.py` tunes malloc.
+**A node.** These change nothing process-wide, so `raftkv.embedded` uses them too.
+
+    node.py            starts a node, and stops it in order
+    wiring.py          builds its objects from a `Config`
+    capacity_check.py  measures disk and memory
+    client_url.py      checks that the node's advertised URL leads to it
+
+**The process** of `raftkv serve`:
+
+    main.py            signals and exit codes
+    log_setup.py       the log's format; `log_writer.py` keeps it from blocking
+    systemd.py         notifies the service manager
+    allocator.py       tunes malloc
+    preflight.py       `--check`
+    replace_lost.py    `--replace-lost`
 """

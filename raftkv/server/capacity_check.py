@@ -1,4 +1,8 @@
-"""The background job that measures disk and memory, and passes the result to those who act on it."""
+"""The background job that measures disk and memory, and passes the result to those who act on it.
+
+`Capacity` rejects writes that add data while either is low. `HistoryCut` and `OutcomeExpiry` free space, and
+compaction is told when memory is tight. The job runs ten times as often while a limit is near.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,19 @@ class CapacityCheck:
     async def run(self) -> float:
         """Returns the seconds until the next check. A hung disk blocks only an executor thread."""
         service, capacity, space = self._service, self._service.capacity, self._raft.disk_space
+        await self._measure(space)
+        capacity.update_quota(service.machine.bytes)
+        if space is not None:
+            self._check_history(space)
+        self._outcome_expiry.check(self._raft.log_time_ms())
+        if (engine := self._raft.engine_if_formed()) is not None:
+            engine.compaction.memory_is_tight = capacity.memory_is_tight
+        is_tight = capacity.memory_is_tight or capacity.disk_is_tight
+        return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
+
+    async def _measure(self, space: DiskSpace | None) -> None:
+        """Gives `Capacity` a new reading. `space` is None until the node has joined a cluster."""
+        service, capacity = self._service, self._service.capacity
         reading = await asyncio.to_thread(
             resources.read, self._data_dir, memory_bytes_max=self._memory_bytes_max
         )
@@ -51,14 +68,6 @@ class CapacityCheck:
                 self._measured = space
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
-        capacity.update_quota(service.machine.bytes)
-        if space is not None:
-            self._check_history(space)
-        self._outcome_expiry.check(self._raft.log_time_ms())
-        if (engine := self._raft.engine_if_formed()) is not None:
-            engine.compaction.memory_is_tight = capacity.memory_is_tight
-        is_tight = capacity.memory_is_tight or capacity.disk_is_tight
-        return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
 
     def _check_history(self, space: DiskSpace) -> None:
         capacity, usage = self._service.capacity, space.usage()
@@ -77,6 +86,7 @@ class CapacityCheck:
 
 
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:
+    """Adds what the other members have reported about their disks."""
     return replace(
         reading,
         followers_stage=space.followers_stage,

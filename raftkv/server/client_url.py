@@ -18,6 +18,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from raftkv.model import Member
+from raftkv.net.addresses import port_of
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.contexts import reason_of
 from raftkv.net.tls.credentials import Credentials
@@ -60,6 +61,11 @@ async def probe(member: Member, cluster_id: str, tls: ssl.SSLContext | None, res
             response = await _request(member.client_url, tls, resolver)
     except OSError as error:
         raise _explain(error, member) from error
+    _check_response(response, member, cluster_id)
+
+
+def _check_response(response: str, member: Member, cluster_id: str) -> None:
+    """Raises ProbeFailed unless the result of `_request` came from this member's API port."""
     if not response:
         raise _closed(member)
     if not response.startswith("HTTP/"):
@@ -71,7 +77,7 @@ async def probe(member: Member, cluster_id: str, tls: ssl.SSLContext | None, res
     if served_by[1] != member.name:
         raise ProbeFailed(f"it leads to {served_by[1]}; each member needs a URL of its own")
     cluster = re.search(r'"name":"cluster","ok":true,"detail":"(\w*)"', response)
-    if cluster is None:  # `serve --check` responds by itself
+    if cluster is None:  # The stand-in of `preflight.py` has responded, which knows no cluster.
         return
     if response.startswith("HTTP/1.1 404"):
         raise ProbeFailed("it leads to the --ops-listen port, not to the --api port")
@@ -82,10 +88,10 @@ async def probe(member: Member, cluster_id: str, tls: ssl.SSLContext | None, res
 async def _request(url: str, tls: ssl.SSLContext | None, resolver: Resolver) -> str:
     """Returns the responses for two routes that need no token. Only the API port serves the first one."""
     parts = urlsplit(url)
-    host, secure = parts.hostname or "", parts.scheme == "https"
-    reader, writer = await connect(
-        host, parts.port or (443 if secure else 80), (tls or True) if secure else None, resolver
-    )
+    context: ssl.SSLContext | bool | None = None
+    if parts.scheme == "https":
+        context = True if tls is None else tls  # True is asyncio's default, which trusts the system's CAs.
+    reader, writer = await connect(parts.hostname or "", port_of(url), context, resolver)
     try:
         rest = f" HTTP/1.1\r\nHost: {parts.netloc}\r\n"
         writer.write(f"HEAD /console/icon.svg{rest}\r\n".encode())
@@ -111,10 +117,12 @@ async def connect(
                 return await asyncio.open_connection(address["host"], port, ssl=tls, server_hostname=name)
         except OSError as error:
             errors.append(error)
+    # A TLS error comes from an address that did accept, so it says more than the others.
     raise next((error for error in errors if isinstance(error, ssl.SSLError)), errors[-1])
 
 
 def _explain(error: OSError, member: Member) -> ProbeFailed:
+    """Translates a failure to connect into its likely cause and remedy."""
     match error:
         case ssl.SSLCertVerificationError():
             reason = f"its certificate was rejected: {error.verify_message.rstrip('.')}"

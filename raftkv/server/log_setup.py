@@ -1,6 +1,9 @@
 """Configures the destination and format of the log.
 
 An event is one line: either `time LEVEL logger event key=value …`, or a JSON object with a field per key.
+
+The code logs both the same way, as in `log.info("job_recovered job=%s", job)`. For JSON, the first word
+becomes the event, and each `name=` before a placeholder becomes a field (`values_of`).
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ from raftkv.access.redaction import Redacting, redacted
 from raftkv.errors import ConfigError
 from raftkv.server.log_writer import non_blocking
 from raftkv.server.systemd import is_journal, with_priority
+
+_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"  # in UTC; the milliseconds and a Z follow
 
 
 def configure_log(
@@ -62,13 +67,14 @@ class _ForJournal(Redacting):
 
 class _TextLines(logging.Formatter):
     def __init__(self) -> None:
-        super().__init__("%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s %(message)s", "%Y-%m-%dT%H:%M:%S")
+        super().__init__("%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s %(message)s", _TIME_FORMAT)
 
     converter = staticmethod(time.gmtime)
 
 
 class _AccessLines:
-    """A fast path for the most frequent event. It produces the same lines as the formatters."""
+    """A fast path for `data_access`, the most frequent event. It produces the same lines as the
+    formatters."""
 
     def __init__(self, log_format: str, node: str) -> None:
         self._node = node
@@ -89,9 +95,10 @@ class _AccessLines:
         second = int(now)
         if second != self._second:
             self._second = second
-            self._timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+            self._timestamp = time.strftime(_TIME_FORMAT, time.gmtime(second))
         timestamp = f"{self._timestamp}.{int((now - second) * 1000):03d}Z"
-        written, read = _as_json(writes) if writes else "[]", _as_json(reads) if reads else "[]"
+        written = _as_json(writes) if writes else "[]"
+        read = _as_json(reads) if reads else "[]"
         line = (
             f'data_access who={who} what="{what}" writes={written} reads={read} '
             f"status={status} revision={revision} request_id={request_id}"
@@ -137,7 +144,7 @@ class _JsonLines(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         message = record.getMessage()
         ours = record.name.partition(".")[0] == "raftkv"
-        timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
+        timestamp = time.strftime(_TIME_FORMAT, time.gmtime(record.created))
         line = {
             "time": f"{timestamp}.{int(record.msecs):03d}Z",
             "level": record.levelname,

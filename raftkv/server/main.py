@@ -21,6 +21,7 @@ from raftkv.config.load import Config
 from raftkv.errors import ConfigError, Fatal, SnapshotDamaged
 from raftkv.http.listeners import raise_open_files_limit
 from raftkv.kv import collector
+from raftkv.net.addresses import port_of
 from raftkv.server import allocator
 from raftkv.server.log_setup import configure_log
 from raftkv.server.log_writer import drain, non_blocking, print_line
@@ -115,7 +116,8 @@ def _announce(server: NodeServer) -> None:
     if config.log_format == "json":
         log.info("node_ready cluster=%s leader=%s", cluster, leader)
         return
-    urls = listening_urls(config.api[0], server.port, config.client_url)
+    host, _ = config.api
+    urls = listening_urls(host, server.port, config.client_url)
     print_line(sys.stdout, f"raftkv: {config.name} is ready at {urls} (cluster {cluster}, leader {leader})")
 
 
@@ -145,7 +147,7 @@ def _report(config: Config, error: Fatal | SnapshotDamaged, code: int) -> int:
 def listening_urls(host: str, port: int, client_url: str) -> str:
     """Returns the listening URL, followed by the advertised URL if its port differs."""
     advertised = urlsplit(client_url)
-    if port == (advertised.port or (443 if advertised.scheme == "https" else 80)):
+    if port == port_of(client_url):
         return client_url
     name = f"[{host}]" if ":" in host else host
     return f"{advertised.scheme}://{name}:{port}; clients are sent to {client_url}"

@@ -82,10 +82,10 @@ class NodeServer:
     ) -> None:
         """Reads the certificates and keys. Raises ConfigError."""
         self.config = config
-        security, self._issuers = security_of(config), issuers_of(config)
-        self.security = (
-            security if self._issuers is None else replace(security, issuer_errors=self._issuers.errors)
-        )
+        self.security = security_of(config)
+        self._issuers = issuers_of(config)
+        if self._issuers is not None:
+            self.security = replace(self.security, issuer_errors=self._issuers.errors)
         self.raft = RaftNode(
             node_settings(config),
             on_fatal=self._fail,
@@ -104,7 +104,7 @@ class NodeServer:
         self._service: KVService | None = None
         self._capacity: CapacityCheck | None = None
         self._api: ApiServer | None = None
-        self._ending = asyncio.Event()
+        self._ending = asyncio.Event()  # set by `stop`, and by a fatal error
         self._failure: Fatal | None = None  # the first fatal error, which `run` raises
         self._removal: Fatal | None = None  # It becomes the failure after an orderly shutdown.
         self._on_reload: list[Callable[[], None]] = []
@@ -126,29 +126,8 @@ class NodeServer:
 
     async def run(self) -> None:
         """Runs the node until `stop`. Raises SnapshotDamaged, or a Fatal error such as ConfigError."""
-        config, raft = self.config, self.raft
         async with AsyncExitStack() as stack:
-            self._watch_files(self.security, stack)
-            stack.push_async_callback(raft.stop)
-            await raft.start()
-            self._follow_secrets(raft.set_secrets)
-            self._service = service = make_service(config, raft)
-            audit = self._open_audit(stack)
-            self._capacity = capacity = CapacityCheck(service, raft, config)
-            with suppress(OSError):  # The limits hold from the first request. The job below reports errors.
-                await capacity.run()
-            api = await self._open_api(service, audit, stack)
-            stack.push_async_callback(raft.supervisor.stop)  # Some jobs use the API, so they end before it.
-            raft.supervisor.repeat("check_capacity", capacity.run)
-            self._start_jobs(service, api, audit)
-            log.info(
-                "node_listens api=%s raft=%s data=%s",
-                f"{config.api[0]}:{api.port}",
-                "{}:{}".format(*config.raft),
-                config.data_dir,
-            )
-            self._on_listening(self)
-            raft.supervisor.repeat("report_ready", partial(self._report_ready, service))
+            service, api = await self._start(stack)
             await self._ending.wait()
             if self._failure is None:
                 await self._leave(service, api)
@@ -157,10 +136,38 @@ class NodeServer:
         if self._failure is not None:
             raise self._failure
 
+    async def _start(self, stack: AsyncExitStack) -> tuple[KVService, ApiServer]:
+        """Starts each part, and puts its cleanup on the stack. So the parts stop in the reverse order, also
+        if a later one fails to start."""
+        config, raft = self.config, self.raft
+        self._watch_files(self.security, stack)
+        stack.push_async_callback(raft.stop)
+        await raft.start()
+        self._follow_secrets(raft.set_secrets)
+        self._service = service = make_service(config, raft)
+        audit = self._open_audit(stack)
+        self._capacity = capacity = CapacityCheck(service, raft, config)
+        with suppress(OSError):  # The limits hold from the first request. The job below reports errors.
+            await capacity.run()
+        api = await self._open_api(service, audit, stack)
+        stack.push_async_callback(raft.supervisor.stop)  # Some jobs use the API, so they end before it.
+        raft.supervisor.repeat("check_capacity", capacity.run)
+        self._start_jobs(service, api, audit)
+        api_host, _ = config.api
+        log.info(
+            "node_listens api=%s raft=%s data=%s",
+            f"{api_host}:{api.port}",
+            "{}:{}".format(*config.raft),
+            config.data_dir,
+        )
+        self._on_listening(self)
+        raft.supervisor.repeat("report_ready", partial(self._report_ready, service))
+        return service, api
+
     def _start_jobs(self, service: KVService, api: ApiServer, audit: Audit) -> None:
         config, raft = self.config, self.raft
         manage_values(service, raft)
-        if config.route == "forward" and len(config.members) > 1:  # as in `preflight.py`
+        if config.route == "forward" and len(config.members) > 1:  # `preflight.py` has the same condition.
             raft.supervisor.repeat("check_client_url", OwnUrl(raft, config.member, self.security.api).check)
         if config.bootstrap_token is not None:
             bootstrap = partial(first_token, config.bootstrap_token, service, api, audit)
@@ -250,6 +257,7 @@ class NodeServer:
         self._ending.set()
 
     async def _leave(self, service: KVService, api: ApiServer) -> None:
+        """Shuts down gracefully. Writes are rejected only after clients have had time to move away."""
         api.announce_stop()
         await self.raft.hand_over()
         await asyncio.sleep(self.config.drain_seconds)

@@ -26,6 +26,8 @@ from raftkv.peers.identity import refuse_foreign_directory
 from raftkv.server.client_url import TIMEOUT_S, Failure, ProbeFailed, connect, describe, probe
 from raftkv.server.wiring import issuers_of, security_of
 
+READ_BYTES = 64 << 10  # more than any message of the check
+
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
@@ -55,7 +57,8 @@ def check(config: Config, *, storage: bool = False) -> Findings:
 
 
 def tries_this_machine(config: Config) -> bool:
-    """The Helm chart checks its settings in a job without the nodes' volumes, as a single made-up member."""
+    """Whether the check covers this machine's ports and data directory. It doesn't for a single member,
+    because that is how the Helm chart checks its settings, in a job without the nodes' volumes."""
     return len(config.members) > 1
 
 
@@ -83,7 +86,15 @@ def _abort(writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
 
 
+def _in_use(flag: str, address: Address) -> ProbeFailed:
+    host, port = address
+    return ProbeFailed(f"{flag} {host}:{port}: another process is listening there")
+
+
 class _AddressCheck:
+    """Stands in for the node on its ports, and dials its advertised addresses. The API's stand-in identifies
+    itself by the node's name, and the Raft port's by echoing a marker that is unique to this process."""
+
     def __init__(self, config: Config, security: Security, findings: Findings) -> None:
         self._config = config
         self._api = security.api
@@ -93,28 +104,34 @@ class _AddressCheck:
         self._stack = AsyncExitStack()
 
     async def run(self) -> None:
-        config = self._config
         async with self._stack:
             try:
-                tls = None if self._api is None else self._api.server
-                api_is_free = await self._listen("--api", config.api, self._serve_api, tls)
-                for address in config.extra_api if api_is_free else ():
-                    if not await self._listen("--extra-api", address, self._serve_api, tls):
-                        raise ProbeFailed(
-                            "--extra-api {}:{}: another process is listening there".format(*address)
-                        )
-                raft_is_free = await self._listen("--raft", config.raft, self._serve_raft, None)
+                is_listening = await self._listen_on_all_ports()
             except ProbeFailed as error:
                 self._findings.errors.append(str(error))
                 return
-            if api_is_free != raft_is_free:  # if both are in use, the node is probably running
-                flag, (host, port) = ("--raft", config.raft) if api_is_free else ("--api", config.api)
-                self._findings.errors.append(f"{flag} {host}:{port}: another process is listening there")
-                return
-            checks = [self._check_raft_address()] if raft_is_free else []
-            if config.route == "forward":
-                checks.append(self._check_client_url(config.member))
+            # A running node responds at its client URL too, but would not echo the marker.
+            checks = [self._check_raft_address()] if is_listening else []
+            if self._config.route == "forward":
+                checks.append(self._check_client_url(self._config.member))
             await asyncio.gather(*checks)
+
+    async def _listen_on_all_ports(self) -> bool:
+        """Returns False if both the API port and the Raft port are in use, because the node itself is then
+        probably running. Raises ProbeFailed for any other port that can't be opened."""
+        config = self._config
+        tls = None if self._api is None else self._api.server
+        api_is_free = await self._listen("--api", config.api, self._serve_api, tls)
+        if api_is_free:
+            for address in config.extra_api:
+                if not await self._listen("--extra-api", address, self._serve_api, tls):
+                    raise _in_use("--extra-api", address)
+        raft_is_free = await self._listen("--raft", config.raft, self._serve_raft, None)
+        if api_is_free and not raft_is_free:
+            raise _in_use("--raft", config.raft)
+        if raft_is_free and not api_is_free:
+            raise _in_use("--api", config.api)
+        return api_is_free
 
     async def _listen(self, flag: str, address: Address, serve: Handler, tls: ssl.SSLContext | None) -> bool:
         """Returns False if the port is in use. Raises ProbeFailed."""
@@ -140,11 +157,12 @@ class _AddressCheck:
     async def _serve_api(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Responds with 503, because a real client may arrive at this moment too."""
         head = f"HTTP/1.1 503 Checking\r\nRaftkv-Served-By: {self._config.name}\r\nContent-Length: 0\r\n\r\n"
-        request = await reader.read(1 << 16)
-        writer.write(head.encode() if request[:1].isalpha() else b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        request = await reader.read(READ_BYTES)
+        is_http = request[:1].isalpha()  # as opposed to a TLS handshake on a plain port
+        writer.write(head.encode() if is_http else b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
     async def _serve_raft(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if await reader.read(1 << 16) == self._marker:
+        if await reader.read(READ_BYTES) == self._marker:
             writer.write(self._marker)
 
     async def _check_raft_address(self) -> None:
@@ -155,7 +173,7 @@ class _AddressCheck:
                 reader, writer = await connect(*parse_address(advertised), None, self._resolver)
                 self._stack.callback(writer.close)
                 writer.write(self._marker)
-                if await reader.read(1 << 16) == self._marker:
+                if await reader.read(READ_BYTES) == self._marker:
                     return
         except OSError as error:
             reason = describe(error)

@@ -9,9 +9,7 @@ from raftkv.client import ClientError, NotFound
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, NotAMember
 from raftkv.peers.identity import sync_directory
-from raftkv.server.wiring import (
-    security_of,
-)
+from raftkv.server.wiring import security_of
 
 log = logging.getLogger("raftkv.server")
 

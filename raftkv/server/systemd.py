@@ -18,10 +18,13 @@ def notify(*assignments: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):
         return
+    if address.startswith("@"):  # stands for the zero byte of an abstract socket
+        address = "\0" + address[1:]
+    # A line break inside a status would begin another assignment.
     message = "\n".join(" ".join(assignment.split()) for assignment in assignments)
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.setblocking(False)
-        manager.sendto(message.encode(), "\0" + address[1:] if address[0] == "@" else address)
+        manager.sendto(message.encode(), address)
 
 
 def host_is_booting() -> bool:
@@ -46,7 +49,8 @@ def _start_directory() -> Path | None:
 
 
 def is_journal(stream: TextIO) -> bool:
-    """The variable alone proves nothing, because a child with another stderr inherits it."""
+    """Whether the stream goes to journald. JOURNAL_STREAM must match the stream, because a child with another
+    stderr inherits the variable."""
     try:
         status = os.fstat(stream.fileno())
     except (OSError, ValueError):
