@@ -25,12 +25,17 @@ def memory_available(root: Path) -> int | None:
     """Returns the bytes left below the limits. Page cache that the kernel would reclaim counts as free."""
     available = []
     for group, limit in _memory_limits(root):
-        if usage := _read_fields(group / "memory.current") or _read_fields(group / "memory.usage_in_bytes"):
-            fields = _read_fields(group / "memory.stat")
-            stat = dict(zip(fields[::2], fields[1::2], strict=False))
-            cache = int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
-            available.append(max(0, limit - int(usage[0]) + cache))
+        usage = read_or_empty(group / "memory.current") or read_or_empty(group / "memory.usage_in_bytes")
+        if usage.strip():
+            available.append(max(0, limit - int(usage) + _reclaimable_bytes(group)))
     return min(available, default=None)
+
+
+def _reclaimable_bytes(group: Path) -> int:
+    fields = _read_fields(group / "memory.stat")  # a name and a number on each line
+    stat = dict(zip(fields[::2], fields[1::2], strict=False))
+    # In version 1, only the names with "total_" include the groups below.
+    return int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[Path, int]]:
@@ -47,7 +52,7 @@ def _memory_groups(root: Path) -> list[Path]:
     groups = [top]
     for line in read_or_empty(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
-        if not controllers:
+        if not controllers:  # version 2 has one hierarchy for all controllers
             mounts = [top]
         elif "memory" in controllers.split(","):
             mounts = [top / "memory", top / controllers]

@@ -47,7 +47,7 @@ class Completion(concurrent.futures.Future[T]):
         if not self.done():
             loop = asyncio.get_running_loop()
             waiter: asyncio.Future[None] = loop.create_future()
-            self.add_done_callback(lambda _: _call_on(loop, lambda: callback_for(waiter)(None)))
+            self.add_done_callback(lambda _: _call_on(loop, lambda: wake(waiter)))
             yield from waiter
         return self.result()
 
@@ -69,11 +69,13 @@ def raising_in_block(background: Completion[None]) -> Iterator[None]:
     task = asyncio.current_task()
     assert task is not None
     loop, earlier_cancellations = task.get_loop(), task.cancelling()
-    inside, cancelled = True, False
+    inside = True  # the callback below can run after the block has ended
+    cancelled = False  # by that callback
 
     def cancel_if_failed() -> None:
         nonlocal cancelled
-        cancelled = inside and background.exception() is not None and task.cancel()
+        if inside and background.exception() is not None:
+            cancelled = task.cancel()
 
     background.add_done_callback(lambda _: _call_on(loop, cancel_if_failed))
     try:
@@ -86,7 +88,7 @@ def raising_in_block(background: Completion[None]) -> Iterator[None]:
         if cancelled:
             task.uncancel()
     if cancelled:
-        background.result()
+        background.result()  # raises the failure
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:

@@ -27,6 +27,8 @@ Step = Callable[[], Awaitable[float | None]]
 
 @dataclass(slots=True)
 class _Failure:
+    """An unbroken series of failed steps of one job. `error` is the latest, as "Type: message"."""
+
     since: float
     error: str = ""
     is_lasting: bool = False
@@ -77,5 +79,6 @@ class Supervisor:
             log.error("job_failed job=%s error=%s", job, error, exc_info=error)
         failure.error = f"{kind}{error}"
         failure.is_lasting = now - failure.since >= LASTING_S
-        backoff_s, failure.backoff_s = failure.backoff_s, min(2 * failure.backoff_s, BACKOFF_S_MAX)
+        backoff_s = failure.backoff_s
+        failure.backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
         return backoff_s

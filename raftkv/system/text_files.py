@@ -20,6 +20,7 @@ _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
+# Both patterns match strings first, as group 1, so that nothing inside a string is taken for syntax.
 _JSON_STRING = r'("(?:[^"\\]++|\\.)*+"?)'
 _JSON_COMMENT = re.compile(_JSON_STRING + r"|(?://|#)[^\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
 _JSON_TRAILING_COMMA = re.compile(_JSON_STRING + r"|,(?=\s*[]}])", re.DOTALL)
@@ -29,7 +30,7 @@ class NotText(ValueError):
     """The bytes are not valid Unicode text. The message names the line, but never quotes the content."""
 
     def __init__(self, line: int, encoding: str) -> None:
-        name = "-".join(encoding.upper().split("-")[:2])
+        name = "-".join(encoding.upper().split("-")[:2])  # without "-sig", "-le" or "-be"
         super().__init__(f"line {line} is not valid {name}; save the file as UTF-8")
 
 
@@ -84,5 +85,10 @@ def strip_json_comments(text: str) -> str:
     They become spaces, so that parse errors report the original positions.
     """
     for pattern in (_JSON_COMMENT, _JSON_TRAILING_COMMA):
-        text = pattern.sub(lambda match: match[1] or re.sub(".", " ", match[0]), text)
+        text = pattern.sub(_blank_unless_string, text)
     return text
+
+
+def _blank_unless_string(match: re.Match[str]) -> str:
+    is_string = match[1] is not None
+    return match[0] if is_string else re.sub(".", " ", match[0])  # keeps the line breaks

@@ -4,7 +4,7 @@
 includes every `atexit` handler.
 
 gevent's monkey patching turns threads into greenlets of one real thread, which can run only one asyncio
-loop. So a loop gets a real thread there, and greenlets wait for it through their hub.
+loop. So a loop gets a real thread there, and greenlets wait for it through their *hub*, gevent's own loop.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ FORKED: Final = "was used before the process was forked; create a new one in eac
 STALE_AFTER_FORK: Final = "it no longer changes in this process; for current data, create one after the fork"
 
 _HUB_WAIT_S: Final = 3600.0  # without a timer, a hub that waits only for another thread reports a deadlock
+# The hub of the greenlet that waits for the current task. `Wakeup` sets it, the task inherits it with its
+# caller's context, and `in_thread` reads it.
 _caller_hub: ContextVar[Any] = ContextVar("raftkv_caller_hub", default=None)
 
 
@@ -66,16 +68,20 @@ class Wakeup:
     def wait(self, timeout_s: float | None = None) -> bool:
         """Returns False after the timeout. Don't call it again once it has returned True."""
         if self._hub is not None:
-            while not self._event.wait(_HUB_WAIT_S if timeout_s is None else timeout_s):
-                if timeout_s is not None:
-                    return False
-            return True
+            return self._wait_in_greenlet(timeout_s)
+        if timeout_s is not None:
+            timeout_s = min(max(0, timeout_s), threading.TIMEOUT_MAX)
         try:
-            self._queue.get(
-                timeout=None if timeout_s is None else min(max(0, timeout_s), threading.TIMEOUT_MAX)
-            )
+            self._queue.get(timeout=timeout_s)
         except Empty:
             return False
+        return True
+
+    def _wait_in_greenlet(self, timeout_s: float | None) -> bool:
+        if timeout_s is not None:
+            return bool(self._event.wait(timeout_s))
+        while not self._event.wait(_HUB_WAIT_S):
+            pass
         return True
 
 

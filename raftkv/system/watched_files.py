@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.errors import ConfigError
 
@@ -35,6 +35,15 @@ class Watched(Protocol):
         """Runs on the loop after each check."""
 
 
+class _Stamp(NamedTuple):
+    """Changes with a file's content, and with its permissions, which may have blocked the last read."""
+
+    modified_ns: int
+    status_changed_ns: int
+    inode: int
+    size: int
+
+
 class Changes:
     """Detects whether files have changed since they were last read. Related files are rarely written
     atomically, so a change must be stable across two checks, unless `at_once` is set.
@@ -56,17 +65,17 @@ class Changes:
         self._read = stamps
         return True
 
-    def _stamps(self) -> tuple[tuple[int, int, int, int] | None, ...]:
+    def _stamps(self) -> tuple[_Stamp | None, ...]:
         return tuple(_stamp(path) for path in self._paths)
 
 
-def _stamp(path: Path) -> tuple[int, int, int, int] | None:
-    """Returns a value that changes with the content or the permissions, which may have blocked a read."""
+def _stamp(path: Path) -> _Stamp | None:
+    """Returns None if the file is missing or out of reach."""
     try:
         status = path.stat()
     except OSError:
         return None
-    return status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size
+    return _Stamp(status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size)
 
 
 class Keys:
