@@ -18,6 +18,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, Protocol
 
+NEARLY_FULL_SHARE: Final = 0.75
 EVICTION_CANDIDATES_MAX: Final = 256  # eviction candidates examined per caller; this takes 20 µs
 
 
@@ -88,7 +89,7 @@ class Budget:
 
     def is_filled_by(self, caller: str) -> bool:
         """Whether the budget is nearly full and this caller holds most of what is in use."""
-        return 4 * self.taken > 3 * self.capacity and 2 * self.held_by(caller) > self.taken
+        return self.taken > NEARLY_FULL_SHARE * self.capacity and self.held_by(caller) > self.taken / 2
 
     def held_by(self, caller: str) -> int:
         return self._held.get(caller, 0)
@@ -115,7 +116,7 @@ class Budget:
         needed = self.held_by(part.caller) + growth
         while self.taken + growth > self.capacity:
             largest = max(self._held, key=self._held.__getitem__)
-            if needed > self._held[largest]:
+            if needed > self._held[largest]:  # This caller would become the largest, so it pays itself.
                 largest = part.caller
             if not self._evict_one(largest, part, busy=self.held_by(largest) > needed):
                 return False

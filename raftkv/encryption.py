@@ -43,6 +43,8 @@ class Altered(ValueError):
 
 
 class Cipher:
+    """Encrypts and decrypts numbered contents under the key of one context."""
+
     def __init__(self, key: bytes, context: bytes) -> None:
         """`context` must contain a unique salt."""
         # Imported here, so that a journal that isn't encrypted needs no library.
@@ -89,7 +91,7 @@ class Cipher:
 
 def pieces_in(size: int) -> int:
     """Returns the number of pieces for a plaintext of `size` bytes."""
-    return max(1, -(-size // PIECE_BYTES))
+    return max(1, (size + PIECE_BYTES - 1) // PIECE_BYTES)
 
 
 def encrypted_bytes(size: int) -> int:
@@ -99,15 +101,13 @@ def encrypted_bytes(size: int) -> int:
 
 def decrypted_bytes(size: int) -> int:
     """Returns the plaintext size for a ciphertext of `size` bytes."""
-    return max(0, size - TAG_BYTES * -(-size // STORED_PIECE_BYTES))
+    pieces = (size + STORED_PIECE_BYTES - 1) // STORED_PIECE_BYTES
+    return max(0, size - TAG_BYTES * pieces)
 
 
 def key_id(key: bytes) -> bytes:
     """Returns an identifier that reveals nothing about the key."""
     return hmac.digest(key, b"id", "sha256")[:8]
-
-
-# --- files -----------------------------------------------------------------------------------------------
 
 
 def encrypt_file(key: bytes, name: str, data: bytes) -> bytes:
@@ -130,9 +130,6 @@ class FileContent:
     def decrypt(self, first: int, last: int, stored: bytes | memoryview) -> bytes:
         """Decrypts pieces `first` to `last`, inclusive. Raises Altered."""
         return self._cipher.decrypt(stored, first, last)
-
-
-# --- a node's own disk -----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

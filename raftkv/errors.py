@@ -1,4 +1,4 @@
-"""Every error that raftkv raises, and whether the write may have happened.
+"""Every error that a node raises, and whether the write may have happened.
 
 Normal results of a command, such as a false condition or a missing key, are values in `model.py`. An error
 here means that something was rejected or interrupted, or that the process must stop. Its `outcome` tells the
@@ -7,6 +7,14 @@ client:
 - `not_applied`: the write did not happen and never will. Repeating it is safe.
 - `unknown`: it may have happened, or may still happen. Repeating it is safe only under an idempotency key.
 
+Callers mostly catch a family:
+
+    Unavailable      this node can't serve the request now; a retry, or another node, may
+    LimitExceeded    the request is larger than a flag allows
+    NoRoom           the quota, the disk or the memory is full, but deletes still work
+    Fatal            the node must stop
+
+The client has errors of its own (`client/errors.py`), and tells these apart by their `code`.
 `wire/problems.py` has the only table from these types to HTTP statuses.
 """
 
@@ -16,17 +24,11 @@ from typing import ClassVar, Literal, Self
 
 Outcome = Literal["not_applied", "unknown"]
 
-
-def reduce_error(error: BaseException) -> tuple[object, ...]:
-    """Lets `pickle` and `copy` rebuild an error without its constructor. By default they pass it the message,
-    which fails for a constructor with other parameters, and hangs a `multiprocessing.Pool`."""
-    return _rebuild_error, (type(error), error.args), vars(error)
-
-
-def _rebuild_error(kind: type[BaseException], args: tuple[object, ...]) -> BaseException:
-    error = kind.__new__(kind)
-    error.args = args
-    return error
+# What to do about a member whose data can't be used. The others would reject an empty directory alone.
+READMIT = (
+    "re-admit the node: move its data directory away, run `raftkv member replace` with its name, and start "
+    "it with --join"
+)
 
 
 class RaftkvError(Exception):
@@ -50,9 +52,6 @@ class RaftkvError(Exception):
         """
         self.__traceback__ = self.__cause__ = self.__context__ = None
         return self
-
-
-# --- requests that were rejected or interrupted ----------------------------------------------------
 
 
 class BadRequest(RaftkvError):
@@ -105,10 +104,14 @@ class NoSuchLease(RaftkvError):
 
 
 class LeaseExists(RaftkvError):
+    """The client chose a lease's id, and that id is in use."""
+
     code = "lease_exists"
 
 
 class TooManyLeases(RaftkvError):
+    """The cluster has its maximum of leases, or one lease has its maximum of keys."""
+
     code = "too_many_leases"
 
 
@@ -196,22 +199,6 @@ class Overloaded(Unavailable):
     code = "overloaded"
 
 
-class NoRoom(RaftkvError):
-    """There is no room for a write that makes the data grow. It works again once there is room."""
-
-
-class QuotaExceeded(NoRoom, LimitExceeded):
-    code = "quota_exceeded"
-
-
-class DiskSpaceLow(NoRoom):
-    code = "disk_space_low"
-
-
-class MemoryLow(NoRoom):
-    code = "memory_low"
-
-
 class RateLimited(Unavailable):
     """The token has exceeded its limit of operations per second."""
 
@@ -220,6 +207,28 @@ class RateLimited(Unavailable):
     def __init__(self, message: str, *, retry_after_s: int) -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
+
+
+class NoRoom(RaftkvError):
+    """There is no room for a write that makes the data grow. It works again once there is room."""
+
+
+class QuotaExceeded(NoRoom, LimitExceeded):
+    """The write would take the data beyond `--quota-bytes`."""
+
+    code = "quota_exceeded"
+
+
+class DiskSpaceLow(NoRoom):
+    """The disk of the leader, or of a follower that it needs for a majority, is nearly full."""
+
+    code = "disk_space_low"
+
+
+class MemoryLow(NoRoom):
+    """The node has too little memory left for more data."""
+
+    code = "memory_low"
 
 
 class Unauthenticated(RaftkvError):
@@ -233,7 +242,7 @@ class Unauthenticated(RaftkvError):
 
 
 class Forbidden(RaftkvError):
-    """The token does not permit the request."""
+    """The token is valid, but does not permit the request."""
 
     code = "forbidden"
 
@@ -243,7 +252,7 @@ class NoSuchToken(RaftkvError):
 
 
 class LastAdmin(RaftkvError):
-    """This is the last token that can create tokens."""
+    """The change would leave the cluster without a token that can create tokens."""
 
     code = "last_admin"
 
@@ -310,8 +319,11 @@ class StoreUnavailable(Unavailable):
 
 
 class ValueLost(RaftkvError):
-    """The store responded, but the object that holds a value is "missing" or "damaged", or needs an
-    "other_key", as `reason` says. `number` is the object's."""
+    """The store responded, but can't deliver a value. Unlike StoreUnavailable, waiting does not help.
+
+    `number` identifies the object that holds the value. `reason` is "missing", "damaged", or "other_key" if
+    the object is encrypted with a key that this node lacks.
+    """
 
     code = "value_lost"
 
@@ -321,18 +333,26 @@ class ValueLost(RaftkvError):
         self.reason = reason
 
 
-class ResultUnavailable(RaftkvError):
-    """The write was committed, but its result includes a value that could not be read from the store."""
-
-    code = "result_unavailable"
-    outcome = "unknown"
-    retryable = True
-
-
 class ValueNotInline(RaftkvError):
     """The value is large, so only `GET /v1/kv/{key}` can return it."""
 
     code = "value_not_inline"
+
+
+class SnapshotDamaged(RaftkvError):
+    """A snapshot's bytes don't match its manifest, or its manifest can't be read."""
+
+    code = "snapshot_damaged"
+
+
+class SnapshotTooNew(SnapshotDamaged):
+    """The snapshot is intact, but was written by a newer release."""
+
+
+class SnapshotMissing(RaftkvError):
+    """There is no snapshot with this id."""
+
+    code = "snapshot_missing"
 
 
 class StoreFenced(RaftkvError):
@@ -365,6 +385,14 @@ class LeaderChanged(RaftkvError):
     retryable = True
 
 
+class ResultUnavailable(RaftkvError):
+    """The write was committed, but its result includes a value that could not be read from the store."""
+
+    code = "result_unavailable"
+    outcome = "unknown"
+    retryable = True
+
+
 class InternalError(RaftkvError):
     """A bug was hit during a read, so nothing was applied."""
 
@@ -372,17 +400,9 @@ class InternalError(RaftkvError):
 
 
 class InternalErrorOnWrite(InternalError):
+    """A bug was hit during a write, perhaps after the write was proposed."""
+
     outcome = "unknown"
-
-
-# --- fatal errors ----------------------------------------------------------------------------------
-
-
-# What to do about a member whose data can't be used. The others would reject an empty directory alone.
-READMIT = (
-    "re-admit the node: move its data directory away, run `raftkv member replace` with its name, and start "
-    "it with --join"
-)
 
 
 class Fatal(RaftkvError):
@@ -400,17 +420,6 @@ class JournalDamaged(Fatal):
     """The journal is damaged where acknowledged data may be. Names the file, the offset and what to do."""
 
     code = "journal_damaged"
-
-
-def older_copy(name: str, last_index: int, lost_index: int) -> JournalDamaged:
-    """The entry may have been committed on the strength of this disk, which may have lost votes too."""
-    return JournalDamaged(
-        f"the journal of {name} ends at index {last_index} and lacks entry {lost_index}, but it has told the "
-        "cluster that this entry is on its disk: the data directory is an older copy, or the disk lost what "
-        f"it had synced. If {name} is running elsewhere, this is a clone: delete it, and change nothing "
-        f"else. Otherwise put back the directory's latest state, or {READMIT}. If the others have no quorum "
-        "without it, see raftkv cluster recover --help"
-    )
 
 
 class JournalLocked(Fatal):
@@ -431,22 +440,6 @@ class DiskFull(JournalFailed):
     code = "disk_full"
 
 
-class SnapshotDamaged(RaftkvError):
-    """A snapshot's bytes don't match its manifest, or its manifest can't be read."""
-
-    code = "snapshot_damaged"
-
-
-class SnapshotTooNew(SnapshotDamaged):
-    """The snapshot is intact, but was written by a newer release."""
-
-
-class SnapshotMissing(RaftkvError):
-    """There is no snapshot with this id."""
-
-    code = "snapshot_missing"
-
-
 class ReleaseTooOld(Fatal):
     """This node's data needs a newer release."""
 
@@ -465,3 +458,30 @@ class DiskLost(IdentityRefused):
 
 class NotAMember(IdentityRefused):
     """This node's disk is empty, and the cluster has no member with its name."""
+
+
+def older_copy(name: str, last_index: int, lost_index: int) -> JournalDamaged:
+    """Returns the error for a journal that lacks an entry which its member has acknowledged.
+
+    The member must not simply catch up. Its acknowledgement may have been part of the majority that committed
+    the entry, and a disk that has lost entries may have lost votes too.
+    """
+    return JournalDamaged(
+        f"the journal of {name} ends at index {last_index} and lacks entry {lost_index}, but it has told the "
+        "cluster that this entry is on its disk: the data directory is an older copy, or the disk lost what "
+        f"it had synced. If {name} is running elsewhere, this is a clone: delete it, and change nothing "
+        f"else. Otherwise put back the directory's latest state, or {READMIT}. If the others have no quorum "
+        "without it, see raftkv cluster recover --help"
+    )
+
+
+def reduce_error(error: BaseException) -> tuple[object, ...]:
+    """Lets `pickle` and `copy` rebuild an error without its constructor. By default they pass it the message,
+    which fails for a constructor with other parameters, and hangs a `multiprocessing.Pool`."""
+    return _rebuild_error, (type(error), error.args), vars(error)
+
+
+def _rebuild_error(kind: type[BaseException], args: tuple[object, ...]) -> BaseException:
+    error = kind.__new__(kind)
+    error.args = args
+    return error

@@ -51,7 +51,7 @@ class Histogram:
 
     def __init__(self, bounds: tuple[float, ...]) -> None:
         self.bounds = bounds
-        self.counts = [0] * (len(bounds) + 1)
+        self.counts = [0] * (len(bounds) + 1)  # the last one is for values above all bounds
         self.sum = 0.0
 
     def add(self, value: float) -> None:
@@ -111,9 +111,11 @@ class Metrics:
             ProcessCollector(namespace="raftkv", registry=self._registry)
 
     def source(self, source: Source) -> None:
+        """Adds a function that is asked for its samples at each scrape."""
         self._sources.append(source)
 
     def request(self, template: str, method: str, status: int, seconds: float) -> None:
+        """Counts a finished request."""
         self.times(template, method).add(status, seconds)
 
     def times(self, template: str, method: str) -> RequestTimes:
@@ -135,7 +137,7 @@ class Metrics:
             if not metric.name.startswith("raftkv_"):  # Scripts that were written for etcd expect 1, not 1.0.
                 text = text.replace(b".0\n", b"\n")
             if metric.name == name:
-                text = text.split(b"\n", 2)[2]  # HELP and TYPE may appear only once per metric
+                _help, _type, text = text.split(b"\n", 2)  # HELP and TYPE may appear only once per metric
             name = metric.name
             yield text
 

@@ -62,12 +62,11 @@ def key_fields(key: bytes, name: str = "key") -> dict[str, str]:
         return {f"{name}_base64": base64.b64encode(key).decode()}
 
 
-# --- results: what `Machine.apply` returns for each command. Values, never exceptions. ------------------
-
-
 class Result(msgspec.Struct, frozen=True, gc=False):
-    """The result of a command. Each node creates two per write, and a struct costs a fifth of a frozen
-    dataclass. Stored outcomes identify their type by its `tag`, so a tag must never change.
+    """What `Machine.apply` returns for a command. Even a rejection is a result, never an exception.
+
+    Each node creates two per write, and a struct costs a fifth of a frozen dataclass. Stored outcomes
+    identify their type by its `tag`, so a tag must never change.
     """
 
     final: ClassVar[bool] = True  # if False, it is not stored under an idempotency key
@@ -112,9 +111,6 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
     index: int
     result: Result
     replayed: bool = False
-
-
-# --- membership ----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
