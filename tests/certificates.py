@@ -22,7 +22,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cluster.certificate_authority import LOCAL_HOSTS, Authority, Pair
 from cluster.local import LocalCluster
 from cluster.private_files import replace_private, write_private
-from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles
+from raftkv.net.tls.credentials import Credentials
+from raftkv.net.tls.files import ApiFiles, PeerFiles
 from raftkv.net.tls.members import PEER_SUFFIX
 
 

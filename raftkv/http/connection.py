@@ -16,7 +16,7 @@ from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import Budget
 from raftkv.errors import RaftkvError
 from raftkv.http.response_heads import ResponseHeads
-from raftkv.net.tls.port import client_certificate, unsent_mark
+from raftkv.net.tls.transports import client_certificate, unsent_mark
 from raftkv.wire.body import EVICTION_GRACE_S, BodyServer
 from raftkv.wire.pause_detector import PauseDetector
 from raftkv.wire.request_head import Heads

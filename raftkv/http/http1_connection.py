@@ -38,7 +38,7 @@ from raftkv.http.http1_states import (
     THROTTLED,
     WAITING,
 )
-from raftkv.net.tls.port import bytes_taken, chosen_protocol, secured
+from raftkv.net.tls.transports import bytes_taken, chosen_protocol, secured
 from raftkv.wire.body import EVICTION_GRACE_S, Body
 from raftkv.wire.http2.frames import PREFACE
 from raftkv.wire.pause_detector import waited_s

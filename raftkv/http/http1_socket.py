@@ -17,7 +17,7 @@ from raftkv.api.request import Request
 from raftkv.budget import Part
 from raftkv.errors import Overloaded
 from raftkv.http.connection import Server, Stall
-from raftkv.net.tls.port import bytes_taken, secured, unsent_mark
+from raftkv.net.tls.transports import bytes_taken, secured, unsent_mark
 from raftkv.wire.body import no_room
 
 JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write

@@ -25,7 +25,7 @@ from raftkv.http.http2_dispatcher import FREE_CALLS_MAX, Dispatcher, Server
 from raftkv.http.http2_receiver import Receiver
 from raftkv.http.http2_session import CONNECTION_WINDOW_BYTES, DEFAULT_WINDOW_BYTES, Session
 from raftkv.http.http2_states import CLOSED, READY, TAKING, WAITING
-from raftkv.net.tls.port import unsent_mark
+from raftkv.net.tls.transports import unsent_mark
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import (
     ENHANCE_YOUR_CALM,

@@ -39,8 +39,11 @@ def lookup(host: str) -> list[Address]:
     """Returns the host's addresses, best first. Blocks. Raises OSError."""
     addresses = []
     for family, _, _, _, address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM):
-        scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""  # of link-local IPv6 addresses
-        numeric = f"{address[0]}{scope}"
+        match address:
+            case (ip, _, _, scope) if scope:  # A link-local IPv6 address needs its interface.
+                numeric = f"{ip}%{scope}"
+            case (ip, *_):
+                numeric = str(ip)
         addresses.append(Address(hostname=host, host=numeric, port=0, family=family, proto=0, flags=0))
     return addresses
 
@@ -55,7 +58,7 @@ class Resolver:
         self._lookup = lookup
         self._wait_seconds_max = wait_seconds_max
         self._in_flight: dict[str, asyncio.Future[list[Address]]] = {}
-        self._last: dict[str, list[Address]] = {}
+        self._last: dict[str, list[Address]] = {}  # the result of each host's last successful lookup
         self._slow: set[str] = set()  # the hosts whose previous lookup outlasted the wait
 
     async def resolve(self, host: str, port: int = 0, family: int = socket.AF_UNSPEC) -> list[Address]:

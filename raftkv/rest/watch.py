@@ -35,7 +35,7 @@ from raftkv.kv import record
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
-from raftkv.net.tls.port import secured
+from raftkv.net.tls.transports import secured
 from raftkv.rest.history import change_body, range_of
 from raftkv.service.feeds import Range, Revision, Taken
 from raftkv.service.kv_service import KVService

@@ -1,10 +1,16 @@
-"""Builds the parts of a node from a `Config`."""
+"""Builds the parts of a node from a `Config`.
+
+The other packages take plain values and never see the `Config`. This module translates for them: it converts
+units, derives one setting from another, and returns None for a part that is turned off. `node.py` decides
+when each part starts.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -23,7 +29,8 @@ from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
 from raftkv.kv import history
 from raftkv.net.addresses import parse_address
-from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles, Security
+from raftkv.net.tls.credentials import Credentials, Security
+from raftkv.net.tls.files import ApiFiles, PeerFiles
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
@@ -72,13 +79,7 @@ def node_settings(config: Config) -> NodeSettings:
             log_bytes_max=config.snapshot_log_bytes_max,
             backlog_bytes_max=config.archive_backlog_bytes_max,
         ),
-        transport=TransportLimits(
-            handshake_seconds_max=config.limits.raft_handshake_seconds_max,
-            # Two election timeouts: a connection that is silent for this long is considered dead.
-            peer_timeout_ms=2 * config.election_timeout_ms_max,
-            # Unlike its kernel, a busy process responds late, so short timeouts don't apply to pings.
-            ping_seconds=max(TransportLimits().ping_seconds, config.election_timeout_ms_max / 2000),
-        ),
+        transport=_transport_limits(config),
         history=_history_window(config.limits),
         lasting_history=_history_window(with_lasting_history(config.limits, resources.memory_limit())),
         archive_interval_s=config.archive_interval,
@@ -87,15 +88,30 @@ def node_settings(config: Config) -> NodeSettings:
             spacing_s=config.snapshot_spacing_seconds,
             keep=Newest(*config.snapshots_kept) if config.snapshots_kept else Window(config.backup_window),
         ),
-        drill=DrillSettings(
-            config.drill_interval,
-            config.snapshots,
-            store_environment(config),
-            config.backup_keys,
-            resources.memory_available,
-        )
-        if config.drill_interval and config.snapshots is not None
-        else None,
+        drill=_drill_settings(config),
+    )
+
+
+def _transport_limits(config: Config) -> TransportLimits:
+    election_timeout_s = config.election_timeout_ms_max / 1000
+    return TransportLimits(
+        handshake_seconds_max=config.limits.raft_handshake_seconds_max,
+        # Two election timeouts: a connection that is silent for this long is considered dead.
+        peer_timeout_ms=2 * config.election_timeout_ms_max,
+        # Unlike its kernel, a busy process responds late, so short timeouts don't apply to pings.
+        ping_seconds=max(TransportLimits().ping_seconds, election_timeout_s / 2),
+    )
+
+
+def _drill_settings(config: Config) -> DrillSettings | None:
+    if not config.drill_interval or config.snapshots is None:
+        return None
+    return DrillSettings(
+        config.drill_interval,
+        config.snapshots,
+        store_environment(config),
+        config.backup_keys,
+        resources.memory_available,
     )
 
 
@@ -111,30 +127,54 @@ def disk_keys(config: Config) -> DiskKeys:
 
 def security_of(config: Config) -> Security:
     """Reads certificates and keys. Raises ConfigError."""
-    security = Security(auth=config.auth)
-    if config.secret_file is not None:
-        security.keys = (
-            Keys("secret", config.secret_file, config.secrets, lambda path: read_secrets(path, {})[0]),
-        )
-    if config.tls_cert is not None and config.tls_key is not None:
-        host = urlsplit(config.client_url).hostname
-        files = ApiFiles(
-            config.tls_cert, config.tls_key, config.tls_client_ca, config.tls_ca, host, config.peer_tls_ca
-        )
-        security.api = Credentials("api", files)
-    if config.peer_tls_cert and config.peer_tls_key and config.peer_tls_ca:
-        host, _ = parse_address(config.member.peer)
-        cert, key = config.peer_tls_client_cert, config.peer_tls_client_key
-        peer = PeerFiles(
-            config.name,
-            config.peer_tls_cert,
-            config.peer_tls_key,
-            config.peer_tls_ca,
-            host,
-            client_pair=(cert, key) if cert and key else None,
-        )
-        security.peer = Credentials("peer", peer)
-    return security
+    return Security(
+        auth=config.auth,
+        keys=_watched_secrets(config),
+        api=_api_credentials(config),
+        peer=_peer_credentials(config),
+    )
+
+
+def _watched_secrets(config: Config) -> tuple[Keys, ...]:
+    """A secret from the environment can't change, so only a file is watched."""
+    if config.secret_file is None:
+        return ()
+
+    def read(path: Path) -> tuple[bytes, ...]:
+        secrets, _warnings = read_secrets(path, {})
+        return secrets
+
+    return (Keys("secret", config.secret_file, config.secrets, read),)
+
+
+def _api_credentials(config: Config) -> Credentials | None:
+    if config.tls_cert is None or config.tls_key is None:
+        return None
+    files = ApiFiles(
+        config.tls_cert,
+        config.tls_key,
+        client_ca=config.tls_client_ca,
+        ca=config.tls_ca,
+        host=urlsplit(config.client_url).hostname,
+        peer_ca=config.peer_tls_ca,
+    )
+    return Credentials("api", files)
+
+
+def _peer_credentials(config: Config) -> Credentials | None:
+    if config.peer_tls_cert is None or config.peer_tls_key is None or config.peer_tls_ca is None:
+        return None
+    host, _ = parse_address(config.member.peer)
+    cert, key = config.peer_tls_client_cert, config.peer_tls_client_key
+    files = PeerFiles(
+        config.name,
+        config.peer_tls_cert,
+        config.peer_tls_key,
+        config.peer_tls_ca,
+        host,
+        client_pair=(cert, key) if cert and key else None,
+    )
+    return Credentials("peer", files)
 
 
 def open_store(config: Config) -> BackupStore | None:
@@ -152,12 +192,16 @@ def _open(url: str | None, config: Config) -> BackupStore | None:
 
 
 def _open_unnamed(config: Config, url: str, *, encrypted: bool) -> Bucket:
+    """Opens a store that the cluster knows, but that no flag of this node names."""
     return open_bucket(url, store_environment(config), config.backup_keys if encrypted else ())
 
 
 def _other_addresses(config: Config, url: str) -> list[str]:
-    """Returns the ways to a store that the cluster has recorded. Its URL has no options, so it needs those of
-    a flag for the same kind of store, or else the `--ceph-*` settings."""
+    """Returns the URLs to try for a store that the cluster has recorded.
+
+    A recorded URL has no options, such as a keyring. So it is tried with the options of each flag that names
+    the same kind of store, and last without any, which leaves it the `--ceph-*` settings.
+    """
     flags = (urlsplit(each) for each in (config.snapshots, config.mirror) if each is not None)
     borrowed = (f"{url}?{each.query}" for each in flags if each.query and each.scheme == urlsplit(url).scheme)
     return list(dict.fromkeys((*borrowed, url)))
@@ -187,7 +231,8 @@ def spans_of(config: Config, situation: Callable[[], tuple[str, int]]) -> OtlpSp
 
 
 def request_log(config: Config, spans: OtlpSpans | None) -> RequestLog:
-    return RequestLog(slow_s=config.slow_request_ms / 1000 or math.inf, spans=spans)
+    slow_s = config.slow_request_ms / 1000 if config.slow_request_ms else math.inf
+    return RequestLog(slow_s=slow_s, spans=spans)
 
 
 def host_names(config: Config) -> tuple[str, ...]:

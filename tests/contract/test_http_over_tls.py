@@ -21,7 +21,8 @@ from raftkv.config.limits import Limits
 from raftkv.errors import ConfigError
 from raftkv.kv.operations import Put
 from raftkv.net.tls.contexts import client_context
-from raftkv.net.tls.credentials import ApiFiles, Credentials, Security
+from raftkv.net.tls.credentials import Credentials, Security
+from raftkv.net.tls.files import ApiFiles
 from raftkv.net.tls.port import SecurePort
 from raftkv.system.watched_files import Watcher
 from tests.certificates import Certificates, old_tls

@@ -51,7 +51,10 @@ def harden(context: ssl.SSLContext) -> None:
 
 
 def load_pair(context: ssl.SSLContext, cert_flag: str, cert: Path, key_flag: str, key: Path) -> None:
+    """Loads a certificate chain and its key. Raises ConfigError, which names each file by its flag."""
+
     def encrypted() -> str:
+        """Without this callback, OpenSSL would ask for the password on the terminal."""
         raise ConfigError(f"{key_flag} {key}: the key is encrypted; give one without a password")
 
     try:

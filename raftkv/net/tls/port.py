@@ -19,16 +19,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import logging
 import socket
 import ssl
-import struct
-import termios
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
-from typing import Any, cast
 
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.credentials import Credentials
@@ -85,62 +81,6 @@ def reason_of(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def secured(transport: asyncio.BaseTransport | None) -> bool:
-    """Whether the connection speaks TLS."""
-    return transport is not None and transport.get_extra_info("ssl_object") is not None
-
-
-def chosen_protocol(transport: asyncio.BaseTransport) -> str | None:
-    """Returns the protocol negotiated with ALPN, if any."""
-    connection = transport.get_extra_info("ssl_object")
-    return None if connection is None else cast(ssl.SSLObject, connection).selected_alpn_protocol()
-
-
-def client_certificate(transport: asyncio.BaseTransport) -> tuple[tuple[str, ...], float] | None:
-    """Returns the names in the peer's verified certificate, and its expiry in Unix seconds. Returns None if
-    there is no certificate.
-
-    The first name is always the common name, or "" if there is none, because only that one may stand for a
-    user. Of several common names it is the last, which is the most specific one, and the one that etcd uses.
-    """
-    connection = transport.get_extra_info("ssl_object")
-    certificate: Any = None if connection is None else connection.getpeercert()
-    if not certificate:
-        return None
-    common_names = [value for part in certificate["subject"] for kind, value in part if kind == "commonName"]
-    alternatives = [value for _, value in certificate.get("subjectAltName", ()) if isinstance(value, str)]
-    names = [common_names[-1] if common_names else "", *common_names, *alternatives]
-    return tuple(dict.fromkeys(names)), ssl.cert_time_to_seconds(certificate["notAfter"])
-
-
-def bytes_taken(transport: asyncio.BaseTransport | None) -> int | None:
-    """Returns how many bytes the peer has acknowledged, or None if nothing is in flight or the system doesn't
-    report it, as on macOS. Without TLS it is always None, since the transport's write buffer shows the
-    progress. With TLS that buffer is mostly empty, because the data waits in the layer below."""
-    if transport is None or not secured(transport) or not hasattr(socket, "TCP_INFO"):
-        return None
-    connection = transport.get_extra_info("socket")
-    if connection is None:  # it was closed just now, and its protocol does not know yet
-        return None
-    try:
-        (waiting,) = _INT.unpack(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(_INT.size)))
-        if not waiting:
-            return None
-        known = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES_ACKED.size)
-    except (OSError, ValueError):  # the socket was closed just now
-        return None
-    return int(_TCP_BYTES_ACKED.unpack(known)[0])
-
-
-def unsent_mark(transport: asyncio.WriteTransport) -> object:
-    """Returns a value that changes whenever the peer reads some of the pending data."""
-    return transport.get_write_buffer_size(), bytes_taken(transport)
-
-
-_INT = struct.Struct("i")
-_TCP_BYTES_ACKED = struct.Struct("=120xQ")  # struct tcp_info in linux/tcp.h: tcpi_bytes_acked
-
-
 class SecurePort:
     """Accepts TLS connections on a listening socket, and calls `protocol_factory` for the protocol of each.
 
@@ -172,8 +112,7 @@ class SecurePort:
         self._open = set[socket.socket]() if sockets is None else sockets
         self._swept_at = 0.0
         self._loop = asyncio.get_running_loop()
-        self._handshakes: dict[asyncio.Task[None], str] = {}  # oldest first, with address and port
-        self._handshakes_by_host: dict[str, dict[asyncio.Task[None], None]] = {}  # the same, by address
+        self._handshakes = _Handshakes()
         self._ready: dict[asyncio.Future[None], None] = {}  # handshakes that are waiting to begin
         self._next_scheduled = False  # `_next` will run
         self._throttled_log = ThrottledLog(log)
@@ -188,7 +127,7 @@ class SecurePort:
     @property
     def handshakes(self) -> int:
         """The number of handshakes in progress."""
-        return len(self._handshakes)
+        return len(self._handshakes.addresses)
 
     def close(self) -> None:
         """Stops listening and ends handshakes. Established connections belong to their protocols."""
@@ -198,12 +137,12 @@ class SecurePort:
         if self._resume is not None:
             self._resume.cancel()
         self._listening.close()
-        for task in list(self._handshakes):
+        for task in list(self._handshakes.addresses):
             task.cancel()
 
     async def wait_closed(self) -> None:
-        if self._handshakes:
-            await asyncio.wait(list(self._handshakes))
+        if self.handshakes:
+            await asyncio.wait(list(self._handshakes.addresses))
 
     def _accept(self) -> None:
         for _ in range(ACCEPTS_MAX):
@@ -224,38 +163,30 @@ class SecurePort:
             self._begin(connection, f"{host}:{port}")
 
     def _begin(self, connection: socket.socket, address: str) -> None:
+        """Starts the handshake of a new connection. At a limit, another handshake must make room for it."""
         connection.setblocking(False)
-        full = self._is_full()
-        if full or len(self._handshakes) >= self._handshakes_max:
-            oldest = self._oldest()
+        if self._is_full() or self.handshakes >= self._handshakes_max:
+            oldest = self._handshakes.next_to_evict()
             if oldest is None:
                 self._refused(address, "too many connections are open")
                 connection.close()
                 return
-            self._refused(self._handshakes[oldest], "too many TLS handshakes at once; this is the oldest")
-            self._forget(oldest)
+            self._refused(
+                self._handshakes.addresses[oldest], "too many TLS handshakes at once; this is the oldest"
+            )
+            self._handshakes.discard(oldest)
             oldest.cancel()
         self._open.add(connection)
         task = self._loop.create_task(self._handshake(connection, address))
-        self._handshakes[task] = address
-        self._handshakes_by_host.setdefault(_host(address), {})[task] = None
+        self._handshakes.add(task, address)
         task.add_done_callback(partial(self._ended, connection))
 
-    def _oldest(self) -> asyncio.Task[None] | None:
-        """Returns the handshake to evict for a new one."""
-        candidates = islice(self._handshakes_by_host.values(), ADDRESSES_COMPARED)
-        return next(iter(max(candidates, key=len, default=())), None)
-
-    def _forget(self, task: asyncio.Task[None]) -> None:
-        address = self._handshakes.pop(task, None)
-        if address is not None:
-            others = self._handshakes_by_host[_host(address)]
-            del others[task]
-            if not others:
-                del self._handshakes_by_host[_host(address)]
-
     def _is_full(self) -> bool:
-        """Whether the limit is reached. Closed connections count until the next check."""
+        """Whether `connections_max` sockets are open.
+
+        The port is not told when a connection closes. So at the limit it sweeps `_open` for closed sockets.
+        The longer a sweep takes, the more rarely it runs, and closed sockets count until the next one.
+        """
         now = self._loop.time()
         waited = now - self._swept_at >= SWEEP_SECONDS_PER_SOCKET * (self._connections_max - SOCKETS_FEW)
         if len(self._open) >= self._connections_max and waited:
@@ -264,7 +195,7 @@ class SecurePort:
         return len(self._open) >= self._connections_max
 
     def _ended(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
-        self._forget(task)
+        self._handshakes.discard(task)
         if task.cancelled():  # perhaps before `_handshake` began
             connection.close()
 
@@ -312,6 +243,7 @@ class SecurePort:
             self._ready.pop(turn, None)  # a connection that was closed meanwhile gives up its turn
 
     def _next(self) -> None:
+        """Lets the next few handshakes begin, and runs again in the next iteration if more are waiting."""
         for turn in list(islice(self._ready, HANDSHAKES_PER_ITERATION)):
             del self._ready[turn]
             wake(turn)
@@ -328,6 +260,33 @@ class SecurePort:
             address,
             reason,
         )
+
+
+class _Handshakes:
+    """The tasks of the handshakes in progress."""
+
+    def __init__(self) -> None:
+        self.addresses: dict[asyncio.Task[None], str] = {}  # HOST:PORT of each one's client
+        # The same tasks, oldest first. No host's set is empty.
+        self._by_host: dict[str, dict[asyncio.Task[None], None]] = {}
+
+    def add(self, task: asyncio.Task[None], address: str) -> None:
+        self.addresses[task] = address
+        self._by_host.setdefault(_host(address), {})[task] = None
+
+    def discard(self, task: asyncio.Task[None]) -> None:
+        if task in self.addresses:
+            host = _host(self.addresses.pop(task))
+            del self._by_host[host][task]
+            if not self._by_host[host]:
+                del self._by_host[host]
+
+    def next_to_evict(self) -> asyncio.Task[None] | None:
+        """Returns the oldest handshake of the host that has most, or None if there is none."""
+        if not self._by_host:
+            return None
+        of_busiest_host = max(islice(self._by_host.values(), ADDRESSES_COMPARED), key=len)
+        return next(iter(of_busiest_host))
 
 
 def _has_hung_up(connection: socket.socket) -> bool:

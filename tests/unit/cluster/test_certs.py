@@ -12,7 +12,8 @@ from cryptography import x509
 from cluster.certificate_authority import make_all, renew
 from cluster.cli import cli
 from raftkv.net.tls.contexts import client_context
-from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles
+from raftkv.net.tls.credentials import Credentials
+from raftkv.net.tls.files import ApiFiles, PeerFiles
 
 
 def run_certs_dev(directory: Path, *arguments: str) -> Result:

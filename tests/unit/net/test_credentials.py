@@ -16,14 +16,8 @@ from cluster import certificate_authority
 from cluster.certificate_authority import Authority, Pair
 from raftkv.errors import ConfigError
 from raftkv.net.tls.contexts import client_context
-from raftkv.net.tls.credentials import (
-    ApiFiles,
-    Certificate,
-    Credentials,
-    Loaded,
-    PeerFiles,
-    _check_handshake,
-)
+from raftkv.net.tls.credentials import Credentials
+from raftkv.net.tls.files import ApiFiles, Certificate, Loaded, PeerFiles, _check_handshake
 from raftkv.net.tls.members import names_host, names_member
 from raftkv.system.watched_files import Watcher
 from tests.certificates import Certificates, issue
@@ -180,7 +174,7 @@ def test_upcoming_expiry_is_logged_once_a_day(
 ) -> None:
     cert, key = certificates.write("short", certificates.authority.node(NAME, days=3))
     credentials = Credentials("api", ApiFiles(cert, key))
-    monkeypatch.setattr("raftkv.net.tls.credentials.EXPIRES_SOON_SHARE", 1.0)
+    monkeypatch.setattr("raftkv.net.tls.files.EXPIRES_SOON_SHARE", 1.0)
     for now_s in (0.0, 1.0, 86_399.0, 86_401.0):
         credentials.warn_if_due(now_s)
     assert [record.levelname for record in caplog.records] == ["WARNING", "WARNING"]

@@ -14,7 +14,8 @@ from unittest.mock import patch
 import pytest
 
 from raftkv.net.tls.contexts import client_context
-from raftkv.net.tls.port import HANDSHAKES_PER_ITERATION, SecurePort, bytes_taken, listening_socket
+from raftkv.net.tls.port import HANDSHAKES_PER_ITERATION, SecurePort, listening_socket
+from raftkv.net.tls.transports import bytes_taken
 from tests.certificates import Certificates
 from tests.unit.raft_port import LOOPS, run, until
 

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.model import Member
-from raftkv.net.tls.credentials import Credentials, PeerFiles
+from raftkv.net.tls.credentials import Credentials
+from raftkv.net.tls.files import PeerFiles
 from raftkv.peers import inbound
 from raftkv.peers.outbound import Connector
 from raftkv.peers.transport import Limits

@@ -10,7 +10,7 @@ from raftkv.client.environment import contexts_file, read_token, stored_contexts
 from raftkv.config.limits import Limits
 from raftkv.config.load import load
 from raftkv.net.tls.contexts import client_context
-from raftkv.net.tls.credentials import ApiFiles
+from raftkv.net.tls.files import ApiFiles
 from raftkv.rest.batch_lines import parse_lines
 from raftkv.rest.transaction_body import parse_transaction
 from raftkv.system.text_files import NotText, content_lines, decode_text, strip_json_comments
