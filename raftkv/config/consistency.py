@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from itertools import combinations
-from typing import TYPE_CHECKING
 
 from raftkv.access.secret import HASHED_TOKEN
 from raftkv.config.kinds import format_size
@@ -19,13 +18,13 @@ from raftkv.config.limits import (
 from raftkv.config.secrets import (
     permission_warnings,
 )
+from raftkv.config.settings import Settings
 from raftkv.errors import ConfigError
 
-if TYPE_CHECKING:
-    from raftkv.config.load import Config
 
-
-def check_consistency(config: Config) -> None:
+def check_consistency(
+    config: Settings, limits: Limits, *, has_backup_key: bool, bootstrap_token: str | None
+) -> None:
     """Raises ConfigError for the first rule that is broken."""
     names = [member.name for member in config.members]
     if config.name not in names:
@@ -34,29 +33,29 @@ def check_consistency(config: Config) -> None:
             f"{config.name}=..., or correct the name"
         )
     _check_timeouts(config)
-    _check_storage(config)
-    _check_authentication(config)
+    _check_storage(config, has_backup_key=has_backup_key)
+    _check_authentication(config, bootstrap_token)
     _check_audit(config)
-    _check_limits(config.limits)
+    _check_limits(limits)
     _check_tls(config)
     _check_listeners(config)
 
 
-def tls_warnings(config: Config) -> list[str]:
+def tls_warnings(config: Settings, client_url: str) -> list[str]:
     warnings = []
     for key in dict.fromkeys((config.tls_key, config.peer_tls_key, config.peer_tls_client_key)):
         if key is not None:
             with suppress(OSError):  # reported when the key is loaded
                 warnings += permission_warnings("key", key)
-    if config.tls_cert is not None and config.client_url.startswith("http://"):
+    if config.tls_cert is not None and client_url.startswith("http://"):
         warnings.append(
-            f"the API port requires TLS, but --member advertises {config.client_url}; use https:// there, "
+            f"the API port requires TLS, but --member advertises {client_url}; use https:// there, "
             "unless a proxy accepts plain HTTP at that address"
         )
     return warnings
 
 
-def _check_timeouts(config: Config) -> None:
+def _check_timeouts(config: Settings) -> None:
     if config.election_timeout_ms_min <= 2 * config.heartbeat_ms:
         raise ConfigError(
             f"--election-timeout-ms-min ({config.election_timeout_ms_min}) must be more than twice "
@@ -71,8 +70,8 @@ def _check_timeouts(config: Config) -> None:
         )
 
 
-def _check_storage(config: Config) -> None:
-    if config.encrypt_data_dir and not config.backup_keys:
+def _check_storage(config: Settings, *, has_backup_key: bool) -> None:
+    if config.encrypt_data_dir and not has_backup_key:
         raise ConfigError(
             "--encrypt-data-dir needs a key: set --backup-key-file or RAFTKV_BACKUP_KEY. Create one with "
             "`raftkv backup new-key`"
@@ -88,17 +87,17 @@ def _check_storage(config: Config) -> None:
         )
 
 
-def _check_authentication(config: Config) -> None:
+def _check_authentication(config: Settings, bootstrap_token: str | None) -> None:
     if config.issuer and config.auth != "tokens":
         raise ConfigError("--issuer needs --auth tokens: without it, clients are not authenticated")
-    if config.replace_lost and config.auth == "tokens" and HASHED_TOKEN.match(config.bootstrap_token or ""):
+    if config.replace_lost and config.auth == "tokens" and HASHED_TOKEN.match(bootstrap_token or ""):
         raise ConfigError(
             "--replace-lost needs an administrator's token, but the bootstrap token is only a hash. Give the "
             "token itself, or replace lost members with `raftkv init --replace`"
         )
 
 
-def _check_listeners(config: Config) -> None:
+def _check_listeners(config: Settings) -> None:
     listeners = [("--api", config.api), ("--raft", config.raft), ("--ops-listen", config.ops_listen)]
     listeners += (("--extra-api", address) for address in config.extra_api)
     for (flag, address), (other_flag, other) in combinations(listeners, 2):
@@ -107,7 +106,7 @@ def _check_listeners(config: Config) -> None:
             raise ConfigError(f"{flag} and {other_flag} are both {host}:{port}; give each its own port")
 
 
-def _check_audit(config: Config) -> None:
+def _check_audit(config: Settings) -> None:
     if config.audit != "admin" and config.auth == "off":
         raise ConfigError(f"--audit {config.audit} needs --auth tokens: without it, clients are anonymous")
     if config.audit_file is None and (config.audit != "admin" or config.audit_required):
@@ -115,7 +114,7 @@ def _check_audit(config: Config) -> None:
         raise ConfigError(f"{flag} needs --audit-file")
 
 
-def _check_tls(config: Config) -> None:
+def _check_tls(config: Settings) -> None:
     if (config.tls_cert is None) != (config.tls_key is None):
         raise ConfigError("--tls-cert and --tls-key must be set together")
     if config.tls_client_ca is not None and config.tls_cert is None:

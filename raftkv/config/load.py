@@ -101,8 +101,8 @@ def load(
         audit_key=audit_key,
         snapshots_kept=snapshot_retention(deprecated, has_window=has_window),
     )
-    check_consistency(config)
-    return replace(config, warnings=(*warnings, *tls_warnings(config)))
+    check_consistency(config, config.limits, has_backup_key=bool(backup_keys), bootstrap_token=token)
+    return replace(config, warnings=(*warnings, *tls_warnings(config, config.client_url)))
 
 
 def _defaults(own_defaults: Mapping[str, object], memory_bytes_max: int) -> dict[str, Any]:
