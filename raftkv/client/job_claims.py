@@ -13,7 +13,7 @@ A longer transaction costs more, so its length follows the number of rivals.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.client.encoding import Json
 from raftkv.client.errors import (
@@ -26,10 +26,7 @@ from raftkv.client.jobs import (
 )
 from raftkv.client.reads import Reads
 from raftkv.client.responses import Item
-from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, nested
-
-if TYPE_CHECKING:
-    from raftkv.client.queues import Queues
+from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested
 
 # How many free jobs a worker lists. If others claim all of them first, it lists the queue again.
 LISTED_JOBS_MIN: Final = 8
@@ -52,8 +49,9 @@ class Claim(NamedTuple):
 class Claimer:
     """Claims jobs for all workers that share one `Queue` object."""
 
-    def __init__(self, client: Queues, queue: str) -> None:
-        self._client = client
+    def __init__(self, queue: str, reads: Reads, transactions: Transactions) -> None:
+        self._reads = reads
+        self._transactions = transactions
         self._queue = queue
         # How many jobs the next transaction tries at least. It follows the recent races, because the number
         # of claims misses the rivals that are between two jobs.
@@ -63,10 +61,10 @@ class Claimer:
 
     async def free_jobs(self) -> tuple[list[str], int]:
         """Returns the numbers of the oldest jobs without a claim, and how many claims there are."""
-        claims = list_folder(self._client, self._queue, "taken", keys_only=True)
+        claims = list_folder(self._reads, self._queue, "taken", keys_only=True)
         taken = {number async for number, claim in claims if state_of(claim) != "ready"}
         wanted = min(LISTED_JOBS_MAX, LISTED_JOBS_MIN + LISTED_JOBS_PER_RIVAL * len(taken))
-        oldest = list_folder(self._client, self._queue, "jobs", keys_only=True, limit=len(taken) + wanted)
+        oldest = list_folder(self._reads, self._queue, "jobs", keys_only=True, limit=len(taken) + wanted)
         return [number async for number, _ in oldest if number not in taken], len(taken)
 
     async def claim_oldest(self, free: list[str], rivals: int, lease: str) -> Claim | None:
@@ -77,7 +75,7 @@ class Claimer:
             count = min(count, self._tried_jobs_max)
             tried = [JobKeys(self._queue, number) for number in free[:count]]
             try:
-                result = await self._client.txn(*_claim_first_of(tried, lease))
+                result = await self._transactions.txn(*_claim_first_of(tried, lease))
             except BadRequest as error:
                 if count == 1 or error.problem.code != "body_too_large":
                     raise

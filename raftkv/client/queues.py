@@ -144,7 +144,7 @@ class Queue:
         self._backoff_s = backoff_s
         self._backoff_s_max = backoff_s_max
         self._random = Random()
-        self._claimer = Claimer(client, name)
+        self._claimer = Claimer(name, reads=client, transactions=client)
 
     @property
     def races_lost(self) -> int:
