@@ -13,7 +13,8 @@ requested point, or it fails and names the points that it can restore.** Absence
     store.py         the store's identity, and a catalogue for each cluster in it; also `rebuild.py`
     catalogue.py     what a store has of a cluster; `publishing.py`, `retention.py` and `stretches.py` decide
     snapshots.py     uploads snapshots and removes old ones
-    stored_log.py    the committed log between snapshots; `ranges.py` has its format
+    stored_log.py    appends to the committed log between snapshots; `ranges.py` has its format
+    log_reader.py    reads that log, and `log_pruning.py` removes its beginning
     older/           the first release's format, which clusters at level 1 still write
     backup.py        runs all of this on the leader, through `snapshot_shipper.py` and `log_shipper.py`
     log_shipper.py   sends the log; also `position.py`, `leader_clocks.py` and `history_check.py`

@@ -21,6 +21,7 @@ from typing import Final, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from raftkv.backup.moments import TimeBounds
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import (
     Manifest,
@@ -35,6 +36,7 @@ T = TypeVar("T")
 
 _TOO_NEW: Final = re.compile(r"the manifest (has|is of) format 6, this release reads")
 OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
+NO_END: Final = 1 << 62  # above every log index, for a part of the log whose end is not known
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
@@ -195,20 +197,29 @@ class Section(msgspec.Struct, frozen=True, array_like=True):
     raw_bytes: int = 0
 
     @property
-    def bounds_ms(self) -> tuple[int, int]:
-        return self.earliest_ms, self.latest_ms
+    def bounds_ms(self) -> TimeBounds:
+        return TimeBounds(self.earliest_ms, self.latest_ms)
 
 
 class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A contiguous part of the log. `last` is 0 while it is still growing."""
+    """A contiguous part of the log. A new one begins after entries that never reached the store."""
 
     first: int
-    sections: tuple[Section, ...] = ()
-    last: int = 0
+    sections: tuple[Section, ...] = ()  # consecutive, from `first` on
+    last: int = 0  # stored as 0 while it `is_growing`
     pruned_ms: int = 0  # the Unix time by which the entries before `first` were written, or 0 if unknown
 
+    @property
+    def is_growing(self) -> bool:
+        return self.last == 0
+
+    @property
+    def end(self) -> int:
+        """The highest index that belongs to this stretch, now or later."""
+        return NO_END if self.is_growing else self.last
+
     def covers(self, index: int) -> bool:
-        return self.first <= index <= (self.last or index)
+        return self.first <= index and (self.is_growing or index <= self.last)
 
     @property
     def unsectioned(self) -> int:
@@ -296,9 +307,6 @@ def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[C
         if snapshot.name == upload.name or (not snapshot.damage and chunks.intersection(snapshot.locations()))
     )
     return catalogue.with_uploads(*(replace(snapshot, damage=damage) for snapshot in affected))
-
-
-# --- encoding ----------------------------------------------------------------------------------------------
 
 
 def encode(document: msgspec.Struct | Shared) -> bytes:

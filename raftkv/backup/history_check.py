@@ -15,9 +15,10 @@ compare by then, the node can't tell another history from a gap.
 
 from __future__ import annotations
 
+from raftkv.backup.log_reader import Newest
 from raftkv.backup.position import Position
 from raftkv.backup.ranges import COMMANDS
-from raftkv.backup.stored_log import Newest, other_history
+from raftkv.backup.stored_log import other_history
 from raftkv.errors import StoreUnavailable
 
 

@@ -14,8 +14,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftkv.backup.ranges import Clock
-from raftkv.backup.stored_log import clocks_from
+from raftkv.backup.ranges import Clock, clocks_from
 
 CLOCK_STEP_MS: Final = 20  # A smaller change of the offset is taken for jitter, and is not recorded.
 UNKNOWN_MS: Final = -(1 << 52)  # The lower bound of an offset about which nothing is known.

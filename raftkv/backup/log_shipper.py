@@ -32,11 +32,12 @@ from raftkv.backup.catalogue import Upload
 from raftkv.backup.failures import CONFLICTS_MAX, Failures
 from raftkv.backup.history_check import HistoryCheck
 from raftkv.backup.leader_clocks import LeaderClocks
+from raftkv.backup.log_reader import Newest
 from raftkv.backup.position import Position
 from raftkv.backup.ranges import COMMANDS, Entry
 from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
-from raftkv.backup.stored_log import Addition, Newest, StoredLog
+from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
 from raftkv.kv.command import log_time_of
 

@@ -25,12 +25,13 @@ import msgspec
 from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.catalogue import Catalogue, Extent, Pin, Upload, names_of
 from raftkv.backup.failures import unless_full
-from raftkv.backup.ranges import Range
+from raftkv.backup.log_reader import LogReader, Newest
+from raftkv.backup.ranges import Range, clocks_from, head_after
 from raftkv.backup.restorable import raise_floor
 from raftkv.backup.retention import Retention, horizon_ms
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, Newest, StoredLog, clocks_from, head_after
+from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.backup.stretches import with_lost
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
@@ -109,7 +110,7 @@ class BackupMirror:
         self._mirror = mirror
         self._cluster = cluster
         self._step = step
-        self._log = StoredLog(self._store, cluster)
+        self._log = LogReader(self._store, cluster)
         self._mirror_log = StoredLog(mirror, cluster)
         self.snapshots = PublishedSnapshots(mirror, cluster)
         self.copied_index = 0  # the last log entry that this object has copied
@@ -132,7 +133,7 @@ class BackupMirror:
             source = next(self._log.ranges_after(point.catalogue, last - 1, point.newest), None)
         if source is None or not source.head.first - 1 <= last <= source.head.last:
             return
-        payload = source.entries[last - source.head.first][1] if source.head.first <= last else None
+        payload = source.payload_at(last) if source.head.first <= last else None
         if not mirrored.ends_with(source.term_at(last), payload):
             raise self._other_history(f"its entry {last} differs from the cluster's")
 

@@ -11,8 +11,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from raftkv.errors import BadRequest
+
+
+class TimeBounds(NamedTuple):
+    """The Unix times between which one or more entries were written."""
+
+    earliest_ms: int
+    latest_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +98,7 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, fl
     )
 
 
-# Yields (index, (earliest_ms, latest_ms)) for each entry of a block.
-Times = Callable[[Block], Iterable[tuple[int, tuple[int, int]]]]
+Times = Callable[[Block], Iterable[tuple[int, TimeBounds]]]  # yields each entry's index and time
 
 
 def index_at(

@@ -18,15 +18,18 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 import zstandard
+from msgspec.structs import replace
 
 from raftkv.backup.bucket import Bucket
+from raftkv.backup.moments import TimeBounds
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import log_time_of
 from raftkv.model import Membership
@@ -36,14 +39,15 @@ RAW_BYTES_MAX: Final = 1 << 30  # the most that a reader decompresses
 HEAD_BYTES: Final = 4096  # the size of the first read; few heads are longer
 COMMANDS: Final = b"\x00"  # the first byte of an entry that is a batch of commands
 MEMBERSHIP: Final = b"\x02"  # and of one that is a membership in JSON
-PATCH: Final = "patch"
+PATCH: Final = "patch"  # see `Head.previous`
 _COMPRESSION_LEVEL: Final = 1
 
 _LENGTH = struct.Struct("<I")
 _ENTRY = struct.Struct("<QI")
 _DIGEST_BYTES = 32
 
-Entry = tuple[int, bytes]  # term, payload
+Payload = bytes
+Entry = tuple[int, Payload]  # term, payload
 
 
 class Clock(msgspec.Struct, frozen=True, array_like=True):
@@ -55,47 +59,56 @@ class Clock(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True):
-    """The header of a range. Only the newest range may be empty; its `last` is then `first - 1`.
-
-    - `base_term` and `log_time_ms` are the term and the log time as of the entry before `first`. After a gap,
-      the time is an upper bound.
-    - `previous` is the hex SHA-256 of the previous range, or "" at the start of a stretch.
-      It is `PATCH` in a range that replaces lost ones with the entries from another store. That store cuts
-      its log differently, so only the terms link a patch to its neighbours.
-    - `revision` is the revision after entry `last`, or 0 if unknown.
-    - `earliest_ms` and `latest_ms` bound the wall times at which the entries were written.
-    - `as_of_ms`, only in the newest range, is a time by which nothing after `last` had been committed.
-    - `leaders` has (term, clock offset from log time) for the latest leaders that wrote to the store. A term
-      whose clock stepped appears twice, with its lowest and highest offset. A later leader needs these for
-      entries that its predecessors never sent.
-    """
+    """The header of a range."""
 
     cluster: str
     first: int
-    last: int
-    base_term: int
+    last: int  # `first - 1` if the range is empty, which only the newest one may be
+    base_term: int  # the term of the entry before `first`
+    # The hex SHA-256 of the previous range, or "" at the start of a stretch. It is `PATCH` in a range that
+    # replaces lost ones with the entries from another store. That store cuts its log differently, so only the
+    # terms link a patch to its neighbours.
     previous: str
-    raw_bytes: int
-    log_time_ms: int = 0
-    clocks: tuple[Clock, ...] = ()
-    revision: int = 0
-    earliest_ms: int = 0
+    raw_bytes: int  # the size of the body before compression
+    log_time_ms: int = 0  # as of the entry before `first`; after a gap, only an upper bound
+    clocks: tuple[Clock, ...] = ()  # ascending by index; the first one applies to entry `first`
+    revision: int = 0  # the revision after entry `last`, or 0 if unknown
+    earliest_ms: int = 0  # see `bounds_ms`
     latest_ms: int = 0
+    # (term, offset of the wall clock from log time) for the latest leaders that wrote to the store. A term
+    # whose clock stepped appears twice, with its lowest and highest offset. A later leader needs these to
+    # date the entries that its predecessors never sent.
     leaders: tuple[tuple[int, int], ...] = ()
-    as_of_ms: int = 0
-    times: tuple[tuple[int, int], ...] = ()  # format 1: (index, wall time by which it was applied)
+    as_of_ms: int = 0  # only in the newest range: a Unix time by which nothing after `last` was committed
+    # Only in format 1, in place of `clocks`: (index, Unix time by which the entries up to it were applied).
+    times: tuple[tuple[int, int], ...] = ()
     format: int = FORMAT
 
+    @classmethod
+    def of_new_stretch(cls, cluster: str, index: int, term: int, log_time_ms: int) -> Head:
+        """Returns the head of an empty range after the entry (index, term), which the store lacks."""
+        return cls(
+            cluster=cluster,
+            first=index + 1,
+            last=index,
+            base_term=term,
+            previous="",
+            raw_bytes=0,
+            log_time_ms=log_time_ms,
+        )
+
     @property
-    def bounds_ms(self) -> tuple[int, int]:
-        """The earliest and latest wall time at which its entries may have been written."""
+    def bounds_ms(self) -> TimeBounds:
         if self.times:
-            return self.times[0][1], self.times[-1][1]
-        return self.earliest_ms, self.latest_ms
+            times_ms = [time_ms for _, time_ms in self.times]
+            return TimeBounds(times_ms[0], times_ms[-1])
+        return TimeBounds(self.earliest_ms, self.latest_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class Range:
+    """Consecutive committed entries, from index `head.first` to `head.last`."""
+
     head: Head
     entries: Sequence[Entry]
     sha256: str
@@ -103,13 +116,18 @@ class Range:
 
     @property
     def last_term(self) -> int:
-        return self.entries[-1][0] if self.entries else self.head.base_term
+        return self.term_at(self.head.last) if self.entries else self.head.base_term
 
     def term_at(self, index: int) -> int:
         """Returns the term of an entry in this range, or of the entry just before it."""
         if index == self.head.first - 1:
             return self.head.base_term
-        return self.entries[index - self.head.first][0]
+        term, _ = self.entries[index - self.head.first]
+        return term
+
+    def payload_at(self, index: int) -> Payload:
+        _, payload = self.entries[index - self.head.first]
+        return payload
 
     def levels(self) -> Iterator[int]:
         """Yields the protocol level of each readable membership among the entries."""
@@ -118,20 +136,17 @@ class Range:
                 with suppress(msgspec.MsgspecError, UnicodeDecodeError):
                     yield msgspec.json.decode(payload[1:], type=Membership).level
 
-    def times(self) -> Iterator[tuple[int, int]]:
+    def times(self) -> Iterator[TimeBounds]:
         """Yields, for each entry, bounds on the wall time in ms at which its leader received it."""
         return _times(self.head, self.entries)
 
     def clocks(self) -> tuple[Clock, ...]:
-        """A range of format 1 has wall times instead of clocks. They give the distances from log time."""
+        """Returns `Head.clocks`. Format 1 has none, so there each entry gets one, from its wall time."""
         if not self.head.times:
             return self.head.clocks
-        in_log_time = msgspec.structs.replace(self.head, times=(), clocks=(Clock(self.head.first, 0, 0),))
-        pairs = zip(self.times(), _times(in_log_time, self.entries), strict=True)
-        return tuple(
-            Clock(index, wall_ms - log_ms, wall_ms - log_ms)
-            for index, ((wall_ms, _), (log_ms, _)) in enumerate(pairs, self.head.first)
-        )
+        times = zip(self.times(), _log_times(self.head, self.entries), strict=True)
+        offsets_ms = (wall.latest_ms - log_ms for wall, log_ms in times)
+        return tuple(Clock(index, ms, ms) for index, ms in enumerate(offsets_ms, self.head.first))
 
     def log_time_at(self, index: int) -> int:
         """Returns the log time after an entry in this range, or after the entry just before it."""
@@ -141,38 +156,82 @@ class Range:
         return self.head.log_time_ms
 
 
-def _times(head: Head, entries: Sequence[Entry]) -> Iterator[tuple[int, int]]:
-    if head.times:
-        steps = iter(head.times)
-        until, time_ms = next(steps)
-        for index, _ in enumerate(entries, head.first):
-            while index > until:
-                until, time_ms = next(steps)
-            yield time_ms, time_ms
-        return
+def _log_times(head: Head, entries: Sequence[Entry]) -> Iterator[int]:
+    """Yields each entry's log time. Only commands carry one, so other entries have that of the last
+    command."""
     log_time_ms = head.log_time_ms
-    clocks = iter((*head.clocks, Clock(1 << 62, 0, 0)))
-    clock, following = next(clocks), next(clocks, None)
-    for index, (_, payload) in enumerate(entries, head.first):
-        while following is not None and index >= following.index:
-            clock, following = following, next(clocks, None)
+    for _, payload in entries:
         if payload[:1] == COMMANDS:
             log_time_ms = log_time_of(payload[1:])
-        yield log_time_ms + clock.earliest_ms, log_time_ms + clock.latest_ms
+        yield log_time_ms
 
 
-# --- encoding ----------------------------------------------------------------------------------------------
+def _times(head: Head, entries: Sequence[Entry]) -> Iterator[TimeBounds]:
+    if head.times:
+        yield from _times_of_format_1(head, len(entries))
+        return
+    later = deque(head.clocks)
+    clock = later.popleft() if later else Clock(head.first, 0, 0)
+    for index, log_time_ms in enumerate(_log_times(head, entries), head.first):
+        while later and later[0].index <= index:
+            clock = later.popleft()
+        yield TimeBounds(log_time_ms + clock.earliest_ms, log_time_ms + clock.latest_ms)
+
+
+def _times_of_format_1(head: Head, count: int) -> Iterator[TimeBounds]:
+    steps = iter(head.times)
+    until, time_ms = next(steps)
+    for index in range(head.first, head.first + count):
+        while index > until:
+            until, time_ms = next(steps)
+        yield TimeBounds(time_ms, time_ms)
+
+
+def head_after(sealed: Range, head: Head) -> Head:
+    """Returns the head of the range after `sealed`, which was built from `head`."""
+    return replace(head_at(sealed.head.last + 1, sealed, head), previous=sealed.sha256)
+
+
+def head_at(first: int, source: Range, head: Head) -> Head:
+    """Returns `head` for a range that begins inside `source`, or right after it."""
+    return replace(
+        head,
+        first=first,
+        base_term=source.term_at(first - 1),
+        log_time_ms=source.log_time_at(first - 1),
+        clocks=clocks_from(head.clocks, first),
+        times=(),
+        format=FORMAT,
+    )
+
+
+def clocks_from(clocks: Sequence[Clock], first: int) -> tuple[Clock, ...]:
+    """Returns the clock in effect at `first`, and the later ones."""
+    before = [replace(clock, index=first) for clock in clocks if clock.index <= first]
+    return (*before[-1:], *(clock for clock in clocks if clock.index > first))
 
 
 def object_name(cluster: str, first: int) -> str:
     return f"{cluster}.{first:020d}.range"
 
 
+def sealed_firsts(cluster: str, names: Iterable[str]) -> Iterator[int]:
+    """Yields the first index of each of the cluster's sealed ranges in a listing."""
+    for name in names:
+        if name.startswith(f"{cluster}.") and name.endswith(".range"):
+            _, first, *_ = name.split(".")
+            yield int(first)
+
+
+def register_name(cluster: str) -> str:
+    return f"{cluster}.log"
+
+
 def encode_range(head: Head, entries: Sequence[Entry]) -> tuple[Range, bytes]:
     """Encodes a range, filling in `last`, `raw_bytes` and the time bounds."""
     raw = b"".join(part for term, payload in entries for part in (_ENTRY.pack(term, len(payload)), payload))
     times = list(_times(head, entries))
-    head = msgspec.structs.replace(
+    head = replace(
         head,
         last=head.first + len(entries) - 1,
         raw_bytes=len(raw),
@@ -248,9 +307,6 @@ def _entries(raw: bytes) -> list[Entry]:
     return decoded
 
 
-# --- from a store ------------------------------------------------------------------------------------------
-
-
 def read_range(bucket: Bucket, cluster: str, first: int) -> Range:
     """Reads a sealed range. Raises SnapshotMissing, SnapshotDamaged."""
     name = object_name(cluster, first)
@@ -270,8 +326,8 @@ def read_head(bucket: Bucket, cluster: str, first: int) -> Head:
     if not data:
         raise SnapshotMissing(f"{name} in {bucket.url} is empty")
     try:
-        length = _LENGTH.unpack_from(data)[0] + _LENGTH.size if len(data) >= _LENGTH.size else 0
-        if HEAD_BYTES < length <= RAW_BYTES_MAX:
+        length = _LENGTH.size + int.from_bytes(data[: _LENGTH.size], "little")
+        if len(data) == HEAD_BYTES and HEAD_BYTES < length <= RAW_BYTES_MAX:
             data = bucket.read(name, 0, length)
         head, _ = _decode_head(data)
     except SnapshotDamaged as error:

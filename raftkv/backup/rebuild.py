@@ -13,6 +13,7 @@ from raftkv.backup import ranges
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.catalogue import (
     Catalogue,
+    Extent,
     Stretch,
     Upload,
     decode_with_locations,
@@ -106,20 +107,18 @@ def _stretches(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Stret
         yield Stretch(begins)
 
 
-def _range_bounds(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[tuple[int, int]]:
+def _range_bounds(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Extent]:
     """Yields the first and last index of each sealed range, and then of the newest range."""
-    for name in names:
-        if name.startswith(f"{cluster}.") and name.endswith(".range"):
-            first = int(name.split(".")[1])
-            try:
-                yield first, ranges.read_head(bucket, cluster, first).last
-            except SnapshotDamaged:
-                yield first, first  # a reader will report the damage
-    newest = bucket.load(f"{cluster}.log")
+    for first in ranges.sealed_firsts(cluster, names):
+        try:
+            yield Extent(first, ranges.read_head(bucket, cluster, first).last)
+        except SnapshotDamaged:
+            yield Extent(first, first)  # a reader will report the damage
+    newest = bucket.load(ranges.register_name(cluster))
     if newest is not None:
         with contextlib.suppress(SnapshotDamaged):
             head = ranges.decode_range(newest.data).head
-            yield head.first, head.last
+            yield Extent(head.first, head.last)
 
 
 def described(upload: Upload, data: bytes) -> Upload:

@@ -9,19 +9,21 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
+from raftkv.backup import ranges, stretches
 from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.catalogue import OBJECT_BYTES_MAX, Catalogue, Extent, Upload, encode_with_locations
 from raftkv.backup.failures import unless_full
-from raftkv.backup.ranges import Range
+from raftkv.backup.log_reader import LogReader
+from raftkv.backup.ranges import Head, Range, encode_range, head_at, object_name
 from raftkv.backup.schedule import Batch, next_batch
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import StoredLog
-from raftkv.errors import SnapshotDamaged, SnapshotMissing
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 ROUND_BYTES_MAX: Final = 64 << 20  # The mirror gets nothing new while it is being read.
 _REST: Final = 0  # the scrub's number for the ranges that are in no section
@@ -35,17 +37,15 @@ class Repair:
         self._cluster = cluster
         self._step = step
         self._snapshots = PublishedSnapshots(store.with_object_errors(), cluster)
-        self._log = StoredLog(store, cluster)
-        self._scrubbed_ms = 0  # A full store can't record it.
+        self._log = LogReader(store, cluster)
+        self._scrubbed_ms = 0  # stands in for `Catalogue.scrubbed_ms` while the store is full
 
     def scrub(self, catalogue: Catalogue, interval_ms: int) -> Batch:
-        """Reads the snapshots and sections that are due. Their numbers are their last log indexes."""
+        """Reads the snapshots and sections that are due. The schedule knows each by its last log index."""
         sections = {each.last: each.raw_bytes for stretch in catalogue.log for each in stretch.sections}
-        sizes = (
-            ({_REST: 0} if catalogue.log else {})
-            | sections
-            | {each.index: each.bytes for each in catalogue.intact}
-        )
+        sizes = sections | {each.index: each.bytes for each in catalogue.intact}
+        if catalogue.log:
+            sizes[_REST] = 0
         until_ms = max(catalogue.scrubbed_ms, self._scrubbed_ms)
         batch = next_batch(sizes, until_ms, self._store.now_ms(), interval_ms, ROUND_BYTES_MAX)
         if batch.until_ms != until_ms:
@@ -62,14 +62,20 @@ class Repair:
         """Reads the snapshots that a listing shows to be incomplete, and the log after the newest one. With
         `whole_log`, it also looks for missing ranges before that, which costs a request for each range."""
         intact, listed = self._snapshots.catalogue().intact, set(self._store.bucket.names(""))
-        self._verify(
-            lambda snapshot: bool(set(snapshot.objects()) - listed - {snapshot.pin_object}),
-            lambda part: (
-                not intact
-                or part.last > intact[-1].index
-                or (whole_log and self._log.has_holes(part, self._step))
-            ),
-        )
+
+        def lacks_objects(snapshot: Upload) -> bool:
+            return any(name not in listed for name in snapshot.objects() if name != snapshot.pin_object)
+
+        def is_suspect(part: Extent) -> bool:
+            follows_snapshots = not intact or part.last > intact[-1].index
+            return follows_snapshots or (whole_log and self._has_holes(part))
+
+        self._verify(lacks_objects, is_suspect)
+
+    def _has_holes(self, part: Extent) -> bool:
+        """Whether a range is missing in a part of the sealed log. This reads only the heads."""
+        self._step()
+        return any(head is None for _, head in self._log.scan(part))
 
     def verify_state(self, index: int) -> None:
         """Reads what a restore of this log index needs."""
@@ -78,14 +84,34 @@ class Repair:
         )
         self._verify(lambda snapshot: snapshot.index == base, lambda part: part.overlaps(base + 1, index))
 
-    def _verify(self, snapshots: Callable[[Upload], object], parts: Callable[[Extent], bool]) -> None:
+    def _verify(self, snapshots: Callable[[Upload], bool], parts: Callable[[Extent], bool]) -> None:
+        """Reads back the snapshots and the parts of the sealed log that the predicates select, and records
+        the results in the catalogue."""
         catalogue = self._snapshots.catalogue()
         for snapshot in filter(snapshots, catalogue.snapshots):
             self._snapshots.confirm(catalogue, snapshot, self._step)
         for part in filter(parts, self._log.sealed(catalogue)):
-            self._log.verify(part, self._step)
+            self._verify_log(part)
+
+    def _verify_log(self, part: Extent) -> None:
+        """Reads a part of the sealed log back, and records which of its entries are lost."""
+
+        def verified_head(first: int) -> Head | None:
+            self._step()
+            log_range = self._log.read(first)
+            return None if log_range is None else log_range.head
+
+        lost = [extent for extent, head in self._log.scan(part, verified_head) if head is None]
+
+        def record(known: Catalogue) -> Catalogue:
+            was_pruned = not known.log or known.log[0].first > part.first
+            return known if was_pruned else stretches.with_lost(known, part, lost)
+
+        self._store.record_finding(self._cluster, part, record)
 
     def restore_snapshots(self, sources: Sequence[BackupStore]) -> None:
+        """Rewrites the damaged objects of snapshots, from other snapshots in this store or in the
+        `sources`."""
         copies = AnyCopy([self._store, *sources], self._cluster)
         for snapshot in self._snapshots.catalogue().snapshots:
             if snapshot.damage:
@@ -114,15 +140,15 @@ class Repair:
                 yield snapshot.manifest_object, encoded
 
     def restore_log(self, sources: Sequence[BackupStore]) -> None:
-        """The `sources` must have this store's history."""
+        """Puts lost entries back from the `sources`, which must have this store's history."""
         known = self._snapshots.catalogue()
         self._verify(lambda _: False, lambda part: known.has_lost(*part))  # The objects may be back.
         for source in sources:
             for lost in self._snapshots.catalogue().lost:
                 # A patch overwrites the range, which may only lack a permission or a key for now.
-                if self._log.is_beyond_recovery(lost.first) or self._has_all(source, lost):
+                if self._is_beyond_recovery(lost.first) or self._has_all(source, lost):
                     for found in self._ranges(source, lost):
-                        self._log.patch(lost, found)
+                        self._patch(lost, found)
 
     def _has_all(self, source: BackupStore, entries: Extent) -> bool:
         needed = entries.first
@@ -132,10 +158,32 @@ class Repair:
         return needed > entries.last
 
     def _ranges(self, source: BackupStore, entries: Extent) -> Iterator[Range]:
-        log = StoredLog(source, self._cluster)
+        log = LogReader(source, self._cluster)
         newest = log.newest()
         for found in log.ranges_after(source.catalogue(self._cluster), entries.first - 1, newest):
             if found.head.first > entries.last:
                 return
             self._step()
             yield found
+
+    def _is_beyond_recovery(self, first: int) -> bool:
+        """Whether the range that begins at `first` is gone or altered, and not just inaccessible."""
+        try:
+            with suppress(StoreUnavailable):
+                ranges.read_range(self._store.bucket, self._cluster, first)
+        except (SnapshotMissing, SnapshotDamaged):
+            return True
+        return False
+
+    def _patch(self, lost: Extent, source: Range) -> None:
+        """Puts back those of the `lost` entries that `source` has, which is a range of another store."""
+        first, last = max(lost.first, source.head.first), min(lost.last, source.head.last)
+        head = replace(
+            head_at(first, source, replace(source.head, clocks=source.clocks())),
+            previous=ranges.PATCH,
+            revision=source.head.revision if last == source.head.last else 0,
+            as_of_ms=0,
+        )
+        _, data = encode_range(head, source.entries[first - source.head.first : last + 1 - source.head.first])
+        self._store.bucket.write([(object_name(self._cluster, first), data)])
+        self._store.change(self._cluster, partial(stretches.with_patch, patch=Extent(first, last)))

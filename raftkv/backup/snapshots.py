@@ -34,10 +34,10 @@ from raftkv.backup.catalogue import (
     with_locations,
 )
 from raftkv.backup.failures import is_full, unless_full
+from raftkv.backup.log_pruning import expired_ranges, prune_log
 from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.retention import Retention
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import StoredLog
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.image import Section
@@ -91,8 +91,6 @@ class PublishedSnapshots:
             number = codec.number_of_chunk(name)
             name = upload.manifest_object if number is None else upload.chunk_objects(number)[0]
         return f"{name} in {self.url}"
-
-    # --- publishing --------------------------------------------------------------------------------
 
     def publish(
         self,
@@ -216,8 +214,6 @@ class PublishedSnapshots:
             change(lambda known: publishing.give_up(known, upload, self._store.now_ms()))
             self._sweep([other for other in self.catalogue().uploads if other.name == upload.name])
 
-    # --- removing ----------------------------------------------------------------------------------
-
     def delete(self, snapshot: str) -> None:
         """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned."""
         self._remove([self.catalogue().snapshot(snapshot)])
@@ -260,7 +256,7 @@ class PublishedSnapshots:
             removed, log_index = self._prunable(keep, now_log_ms, spared, step)
             with unless_full():  # Only both removals together may make room to record either.
                 self._remove(removed)
-            StoredLog(self._store, self.cluster).prune(log_index)
+            prune_log(self._store, self.cluster, log_index)
             self._remove([upload for upload in self.catalogue().snapshots if upload in removed])
         return Pruned(tuple(snapshot.snapshot for snapshot in removed), tuple(unfinished), log_index)
 
@@ -282,14 +278,14 @@ class PublishedSnapshots:
         self, keep: Retention, now_log_ms: int, spared: Container[str], step: Callable[[], object]
     ) -> tuple[list[Upload], int]:
         """Returns what to remove, after reading back every snapshot that replaces others or the log."""
-        catalogue, log = self.catalogue(), StoredLog(self._store, self.cluster)
+        catalogue = self.catalogue()
         now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
         confirmed: set[str] = set()
         while True:
             prunable, log_index = retention.prunable(catalogue, keep, now_log_ms, self._store.now_ms())
             prunable = [each for each in prunable if each.upload.snapshot not in spared]
             successors = [each.successor for each in prunable]
-            if any(log.expired(log_index)):
+            if any(expired_ranges(self._store, self.cluster, log_index)):
                 successors += [each for each in catalogue.intact if each.index == log_index]
             successor = next((each for each in successors if each.name not in confirmed), None)
             if successor is None:
@@ -372,8 +368,6 @@ class PublishedSnapshots:
             )
             lent[upload.name] = len(kept)
         return lent
-
-    # --- reading -----------------------------------------------------------------------------------
 
     def catalogue(self) -> Catalogue:
         return self._store.catalogue(self.cluster)

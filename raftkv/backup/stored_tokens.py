@@ -12,10 +12,11 @@ from collections.abc import Callable
 from raftkv.backup import ranges
 from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.download import load_download
+from raftkv.backup.log_reader import Newest
 from raftkv.backup.moments import text_of
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Newest, StoredLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.image import Section

@@ -6,17 +6,33 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftkv.backup.catalogue import Catalogue, Extent, Section, Stretch
+from raftkv.backup.catalogue import NO_END, Catalogue, Extent, Section, Stretch
+from raftkv.backup.ranges import Head
 
 
 def begin_stretch(catalogue: Catalogue, first: int, ended: int) -> Catalogue:
-    """Starts a stretch at `first`, initially or after a gap. Drops an earlier stretch that has no range."""
+    """Starts a stretch at `first`, in a store that has the log up to the index `ended`. The entries between
+    the two are recorded as lost, unless this is the first stretch. Drops an earlier stretch that has no
+    range."""
     kept = [stretch for stretch in catalogue.log if stretch.first <= ended]
-    if kept and kept[-1].last == 0:
+    if kept and kept[-1].is_growing:
         kept[-1] = replace(kept[-1], last=ended)
-    missing = Extent(max(ended + 1, catalogue.log[0].first if catalogue.log else first), first - 1)
-    catalogue = with_lost(catalogue, Extent(missing.first, 1 << 62), [missing])
+    log_begins = catalogue.log[0].first if catalogue.log else first
+    missing = Extent(max(ended + 1, log_begins), first - 1)
+    catalogue = with_lost(catalogue, Extent(missing.first, NO_END), [missing])
     return replace(catalogue, log=(*kept, Stretch(first)))
+
+
+def summarized(section: Section, heads: Sequence[Head]) -> Section:
+    """Fills in the times and the size from the section's readable ranges. At an end where entries are lost,
+    the given time stays, so that a search for their times looks here and fails."""
+    times_ms = [time_ms for head in heads for time_ms in head.bounds_ms]
+    if not heads or heads[0].first > section.first:
+        times_ms.append(section.earliest_ms)
+    if not heads or heads[-1].last < section.last:
+        times_ms.append(section.latest_ms)
+    raw_bytes = sum(head.raw_bytes for head in heads)
+    return replace(section, earliest_ms=min(times_ms), latest_ms=max(times_ms), raw_bytes=raw_bytes)
 
 
 def add_section(catalogue: Catalogue, section: Section) -> Catalogue:
@@ -39,11 +55,10 @@ def drop_log(catalogue: Catalogue, first: int, pruned_ms: int = 0, rest: Section
     for stretch in catalogue.log:
         if stretch.first >= first:
             kept.append(stretch)
-        elif not stretch.last or stretch.last >= first:
-            sections = (
-                *([rest] if rest else []),
-                *(each for each in stretch.sections if each.first >= first),
-            )
+        elif stretch.covers(first):
+            sections = tuple(each for each in stretch.sections if each.first >= first)
+            if rest is not None:
+                sections = (rest, *sections)
             if sections and sections[0].first != first:  # Another process has just added one across `first`.
                 sections = ()
             kept.append(replace(stretch, first=first, sections=sections, pruned_ms=pruned_ms))

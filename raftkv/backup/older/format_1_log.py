@@ -7,18 +7,21 @@ removed by a leader with the first release, or after the store has been converte
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
 from raftkv.backup import ranges
 from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.log_reader import Newest
 from raftkv.backup.older import format_1
 from raftkv.backup.older.format_1 import Chain, Index
-from raftkv.backup.ranges import Head, Range
+from raftkv.backup.ranges import Head, Range, head_after
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, Newest, StoredLog, head_after
+from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import SnapshotMissing, StoreFenced
 
 MARK_RANGES: Final = 64
@@ -42,15 +45,7 @@ class CompatibleLog(StoredLog):
             return entries if known else format_1.with_chain(entries, chain)
 
         self._change_index(add_chain)
-        head = Head(
-            cluster=self.cluster,
-            first=index + 1,
-            last=index,
-            base_term=term,
-            previous="",
-            raw_bytes=0,
-            log_time_ms=log_time_ms,
-        )
+        head = Head.of_new_stretch(self.cluster, index, term, log_time_ms)
         return Newest(Range(head, (), "", 0), None, stated=False)
 
     def add(self, newest: Newest, addition: Addition) -> Newest:
@@ -74,15 +69,19 @@ class CompatibleLog(StoredLog):
         if not self._store.has_format_1():
             return super().newest()
         for chain in reversed(format_1.chains(self._bucket.index_of_format_1(), self.cluster)):
-            firsts = [chain.marks[-1]]
-            try:
-                while True:
-                    firsts.append(ranges.read_head(self._bucket, self.cluster, firsts[-1]).last + 1)
-            except SnapshotMissing:
-                self._unmarked = len(firsts) - 1
-            if self._unmarked:
-                return _end_at(ranges.read_range(self._bucket, self.cluster, firsts[-2]))
+            heads = list(self._heads_from(chain.marks[-1]))
+            self._unmarked = len(heads)
+            if heads:
+                return _end_at(ranges.read_range(self._bucket, self.cluster, heads[-1].first))
         return None
+
+    def _heads_from(self, first: int) -> Iterator[Head]:
+        """Follows the ranges to the first one that is missing. Nothing else marks the end in format 1."""
+        with suppress(SnapshotMissing):
+            while True:
+                head = ranges.read_head(self._bucket, self.cluster, first)
+                yield head
+                first = head.last + 1
 
     def enter_sections(self) -> Catalogue:
         """Format 1 has no sections."""
@@ -90,15 +89,14 @@ class CompatibleLog(StoredLog):
 
     def _times(self, added: Range) -> tuple[tuple[int, int], ...]:
         """Returns (index, time by which the entries up to that index were made), ascending in both."""
-        times: list[tuple[int, int]] = []
+        last_index_by_time: dict[int, int] = {}
         time_ms = self._store.now_ms()
         for index, (_, latest_ms) in reversed(list(enumerate(added.times(), added.head.first))):
             # Only commands carry a time. Other entries count as made with the next command.
-            if added.entries[index - added.head.first][1][:1] == ranges.COMMANDS:
-                time_ms = min(time_ms, latest_ms - latest_ms % -TIME_STEP_MS)
-            if not times or times[-1][1] != time_ms:
-                times.append((index, time_ms))
-        return tuple(reversed(times))
+            if added.payload_at(index)[:1] == ranges.COMMANDS:
+                time_ms = min(time_ms, math.ceil(latest_ms / TIME_STEP_MS) * TIME_STEP_MS)
+            last_index_by_time.setdefault(time_ms, index)
+        return tuple((index, time_ms) for time_ms, index in sorted(last_index_by_time.items()))
 
     def _with_mark(self, entries: Index, first: int) -> Index:
         chains = format_1.chains(entries, self.cluster)

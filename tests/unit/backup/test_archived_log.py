@@ -11,9 +11,11 @@ from hypothesis import strategies as st
 
 from raftkv.backup import stored_log
 from raftkv.backup.catalogue import Stretch
+from raftkv.backup.log_pruning import prune_log
+from raftkv.backup.log_reader import Newest
 from raftkv.backup.ranges import Clock, Entry, Head, decode_range, encode_range, object_name
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, Newest, StoredLog
+from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket
@@ -240,7 +242,7 @@ def test_prune_deletes_only_ranges_entirely_before_the_oldest_snapshot(log: Log)
     log.archived.enter_sections()
     before = len(log.sealed())
     for oldest in range(1, 161):
-        log.archived.prune(oldest)
+        prune_log(log.store, CLUSTER, oldest)
         if oldest >= 20:
             assert log.read_from(oldest) == entries(oldest + 1, 160)
     assert [stretch.last for stretch in log.stretches()] == [0]
@@ -266,9 +268,9 @@ def test_interrupted_prune_resumes(log: Log, monkeypatch: pytest.MonkeyPatch) ->
         with monkeypatch.context() as patch:
             patch.setattr(log.bucket, "remove", remove_some)
             with pytest.raises(SnapshotMissing, match="cut"):
-                log.archived.prune(80)
+                prune_log(log.store, CLUSTER, 80)
         assert log.read_from(80) == entries(81, 100)
-    log.archived.prune(80)
+    prune_log(log.store, CLUSTER, 80)
     (stretch,) = log.stretches()
     assert min(log.sealed()) == stretch.first
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raftkv.backup import ranges
 from raftkv.backup.backup import LEVEL_WAIT_S
 from raftkv.backup.catalogue import Catalogue, Stretch
+from raftkv.backup.log_reader import Newest
 from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.moments import NotRestorable
 from raftkv.backup.older import format_1
@@ -19,7 +20,7 @@ from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import Target, recover
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, Newest
+from raftkv.backup.stored_log import Addition
 from raftkv.errors import BadRequest, SnapshotDamaged
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup.test_backup import Member
