@@ -26,7 +26,8 @@ from cluster.commands.output import escaped, output_option, preview, print_json,
 from cluster.commands.store import cluster_option, is_newest, moment, opened, store_option, target_options
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import NotRestorable, text_of
-from raftkv.backup.recovery import History, Recovered, Reporter, Target, read_history
+from raftkv.backup.recovery import History, Recovered, Target, read_history
+from raftkv.backup.replayer import Reporter
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.kv.machine import prefix_end
 from raftkv.kv.record import Key

@@ -18,7 +18,8 @@ requested point, or it fails and names the points that it can restore.** Absence
     older/           the first release's format, which clusters at level 1 still write
     backup.py        runs all of this on the leader, through `snapshot_shipper.py` and `log_shipper.py`
     log_shipper.py   sends the log; also `position.py`, `leader_clocks.py` and `history_check.py`
-    recovery.py      restores a past state; also `replay.py`, `stored_tokens.py` and `download.py`
+    timeline.py      which moments a store has; `moments.py` finds the log entry of a time
+    recovery.py      restores one, through `replayer.py`, `replay.py`, `stored_tokens.py` and `download.py`
     restorable.py    decides which objects of values the backups still need
     mirror.py        copies the backups into a second store, reading through `any_copy.py`
     repair.py        finds damage and repairs it from any other copy; `schedule.py` says when to look

@@ -3,75 +3,95 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from dataclasses import dataclass
+from typing import Final, Literal
 
 from raftkv.backup import ranges
 from raftkv.backup.changes import Changes
+from raftkv.backup.moments import Moment
 from raftkv.backup.ranges import Range
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry
 from raftkv.kv.machine import Machine
+from raftkv.snapshot.codec import Manifest
 
 FOUNDED_INDEX: Final = 1  # where a log begins: the membership entry
 
 
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """Where a replay ends: after a log entry, or after the command that created a revision."""
+
+    unit: Literal["log entry", "revision"]
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.unit} {self.number}"
+
+    def position_of(self, index: int, revision: int) -> int:
+        """Returns how far a state has come, in the unit of `number`."""
+        return revision if self.unit == "revision" else index
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """The state that a replay starts from. It has all of its last entry, whose term is `term`."""
+
+    machine: Machine
+    term: int
+    snapshot: Manifest | None  # what the machine was loaded from; None if it began empty
+
+
 class Replay:
-    """Applies archived entries up to an index, or until a revision is reached. 0 means no such limit."""
+    """Advances the machine of `base` in place, until it reaches `goal`."""
 
-    def __init__(
-        self, machine: Machine | None = None, term: int = 0, *, to_index: int = 0, to_revision: int = 0
-    ):
-        self.to_index = to_index
-        self.to_revision = to_revision
-        self.start(machine or Machine(), term)
-
-    def start(self, machine: Machine, term: int) -> None:
-        self.machine = machine
-        self._from = self._position
-        self.term = term
+    def __init__(self, base: Base, goal: Goal) -> None:
+        self.machine = base.machine
+        self.snapshot = base.snapshot
+        self.term = base.term  # of the last applied entry
+        self.time_ms = 0  # the Unix time by which that entry was written; 0 until one is replayed
+        self.ends_inside_entry = False  # whether only some of its commands were applied
         self.entries = 0
         self.ranges = 0
-        self.time_ms = 0
-        self.partly = False  # only some commands of the last entry were applied
+        self._goal = goal
+        self._start = self._position
 
     @property
     def _position(self) -> int:
-        return self.machine.revision if self.to_revision else self.machine.applied_index
+        return self._goal.position_of(self.machine.applied_index, self.machine.revision)
 
     @property
-    def _end(self) -> int:
-        return self.to_revision or self.to_index
+    def moment(self) -> Moment:
+        return Moment(self.machine.applied_index, self.machine.revision, self.time_ms)
 
     @property
     def progress(self) -> tuple[int, int]:
-        """The amount done and the total, in revisions or entries."""
-        return self._position - self._from, self._end - self._from
+        """The amount done and the total, in the goal's unit."""
+        return self._position - self._start, self._goal.number - self._start
 
-    def reached_target(self) -> bool:
-        return self._position >= self._end
+    def is_done(self) -> bool:
+        return self._position >= self._goal.number
 
-    def run(self, log_range: Range, changes: Changes | None = None) -> bool:
-        """Applies the range, and returns True if the target is reached. Raises SnapshotDamaged."""
+    def run(self, log_range: Range, changes: Changes | None = None) -> None:
+        """Applies those entries of the range that lead up to the goal. Raises SnapshotDamaged."""
         machine = self.machine
         if log_range.head.first <= machine.applied_index + 1 and machine.applied_index > FOUNDED_INDEX:
             self._check_same_history(log_range)
         self.ranges += 1
-        for (index, (term, payload)), (_, latest_ms) in zip(
-            enumerate(log_range.entries, log_range.head.first), log_range.times(), strict=True
-        ):
+        for index, written in enumerate(log_range.times(), log_range.head.first):
             if index <= machine.applied_index:
                 continue
+            payload = log_range.payload_at(index)
             try:
-                self.partly = not apply_entry(machine, index, payload, self._reached_revision)
+                self.ends_inside_entry = not apply_entry(machine, index, payload, self._reached_revision)
             except ValueError as error:
                 raise SnapshotDamaged(f"the archived log entry {index} can't be read: {error}") from error
-            self.term, self.time_ms = term, latest_ms
+            self.term, self.time_ms = log_range.term_at(index), written.latest_ms
             self.entries += 1
             if changes is not None:
-                changes.add(machine, latest_ms)
-            if self.reached_target():
-                return True
-        return False
+                changes.add(machine, self.time_ms)
+            if self.is_done():
+                return
 
     def _check_same_history(self, log_range: Range) -> None:
         index = self.machine.applied_index
@@ -82,7 +102,7 @@ class Replay:
             )
 
     def _reached_revision(self) -> bool:
-        return self.to_revision > 0 and self.machine.revision >= self.to_revision
+        return self._goal.unit == "revision" and self.is_done()
 
 
 def apply_entry(

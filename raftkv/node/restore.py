@@ -25,7 +25,8 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from raftkv.backup.recovery import Progress, Recovered
+from raftkv.backup.recovery import Recovered
+from raftkv.backup.replayer import Progress
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk

@@ -14,7 +14,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from raftkv.backup.recovery import Progress
+from raftkv.backup.replayer import Progress
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
 from raftkv.kv import record
