@@ -12,7 +12,7 @@ requested point, or it fails and names the points that it can restore.** Absence
     stores.py        the stores that a node can reach, and which is the cluster's; also `move_record.py`
     store.py         the store's identity, and a catalogue for each cluster in it; also `rebuild.py`
     catalogue.py     what a store has of a cluster; `publishing.py`, `retention.py` and `stretches.py` decide
-    snapshots.py     uploads snapshots and removes old ones
+    snapshots.py     uploads snapshots and removes old ones; `snapshot_reader.py` reads and verifies them
     stored_log.py    appends to the committed log between snapshots; `ranges.py` has its format
     log_reader.py    reads that log, and `log_pruning.py` removes its beginning
     older/           the first release's format, which clusters at level 1 still write

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cache
 
 from raftkv.backup.catalogue import Upload
-from raftkv.backup.snapshots import PublishedSnapshots
+from raftkv.backup.snapshot_reader import SnapshotReader
 from raftkv.backup.store import BackupStore
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import Manifest
@@ -20,12 +20,12 @@ class AnyCopy:
     """A `Reader` that tries the stores in order. It remembers their catalogues, so use it for only one round.
     Its methods block, and raise StoreUnavailable."""
 
-    advice = PublishedSnapshots.advice
+    advice = SnapshotReader.advice
 
     def __init__(self, stores: Sequence[BackupStore], cluster: str) -> None:
-        self._readers = [PublishedSnapshots(each.with_object_errors(), cluster) for each in stores]
-        self._catalogue_of = cache(PublishedSnapshots.catalogue)
-        self._manifest_in = cache(PublishedSnapshots.manifest)
+        self._readers = [SnapshotReader(each.with_object_errors(), cluster) for each in stores]
+        self._catalogue_of = cache(SnapshotReader.catalogue)
+        self._manifest_in = cache(SnapshotReader.manifest)
 
     def location(self, name: str) -> str:
         return self._readers[0].location(name)
@@ -44,7 +44,7 @@ class AnyCopy:
                     return data[offset:][:size]
         raise SnapshotMissing(f"no store has chunk {number} of {snapshot}")
 
-    def _candidates(self, snapshot: str) -> Iterator[tuple[PublishedSnapshots, Upload, Manifest]]:
+    def _candidates(self, snapshot: str) -> Iterator[tuple[SnapshotReader, Upload, Manifest]]:
         """The snapshot itself comes first, so that no other manifest is read while it is intact."""
         for reader in self._readers:
             uploads = self._catalogue_of(reader).snapshots

@@ -12,6 +12,7 @@ snapshot from after it (`Catalogue.damaged_index`).
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
@@ -46,8 +47,16 @@ class Run(msgspec.Struct, frozen=True, array_like=True):
     count: int
     source: int
 
+    @property
+    def numbers(self) -> range:
+        return range(self.first, self.first + self.count)
 
-ChunkLocation = tuple[str, int]  # (the upload that sent it, its number in that upload)
+
+class ChunkLocation(NamedTuple):
+    upload: str  # the name of the upload that sent the chunk
+    number: int  # in that upload
+
+
 Shared = dict[str, tuple[Run, ...]]  # by the name of the upload that sent these chunks
 
 
@@ -67,6 +76,8 @@ class Stage(Enum):
 
 
 class Pin(Enum):
+    """Where a snapshot's pin comes from. A mirror has to tell a removed pin from a lost one."""
+
     NEVER = "never"  # This includes a snapshot that was published again in a store that had lost its pin.
     OWN = "own"
     COPIED = "copied"  # A mirror has it from the cluster's store, and it ends when it is removed there.
@@ -80,8 +91,8 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """
 
     name: str  # the prefix of its objects' names
-    snapshot: str
-    term: int
+    snapshot: str  # the snapshot's id
+    term: int  # in which the publisher led
     publisher: str
     time_ms: int  # when it began; Unix time
     chunks: int
@@ -121,11 +132,13 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     @property
     def index(self) -> int:
-        return index_and_revision(self.snapshot)[0]
+        index, _ = index_and_revision(self.snapshot)
+        return index
 
     @property
     def revision(self) -> int:
-        return index_and_revision(self.snapshot)[1]
+        _, revision = index_and_revision(self.snapshot)
+        return revision
 
     @property
     def sent_bytes(self) -> int:
@@ -146,18 +159,19 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     def locations(self) -> list[ChunkLocation]:
         """Returns the location of each chunk."""
-        locations = [(self.name, number) for number in range(self.chunks)]
+        locations = [ChunkLocation(self.name, number) for number in range(self.chunks)]
         for name, runs in self.shared.items():
             for run in runs:
                 end = run.first + run.count
-                locations[run.first : end] = [(name, run.source + n) for n in range(run.count)]
+                locations[run.first : end] = [ChunkLocation(name, run.source + n) for n in range(run.count)]
         return locations
 
     def chunk_objects(self, number: int) -> list[str]:
+        """Returns the names of the objects that hold a chunk, which may be another upload's."""
         name, position = self.name, number
         for other, runs in self.shared.items():
             for run in runs:
-                if run.first <= number < run.first + run.count:
+                if number in run.numbers:
                     name, position = other, run.source + number - run.first
         parts = self.parts.get(str(number), 1)
         return [f"{name}.{position:05d}.{part}" for part in range(parts)]
@@ -255,6 +269,10 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return [snapshot for snapshot in self.snapshots if not snapshot.damage]
 
     @property
+    def newest_intact(self) -> Upload | None:
+        return next(reversed(self.intact), None)
+
+    @property
     def damaged_index(self) -> int:
         """The index of the latest known damage, or 0. An intact snapshot from there on is unaffected."""
         snapshots = (snapshot.index for snapshot in self.snapshots if snapshot.damage)
@@ -292,9 +310,12 @@ def restorable_since_ms(catalogue: Catalogue) -> int:
     """Returns the Unix time since which every point can be restored, or 0. That is the time of the first
     undamaged snapshot from which the log continues without a gap.
     """
+    if not catalogue.log:
+        return 0
     lost_until = catalogue.lost[-1].last if catalogue.lost else 0
-    for snapshot in catalogue.intact if catalogue.log else ():
-        if snapshot.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor, lost_until):
+    first_index = max(catalogue.log[-1].first - 1, catalogue.values_floor, lost_until)
+    for snapshot in catalogue.intact:
+        if snapshot.index >= first_index:
             return time_of(snapshot.snapshot)
     return 0
 
@@ -355,8 +376,10 @@ def encode_with_locations(manifest: Manifest, shared: Shared) -> bytes:
 
 def decode_with_locations(data: bytes) -> tuple[Manifest, Shared]:
     """Raises SnapshotDamaged."""
-    text, digest, locations = (*data.split(b"\n", 2), b"", b"")[:3]
-    return decode_manifest(text + b"\n" + digest + b"\n"), checked(locations, Shared) if locations else {}
+    text, _, rest = data.partition(b"\n")
+    digest, _, locations = rest.partition(b"\n")
+    manifest = decode_manifest(text + b"\n" + digest + b"\n")
+    return manifest, checked(locations, Shared) if locations else {}
 
 
 def with_locations(upload: Upload, manifest: Manifest, shared: Shared) -> Upload:
@@ -369,5 +392,5 @@ def with_locations(upload: Upload, manifest: Manifest, shared: Shared) -> Upload
 
 def parts_of(manifest: Manifest) -> dict[str, int]:
     """Returns the number of objects of each chunk that needs more than one."""
-    parts = {str(n): -(-chunk.bytes // OBJECT_BYTES_MAX) for n, chunk in enumerate(manifest.chunks)}
+    parts = {str(n): math.ceil(chunk.bytes / OBJECT_BYTES_MAX) for n, chunk in enumerate(manifest.chunks)}
     return {number: count for number, count in parts.items() if count > 1}

@@ -30,9 +30,8 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
             tokens.replace(newest)
         elif self.valid_ids is not None:
             for token in list(tokens):
-                if token.id not in self.valid_ids and not isinstance(
-                    token, User
-                ):  # Nodes list users elsewhere.
+                # Nodes list users elsewhere, so `valid_ids` says nothing about them.
+                if token.id not in self.valid_ids and not isinstance(token, User):
                     tokens.delete(token.id)
 
 
@@ -50,4 +49,4 @@ def save_download(store: BackupStore, cluster: str, download: Download) -> None:
     """Call this after the snapshot is in `store`."""
     name = f"{cluster}.download"
     index = max(upload.index for upload in store.catalogue(cluster).snapshots)
-    store.save(name, msgspec.structs.replace(download, index=index), store.load(name, Download)[1])
+    store.save(name, msgspec.structs.replace(download, index=index), store.load(name, Download).version)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftkv.backup.store import BackupStore
+from raftkv.backup.store import BackupStore, Loaded
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
 
@@ -45,10 +45,10 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
         return () if self.is_finished else self.previous
 
 
-def load_move(store: BackupStore, cluster: str) -> tuple[MoveRecord, str | None]:
+def load_move(store: BackupStore, cluster: str) -> Loaded[MoveRecord]:
     """Returns the record and its version. A store that the cluster never moved to has an empty record."""
     record, version = store.load(f"{cluster}.move", MoveRecord)
-    return record or MoveRecord(), version
+    return Loaded(record or MoveRecord(), version)
 
 
 def save_move(store: BackupStore, cluster: str, record: MoveRecord, version: str | None) -> None:

@@ -64,7 +64,7 @@ def claim(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
     """
     check_leads(catalogue, upload.term, upload.publisher)
     stored = {location for snapshot in catalogue.snapshots for location in snapshot.locations()}
-    if any(location not in stored for location in upload.locations() if location[0] != upload.name):
+    if any(location not in stored for location in upload.locations() if location.upload != upload.name):
         upload = replace(upload, shared={})
     others = [
         other.with_stage(Stage.ABORTED, now_ms)
@@ -84,7 +84,11 @@ def check_leads(catalogue: Catalogue, term: int, publisher: str) -> None:
 
 
 def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
-    """Marks the upload as complete. Raises StoreFenced."""
+    """Marks the upload as complete. Raises StoreFenced.
+
+    A snapshot that is listed already is uploaded again if it is damaged. The new upload then replaces the old
+    one, and takes over its pin.
+    """
     known = next((other for other in catalogue.uploads if other.name == upload.name), None)
     if known is not None and known.state == "whole":
         return catalogue  # an earlier commit timed out, but did happen
@@ -98,6 +102,7 @@ def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
 
 
 def give_up(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
+    """Aborts the upload, unless its commit has arrived after all."""
     known = [other for other in catalogue.uploads if other.name == upload.name and other.state == "uploading"]
     return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in known))
 
@@ -129,6 +134,8 @@ def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue
 
 
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
+    """Returns the uploads that have objects to remove: those that were never swept, those whose late writes
+    have all arrived, and those that lend fewer chunks than at their last sweep."""
     needed = referenced_chunks(catalogue)
     return [
         upload
@@ -140,7 +147,8 @@ def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
 
 
 def swept(catalogue: Catalogue, gone: Mapping[str, int], now_ms: int) -> Catalogue:
-    """Records a sweep. `gone` maps each swept upload to the number of its chunks that are still shared."""
+    """Records a sweep. `gone` maps each swept upload to the number of its chunks that are still shared. An
+    upload is forgotten once it has none, and no late write can arrive."""
     after = []
     for upload in catalogue.uploads:
         if upload.name not in gone:
@@ -187,14 +195,17 @@ def shared_chunks(chunks: Sequence[Chunk], other: Upload, other_chunks: Sequence
         location = locations.get((chunk.sha256, chunk.bytes))
         if location is None:
             continue
-        name, position = location
-        runs = runs_by_upload.setdefault(name, [])
-        last = runs[-1] if runs else Run(0, 0, 0)
-        if runs and (last.first + last.count, last.source + last.count) == (number, position):
-            runs[-1] = replace(last, count=last.count + 1)
+        runs = runs_by_upload.setdefault(location.upload, [])
+        if runs and _continues(runs[-1], number, location.number):
+            runs[-1] = replace(runs[-1], count=runs[-1].count + 1)
         else:
-            runs.append(Run(number, 1, position))
+            runs.append(Run(first=number, count=1, source=location.number))
     largest = sorted(
         runs_by_upload, key=lambda name: sum(run.count for run in runs_by_upload[name]), reverse=True
     )
     return {name: tuple(runs_by_upload[name]) for name in largest[:SHARED_UPLOADS_MAX]}
+
+
+def _continues(run: Run, number: int, source: int) -> bool:
+    """Whether a chunk follows the run, both in the new snapshot and in the upload that stores it."""
+    return number == run.first + run.count and source == run.source + run.count

@@ -21,7 +21,7 @@ from raftkv.backup.failures import unless_full
 from raftkv.backup.log_reader import LogReader
 from raftkv.backup.ranges import Head, Range, encode_range, head_at, object_name
 from raftkv.backup.schedule import Batch, next_batch
-from raftkv.backup.snapshots import PublishedSnapshots
+from raftkv.backup.snapshot_reader import SnapshotReader
 from raftkv.backup.store import BackupStore
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
@@ -36,7 +36,7 @@ class Repair:
         self._store = store
         self._cluster = cluster
         self._step = step
-        self._snapshots = PublishedSnapshots(store.with_object_errors(), cluster)
+        self._snapshots = SnapshotReader(store.with_object_errors(), cluster)
         self._log = LogReader(store, cluster)
         self._scrubbed_ms = 0  # stands in for `Catalogue.scrubbed_ms` while the store is full
 

@@ -1,4 +1,4 @@
-"""Uploads, reads and removes a cluster's snapshots in a backup store.
+"""Uploads and removes a cluster's snapshots in a backup store, as `publishing.py` and `retention.py` decide.
 
 A snapshot is copied chunk by chunk, with its original manifest, and each chunk is verified on the way. Chunks
 that the store already has are not sent again. The catalogue (`catalogue.py`) records where every object is
@@ -15,48 +15,29 @@ import hashlib
 import secrets
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from msgspec.structs import replace
 
 from raftkv.backup import publishing, retention
-from raftkv.backup.bucket import Bucket
 from raftkv.backup.catalogue import (
     OBJECT_BYTES_MAX,
     Catalogue,
     Pin,
     Shared,
     Upload,
-    decode_with_locations,
     encode_with_locations,
     parts_of,
-    with_damage,
     with_locations,
 )
 from raftkv.backup.failures import is_full, unless_full
 from raftkv.backup.log_pruning import expired_ranges, prune_log
 from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.retention import Retention
-from raftkv.backup.store import BackupStore
+from raftkv.backup.snapshot_reader import SnapshotReader
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
-from raftkv.kv.image import Section
-from raftkv.kv.objects import ObjectTable
-from raftkv.model import Membership
-from raftkv.snapshot import codec
-from raftkv.snapshot.codec import Chunk, Manifest
-from raftkv.snapshot.loader import read_section
+from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import Reader, damaged
-
-
-@dataclass(frozen=True, slots=True)
-class Listed:
-    """`damage` says why the snapshot is unreadable, or is "". If the manifest itself is unreadable,
-    `manifest` has only the fields that the catalogue records.
-    """
-
-    manifest: Manifest
-    damage: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,28 +50,8 @@ class Pruned:
     log_index: int = 0
 
 
-class PublishedSnapshots:
-    """A `Reader` of one cluster's snapshots. Its methods block, and several threads may call them at once."""
-
-    advice = "Restore without it: the previous snapshot and the log after it lead to the same state."
-
-    def __init__(self, store: BackupStore, cluster: str) -> None:
-        self._store = store
-        self._bucket = store.bucket
-        self.cluster = cluster
-        self._known: dict[str, Upload] = {}  # by snapshot id, once the manifest was read
-
-    @property
-    def url(self) -> str:
-        return self._store.url
-
-    def location(self, name: str) -> str:
-        """Describes where an object or a snapshot's file is stored, for error messages."""
-        upload = self._known.get(codec.snapshot_of_file(name) or "")
-        if upload is not None:
-            number = codec.number_of_chunk(name)
-            name = upload.manifest_object if number is None else upload.chunk_objects(number)[0]
-        return f"{name} in {self.url}"
+class PublishedSnapshots(SnapshotReader):
+    """Its methods block. Several threads and processes may call them at once."""
 
     def publish(
         self,
@@ -112,7 +73,7 @@ class PublishedSnapshots:
         for existing in self.catalogue().intact:
             if existing.snapshot == snapshot and not self.verify(snapshot):
                 return existing
-        upload = replace(self._upload(manifest, term, publisher), sent_log_ms=sent_log_ms)
+        upload = replace(self._new_upload(manifest, term, publisher), sent_log_ms=sent_log_ms)
         try:
             upload = self._claim(manifest, upload, should_continue)
             self._bucket.write(_objects(source, manifest, upload, should_continue))
@@ -128,7 +89,7 @@ class PublishedSnapshots:
     def is_worth_sending(self, manifest: Manifest, log_index: int) -> bool:
         """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
         _, shared = self._to_share(manifest)
-        upload = with_locations(self._upload(manifest, manifest.term, ""), manifest, shared)
+        upload = with_locations(self._new_upload(manifest, manifest.term, ""), manifest, shared)
         return publishing.is_worth_sending(self.catalogue(), upload, log_index)
 
     def copy(
@@ -157,18 +118,24 @@ class PublishedSnapshots:
         sharing = self._store.allows_sharing(manifest.membership.level)
         other, shared = self._to_share(manifest) if sharing else (None, {})
         requested = replace(upload, shared=shared)
-        numbers = (number for run in requested.runs for number in range(run.first, run.first + run.count))
-        if other is not None and not all(
-            should_continue() and self.sound_chunk(requested, number, manifest.chunks[number])
-            for number in numbers
-        ):
+        if other is not None and not self._can_read_shared(requested, manifest, should_continue):
+            # This records the damage. The upload then sends every chunk itself.
             self.confirm(self.catalogue(), other, should_continue)
             requested = upload
         after = self._change(lambda known: publishing.claim(known, requested, self._store.now_ms()))
-        shared = next(other.shared for other in after.uploads if other.name == upload.name)
+        shared = next(claimed.shared for claimed in after.uploads if claimed.name == upload.name)
         if other is not None and shared:
             self._bucket.read(other.manifest_object)  # see `_discard` for the reason
         return with_locations(upload, manifest, shared)
+
+    def _can_read_shared(
+        self, upload: Upload, manifest: Manifest, should_continue: Callable[[], bool]
+    ) -> bool:
+        return all(
+            should_continue() and self.sound_chunk(upload, number, manifest.chunks[number])
+            for run in upload.runs
+            for number in run.numbers
+        )
 
     def _to_share(self, manifest: Manifest) -> tuple[Upload | None, Shared]:
         """Returns an earlier snapshot to share with, and the chunks that the two have in common."""
@@ -176,14 +143,14 @@ class PublishedSnapshots:
         if other is None:
             return None, {}
         try:
-            return other, publishing.shared_chunks(
-                manifest.chunks, other, self._manifest(other, ObjectErrors(self._bucket)).chunks
-            )
+            other_manifest = self._manifest(other, ObjectErrors(self._bucket))
         except SnapshotDamaged:
             self.verify(other.snapshot)  # records the damage, so that the next upload picks another
             return None, {}
+        return other, publishing.shared_chunks(manifest.chunks, other, other_manifest.chunks)
 
-    def _upload(self, manifest: Manifest, term: int, publisher: str) -> Upload:
+    def _new_upload(self, manifest: Manifest, term: int, publisher: str) -> Upload:
+        """Each attempt has a random name, so that a late write of an earlier one can't touch its objects."""
         return Upload(
             name=f"{self.cluster}.{manifest.id}.{secrets.token_hex(4)}",
             snapshot=manifest.id,
@@ -225,11 +192,9 @@ class PublishedSnapshots:
         upload = self.catalogue().snapshot(snapshot)
         if reason:
             self._bucket.write([(upload.pin_object, reason.encode())])
-        self._change(
-            lambda known: known.with_uploads(
-                known.snapshot(snapshot).with_pin(pin if reason else Pin.REMOVED, reason)
-            )
-        )
+        else:
+            pin = Pin.REMOVED
+        self._change(lambda known: known.with_uploads(known.snapshot(snapshot).with_pin(pin, reason)))
         if not reason:
             self._bucket.remove([upload.pin_object])
 
@@ -254,7 +219,9 @@ class PublishedSnapshots:
         log_index = 0
         if keep is not None:
             removed, log_index = self._prunable(keep, now_log_ms, spared, step)
-            with unless_full():  # Only both removals together may make room to record either.
+            # A full store may have no room to record the removal of the snapshots until the log is gone too.
+            # So that is tried before and after.
+            with unless_full():
                 self._remove(removed)
             prune_log(self._store, self.cluster, log_index)
             self._remove([upload for upload in self.catalogue().snapshots if upload in removed])
@@ -277,7 +244,11 @@ class PublishedSnapshots:
     def _prunable(
         self, keep: Retention, now_log_ms: int, spared: Container[str], step: Callable[[], object]
     ) -> tuple[list[Upload], int]:
-        """Returns what to remove, after reading back every snapshot that replaces others or the log."""
+        """Returns the snapshots to remove, and the index up to which to remove the log.
+
+        Every snapshot that is to replace others or the log is read back first. If it is damaged, retention
+        keeps more, so the decision is repeated until it relies only on snapshots that were read.
+        """
         catalogue = self.catalogue()
         now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
         confirmed: set[str] = set()
@@ -293,38 +264,6 @@ class PublishedSnapshots:
             catalogue = self.confirm(catalogue, successor, step)
             confirmed.add(successor.name)
 
-    def verify(self, snapshot: str) -> str:
-        """Like `confirm`. Returns what is wrong with the snapshot, or "". Raises SnapshotMissing."""
-        catalogue = self.catalogue()
-        return self.confirm(catalogue, catalogue.snapshot(snapshot)).snapshot(snapshot).damage
-
-    def confirm(
-        self, catalogue: Catalogue, upload: Upload, step: Callable[[], object] = lambda: None
-    ) -> Catalogue:
-        """Reads a snapshot back, records the result, and returns `catalogue` with it. `step` is called before
-        each read."""
-        damage, bad = "", set()
-        try:
-            locations = upload.locations()
-            for number, chunk in enumerate(self._manifest(upload, ObjectErrors(self._bucket)).chunks):
-                step()
-                if self.sound_chunk(upload, number, chunk) is None:
-                    bad.add(locations[number])
-                    damage = damage or str(damaged(self, chunk.name, f"chunk {number} is gone or altered"))
-        except SnapshotDamaged as error:
-            damage = str(error)
-        record = partial(with_damage, upload=upload, damage=damage, chunks=bad)
-        self._store.record_finding(self.cluster, upload.name, record)
-        return record(catalogue)
-
-    def sound_chunk(self, upload: Upload, number: int, chunk: Chunk) -> bytes | None:
-        """Returns a chunk of the upload as it is stored, or None unless it can be read and equals `chunk`."""
-        with contextlib.suppress(SnapshotMissing, SnapshotDamaged):
-            data = b"".join(map(ObjectErrors(self._bucket).read, upload.chunk_objects(number)))
-            codec.check_chunk(chunk, data)
-            return data
-        return None
-
     def _remove(self, gone: Sequence[Upload]) -> None:
         names = [upload.snapshot for upload in gone]
         if names:
@@ -339,15 +278,19 @@ class PublishedSnapshots:
         `_claim` does the opposite: it records the shared chunks, and then checks that the manifest exists. So
         at least one of the two notices the other.
         """
-        with unless_full():
+        try:
             return self._change(decide)
-        decided = decide(self.catalogue())  # type: ignore[unreachable]  # `unless_full` swallows the error
+        except StoreUnavailable as error:
+            if not is_full(error):
+                raise
+        decided = decide(self.catalogue())
         gone = [upload for upload in decided.uploads if upload.state == "gone"]
         self._bucket.remove([upload.manifest_object for upload in gone])
         self._remove_objects(decide(self.catalogue()), gone)
         return self._change(decide)
 
     def _sweep(self, uploads: Sequence[Upload]) -> None:
+        """Removes the objects of those uploads that are gone, and records that."""
         gone = [upload for upload in uploads if upload.state == "gone"]
         if gone:
             lent = self._remove_objects(self.catalogue(), gone)
@@ -369,91 +312,11 @@ class PublishedSnapshots:
             lent[upload.name] = len(kept)
         return lent
 
-    def catalogue(self) -> Catalogue:
-        return self._store.catalogue(self.cluster)
-
-    def list(self) -> list[Listed]:
-        """Lists the snapshots, oldest first."""
-        listed = []
-        for upload in self.catalogue().snapshots:
-            try:
-                listed.append(Listed(self._manifest(upload), upload.damage))
-            except SnapshotDamaged as error:
-                listed.append(Listed(_partial_manifest(upload, self.cluster), str(error)))
-        return listed
-
-    def manifest(self, snapshot: str) -> Manifest:
-        return self._manifest(self._upload_of(snapshot))
-
-    def object_table(self, snapshot: str) -> ObjectTable:
-        """Reads only the table of the objects that hold values. Raises like `manifest`."""
-        objects = ObjectTable([])
-        for page in read_section(self, self.manifest(snapshot), Section.OBJECTS):
-            objects.table.extend(page.keys, page.records)
-        return objects
-
-    def _manifest(self, upload: Upload, bucket: Bucket | None = None) -> Manifest:
-        name = upload.manifest_object
-        try:
-            data = (bucket or self._bucket).read(name)
-        except SnapshotMissing as error:
-            raise damaged(self, name, "it is gone") from error
-        except SnapshotDamaged as error:
-            raise damaged(self, name, error) from error
-        if hashlib.sha256(data).hexdigest() != upload.manifest_sha256:
-            raise damaged(self, name, "it is not the manifest that the catalogue knows")
-        try:
-            manifest, _ = decode_with_locations(data)
-        except SnapshotDamaged as error:
-            raise damaged(self, name, error) from error
-        if manifest.id != upload.snapshot or len(manifest.chunks) != upload.chunks:
-            raise damaged(self, name, f"it is the manifest of {manifest.id}")
-        self._known[manifest.id] = upload
-        return manifest
-
-    def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
-        upload = self._known.get(snapshot) or self._upload_of(snapshot)
-        if not 0 <= number < upload.chunks:
-            raise SnapshotMissing(f"snapshot {snapshot} has no chunk {number}")
-        names = upload.chunk_objects(number)
-        if len(names) == 1:
-            return self._bucket.read(names[0], offset, size)
-        data = b"".join(self._bucket.read(name) for name in names)
-        return data[offset : None if size is None else offset + size]
-
-    def _upload_of(self, snapshot: str) -> Upload:
-        try:
-            return self.catalogue().snapshot(snapshot)
-        except SnapshotMissing as error:
-            raise SnapshotMissing(f"{error} in {self.url}") from error
-
     def _change(self, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
         after = self._store.change(self.cluster, decide)
         listed = {snapshot.name for snapshot in after.snapshots}
         self._known = {snapshot: upload for snapshot, upload in self._known.items() if upload.name in listed}
         return after
-
-
-def _partial_manifest(upload: Upload, cluster: str) -> Manifest:
-    """Builds a partial manifest from the catalogue, for a snapshot whose manifest is unreadable."""
-    return Manifest(
-        id=upload.snapshot,
-        cluster=cluster,
-        index=upload.index,
-        term=codec.term_of(upload.snapshot),
-        revision=upload.revision,
-        time_ms=upload.time_ms,
-        log_time_ms=upload.log_time_ms,
-        sequence=0,
-        membership=Membership(cluster, (), ()),
-        keys=0,
-        data_bytes=0,
-        idempotency_records=0,
-        bytes=upload.bytes,
-        raw_bytes=0,
-        sha256="",
-        chunks=(),
-    )
 
 
 def _objects(

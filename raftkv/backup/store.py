@@ -26,7 +26,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Hashable, Iterable
-from typing import Final, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -47,10 +47,19 @@ Decision = Callable[[Catalogue], Catalogue]
 
 FORMAT: Final = 3
 FORMAT_WITHOUT_SHARING: Final = 2
-_CLUSTER_OBJECT = re.compile(r"([0-9a-f]{32})\.(?:.*\.(?:manifest|range)|catalogue|log)", re.ASCII)
+_CLUSTER_OBJECT = re.compile(r"(?P<cluster>[0-9a-f]{32})\.(?:.*\.(?:manifest|range)|catalogue|log)", re.ASCII)
+
+
+class Loaded(NamedTuple, Generic[T]):
+    """A register's content, and the version that is needed to replace it: None if it doesn't exist."""
+
+    document: T
+    version: str | None
 
 
 class StoreRecord(msgspec.Struct, frozen=True):
+    """The register `store`. Its id is random, so it tells this store from whatever else a URL may lead to."""
+
     id: str
     clusters: tuple[str, ...]
     format: int = FORMAT
@@ -69,7 +78,7 @@ class BackupStore:
     def __init__(self, bucket: Bucket, clock: Callable[[], float] = time.time) -> None:
         self.bucket = bucket
         self._clock = clock
-        self._converted = False
+        self._has_record = False  # whether a record was seen, after which the store never has format 1 again
         # The findings that a full store had no room for, by cluster and by what was read.
         self._unrecorded: dict[str, dict[Hashable, Decision]] = {}
 
@@ -91,21 +100,19 @@ class BackupStore:
         view._unrecorded = self._unrecorded
         return view
 
-    def load(self, name: str, kind: type[T]) -> tuple[T | None, str | None]:
+    def load(self, name: str, kind: type[T]) -> Loaded[T | None]:
         """Returns a register's document and its version. The document is None if it is missing or damaged."""
         register = self.bucket.load(name)
         if register is None:
-            return None, None
+            return Loaded(None, None)
         try:
-            return checked(register.data, kind), register.version
+            return Loaded(checked(register.data, kind), register.version)
         except SnapshotDamaged:
-            return None, register.version
+            return Loaded(None, register.version)
 
     def save(self, name: str, document: msgspec.Struct, version: str | None) -> bool:
         """Replaces a register. Returns False if it no longer has that version."""
         return self.bucket.swap(name, encode(document), version) is not None
-
-    # --- identity ----------------------------------------------------------------------------------
 
     def identify(self, cluster: str, recorded: StoreIdentity | None) -> StoreIdentity:
         """Returns the store's identity, and creates the store if there is none and none is `recorded`.
@@ -203,21 +210,16 @@ class BackupStore:
         record, version = self._record()
         if record is not None:
             return record
-        # Lock out writers of format 1 before reading its index for the last time.
-        format_1.change_index(self.bucket, lambda index: {**index, **format_1.CONVERTED})
-        index = self.bucket.index_of_format_1()
-        old = format_1.read_catalogues(self.bucket, index)
-        for old_catalogue in old.values():
-            self.bucket.swap(f"{old_catalogue.cluster}.catalogue", encode(old_catalogue), None)
+        converted_index = format_1.convert(self.bucket)
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
         clusters = tuple(self.clusters())
         created = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING, awaits_leader)
         for cluster in clusters:  # reject a store that needs another backup key
             self.bucket.load(f"{cluster}.catalogue")
-        if self.bucket.swap(RECORD, encode(created), version) is None:
+        if not self.save(RECORD, created, version):
             return self.create(store, awaits_leader=awaits_leader)  # another process won the race
-        if old:
-            self.bucket.swap_format_1(format_1.CONVERTED, index)
+        if converted_index is not None:  # Its entries are needed until the record exists.
+            self.bucket.swap_format_1(format_1.CONVERTED, converted_index)
         return created
 
     def allows_sharing(self, level: int) -> bool:
@@ -225,14 +227,15 @@ class BackupStore:
         format 2 still returns False, because an older release may have read the record and still be running.
         """
         record, version = self._record()
-        if record is None or record.format == FORMAT:
-            return record is not None
-        if level < WITH_SHARED_CHUNKS:
+        if record is None:
             return False
-        self.bucket.swap(RECORD, encode(replace(record, format=FORMAT)), version)
+        if record.format == FORMAT:
+            return True
+        if level >= WITH_SHARED_CHUNKS:
+            self.save(RECORD, replace(record, format=FORMAT), version)
         return False
 
-    def _record(self) -> tuple[StoreRecord | None, str | None]:
+    def _record(self) -> Loaded[StoreRecord | None]:
         """Returns the record and its version. The record is None if it is missing or damaged."""
         record, version = self.load(RECORD, StoreRecord)
         if record is not None and record.format not in (FORMAT_WITHOUT_SHARING, FORMAT):
@@ -240,9 +243,7 @@ class BackupStore:
                 f"the store {self.url} has format {record.format}, this release reads format {FORMAT} and "
                 "older ones: start the release that wrote it, or a newer one"
             )
-        return record, version
-
-    # --- catalogues --------------------------------------------------------------------------------
+        return Loaded(record, version)
 
     def clusters(self) -> list[str]:
         """Returns the ids of the clusters in the store. If the record is lost, they come from a listing."""
@@ -250,31 +251,34 @@ class BackupStore:
         if record is not None:
             return sorted(record.clusters)
         named = (_CLUSTER_OBJECT.fullmatch(name) for name in self.bucket.names(""))
-        return sorted({*format_1.read_catalogues(self.bucket), *(match[1] for match in named if match)})
+        return sorted(
+            {*format_1.read_catalogues(self.bucket), *(match["cluster"] for match in named if match)}
+        )
 
     def catalogue(self, cluster: str) -> Catalogue:
         """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
-        return _after(self._findings(cluster).values(), self._catalogue(cluster)[0])
+        return _after(self._findings(cluster).values(), self._catalogue(cluster).document)
 
     def _findings(self, cluster: str) -> dict[Hashable, Decision]:
         return self._unrecorded.get(cluster, {}).copy()  # Other threads may add to them.
 
-    def _catalogue(self, cluster: str) -> tuple[Catalogue, str | None]:
+    def _catalogue(self, cluster: str) -> Loaded[Catalogue]:
         """Returns the catalogue and its version."""
         register = self.bucket.load(f"{cluster}.catalogue")
         if register is None:
             old = {} if self.bucket.load(RECORD) else format_1.read_catalogues(self.bucket)
-            return old.get(cluster) or self.rebuilt(cluster), None
+            return Loaded(old.get(cluster) or self.rebuilt(cluster), None)
         try:
-            return decode(register.data), register.version
+            return Loaded(decode(register.data), register.version)
         except SnapshotDamaged:
-            return self.rebuilt(cluster), register.version
+            return Loaded(self.rebuilt(cluster), register.version)
 
     def rebuilt(self, cluster: str) -> Catalogue:
         return rebuild_catalogue(self.bucket, cluster, self.now_ms())
 
     def change(self, cluster: str, decide: Decision) -> Catalogue:
-        """Applies `decide` to the catalogue. Returns the result once it is stored."""
+        """Applies `decide` to the catalogue, and returns the result once it is stored. If another writer
+        comes first, `decide` is called again, so it must have no side effects."""
         for _ in range(CHANGES_MAX):
             before, version = self._catalogue(cluster)
             if version is None and self.has_format_1():
@@ -288,7 +292,7 @@ class BackupStore:
                 self._register_cluster(cluster)
             elif after == before:
                 return after
-            if self.bucket.swap(f"{cluster}.catalogue", encode(after), version) is not None:
+            if self.save(f"{cluster}.catalogue", after, version):
                 for subject in findings:
                     self._unrecorded[cluster].pop(subject, None)
                 return after
@@ -340,18 +344,17 @@ class BackupStore:
             after = decide(record.clusters)
             if after == record.clusters:
                 return True
-            if self.bucket.swap(RECORD, encode(replace(record, clusters=after)), version) is not None:
+            if self.save(RECORD, replace(record, clusters=after), version):
                 return True
         raise StoreUnavailable(f"the record of {self.url} keeps changing", reason="contended")
 
-    # --- format 1 ----------------------------------------------------------------------------------
-
     def has_format_1(self) -> bool:
-        self._converted = self._converted or self.bucket.load(RECORD) is not None
-        return not self._converted and format_1.is_in_use(self.bucket.index_of_format_1())
+        self._has_record = self._has_record or self.bucket.load(RECORD) is not None
+        return not self._has_record and format_1.is_in_use(self.bucket.index_of_format_1())
 
     def is_new(self) -> bool:
-        return not self.has_format_1() and not self._converted and not self.clusters()
+        """Whether nothing is here yet, in any format."""
+        return not self.has_format_1() and not self._has_record and not self.clusters()
 
     def create_format_1(self, cluster: str) -> None:
         """Creates a store in format 1, unless the first release cannot use this kind of store."""

@@ -9,7 +9,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.snapshots import Listed, PublishedSnapshots
+from raftkv.backup.snapshot_reader import Listed
+from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.errors import BadRequest, SnapshotDamaged
 from raftkv.kv.image import Layout
 from raftkv.node.store_duties import StoreDuties

@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.backup.bucket import CHANGES_MAX, Bucket
-from raftkv.backup.catalogue import Catalogue, Stretch, Upload
+from raftkv.backup.catalogue import Catalogue, Stretch, Upload, encode
 from raftkv.backup.rebuild import described
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
@@ -40,6 +40,18 @@ class Chain(msgspec.Struct, frozen=True):
     cluster: str
     first: int
     marks: tuple[int, ...]
+
+
+def convert(bucket: Bucket) -> Index | None:
+    """Stores each cluster's entries as a catalogue. Returns the index that had them, or None if
+    none has any."""
+    # Lock out writers of format 1 before reading its index for the last time.
+    change_index(bucket, lambda index: {**index, **CONVERTED})
+    index = bucket.index_of_format_1()
+    converted = read_catalogues(bucket, index)
+    for cluster, catalogue in converted.items():
+        bucket.swap(f"{cluster}.catalogue", encode(catalogue), None)
+    return index if converted else None
 
 
 def change_index(bucket: Bucket, decide: Callable[[Index], Index]) -> Index | None:
@@ -125,12 +137,13 @@ def with_catalogue(index: Index, catalogue: Catalogue) -> Index:
             raise BadRequest("snapshots cannot be pinned before every member has been upgraded")
         name = upload.snapshot if upload.state == "whole" else upload.name
         documents[f"{_KINDS[upload.state]}/{name}"] = msgspec.to_builtins(upload) | {"cluster": cluster}
-    others = {
-        key: data
-        for key, data in index.items()
-        if key.partition("/")[0] not in _STATES or _decoded(key, data)["cluster"] != cluster
-    }
+    others = {key: data for key, data in index.items() if not _is_upload_of(cluster, key, data)}
     return others | {key: _encoded(key, document) for key, document in documents.items()}
+
+
+def _is_upload_of(cluster: str, key: str, data: bytes) -> bool:
+    kind, _, _ = key.partition("/")
+    return kind in _STATES and _decoded(key, data)["cluster"] == cluster
 
 
 def chains(index: Index, cluster: str) -> list[Chain]:
