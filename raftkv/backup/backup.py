@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from raftkv.backup.log_shipper import LogShipper
@@ -30,7 +30,7 @@ from raftkv.model import StoreIdentity, StoreList
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 
-EVERYTHING: Final = 1 << 62
+EVERYTHING: Final = 1 << 62  # above every log index
 # A new cluster is at level 1 until its leader has reached every member. It waits this long for a higher level
 # before it creates a store in format 1, which it would have to convert a moment later.
 LEVEL_WAIT_S: Final = 5.0
@@ -40,8 +40,23 @@ Done = Callable[[Any], None]
 Run = Callable[[str, Job, Done], None]  # (thread name, blocking job, callback for its result)
 
 
+@dataclass(frozen=True, slots=True)
+class _Committed:
+    """What `Backup.advance` was last told about the cluster. Jobs read it from their threads."""
+
+    store: StoreIdentity | None = None
+    level_1: bool = False
+    has_values: bool = False
+
+
 class Backup:
-    """`run` uses two independent executor threads, "archive" and "log-archive". An `interval_s` of 0 disables
+    """The two shippers to one store. When the cluster moves to another store, a new `Backup` takes over:
+
+        running -> `pause` -> `switch_to` -> the cluster records `successor` -> `hand_over`
+
+    `resume` or a change of term leads back to running, until the cluster has recorded the new store.
+
+    `run` uses two independent executor threads, "archive" and "log-archive". An `interval_s` of 0 disables
     log archiving. `lease_s` is an election timeout. `clock` is monotonic, and `wall_clock` is Unix time.
     """
 
@@ -62,18 +77,15 @@ class Backup:
     ) -> None:
         self.store = store
         self._cluster = cluster
-        self._run = run
         self._clock = clock
-        self._recorded: StoreIdentity | None = None
-        self._level_1 = False
-        self._has_values = False
+        self._committed = _Committed()
         self._level_due_at = clock() + LEVEL_WAIT_S
-        self._uses_format_1 = False
-        self._behind_snapshots: StoreUnavailable | None = None  # stands in for the log shipper's comparison
-        self._paused_term: int | None = None
-        self.successor: StoreList | None = None  # what the cluster is to record next
-        self.released_index = 0  # see `ShipperInput`
-        self.identity: StoreIdentity | None = None
+        self._uses_format_1 = False  # as the last job found at level 1
+        self._behind_snapshots: StoreUnavailable | None = None  # `divergence`, if there is no log shipper
+        self._paused_term: int | None = None  # None while running
+        self.successor: StoreList | None = None  # what the cluster is to record next; set only while paused
+        self.released_index = 0  # The garbage collector raises it. See `ShipperInput`.
+        self.identity: StoreIdentity | None = None  # as the last job found it, for the cluster to record
         stored_log = CompatibleLog(store, cluster)
         self._snapshot_shipper = SnapshotShipper(
             PublishedSnapshots(store, cluster),
@@ -155,6 +167,7 @@ class Backup:
         self.check_log()
 
     def check_log(self) -> None:
+        """Finds out soon whether the store still has the end of the log, even in an idle cluster."""
         if self._log_shipper is not None:
             self._log_shipper.restate()
 
@@ -184,17 +197,13 @@ class Backup:
         if self._uses_format_1 and not level_1:
             self._uses_format_1 = False
             self._snapshot_shipper.recheck_store()
-        self._recorded, self._level_1, self._has_values = recorded, level_1, has_values
+        self._committed = _Committed(recorded, level_1, has_values)
         if now.term != self._paused_term:
             self.resume()
         gap = 0
         if self._log_shipper is not None:
-            # Followers only read, to learn what their journals may drop.
-            may_send = recorded is not None or (level_1 and (self._uses_format_1 or now.term is None))
             self._log_shipper.advance(
-                now,
-                may_send=may_send and self._paused_term is None,
-                snapshot=self._snapshot_shipper.published,
+                now, may_send=self._may_ship_log(now), snapshot=self._snapshot_shipper.published
             )
             gap = self._log_shipper.gap
         elif now.term is None:  # A deposed leader is behind the store without having diverged.
@@ -214,6 +223,14 @@ class Backup:
         )
         return self._snapshot_shipper.advance(shipper_input)
 
+    def _may_ship_log(self, now: Position) -> bool:
+        if self._paused_term is not None:
+            return False
+        if self._committed.store is not None:
+            return True
+        # Level 1 records no store. Followers only read there, to learn what their journals may drop.
+        return self._committed.level_1 and (self._uses_format_1 or now.term is None)
+
     def _compare_snapshots(self, applied: int) -> None:
         """Without an archived log, a rolled-back leader is recognized only by a snapshot from its future."""
         published = self._snapshot_shipper.published
@@ -229,8 +246,8 @@ class Backup:
         """
         if (error := self.divergence) is not None:
             raise error
-        recorded = self._recorded
-        if self._level_1 and recorded is None:
+        recorded = self._committed.store
+        if self._committed.level_1 and recorded is None:
             if self.store.is_new():
                 if self._clock() < self._level_due_at:
                     return False
@@ -238,15 +255,21 @@ class Backup:
             self._uses_format_1 = self.store.has_format_1()
             if self._uses_format_1:
                 return True
-        if self._has_values and recorded is None:
+        if self._committed.has_values and recorded is None:
             self.store.check_has_values(self._cluster, recorded)
         self.identity = self.store.identify(self._cluster, recorded)
-        log = self._log_shipper
-        is_comparing = log is not None and not log.is_confirmed and not log.failures.in_row
-        return self.identity == recorded and not is_comparing
+        return self.identity == recorded and not self._awaits_comparison
+
+    @property
+    def _awaits_comparison(self) -> bool:
+        """Whether the log shipper is about to find out if the store has this node's history. Snapshots wait
+        for that, but not for a shipper that fails."""
+        shipper = self._log_shipper
+        return shipper is not None and not shipper.is_confirmed and not shipper.failures.in_row
 
     def _checked(self, job: Job) -> Job:
-        recorded = self._recorded
+        """Returns a job that first verifies the store's identity, if the cluster has recorded one."""
+        recorded = self._committed.store
         if recorded is None:
             return job
 

@@ -1,7 +1,7 @@
 """Uploads the leader's snapshots to the backup store. Sans-IO.
 
-It runs on the event loop, and passes blocking work to `run`, one job at a time. It only reads finished
-snapshots, so an unreachable, slow or full store never delays a write or a compaction.
+It runs on the event loop, and passes blocking work to `run`, one job at a time (`snapshot_job.py`). It only
+reads finished snapshots, so an unreachable, slow or full store never delays a write or a compaction.
 
 Only the leader publishes. The catalogue records the latest term and rejects a deposed leader
 (`publishing.claim`, `publishing.commit`). A new leader first reads the catalogue, and continues from there.
@@ -20,22 +20,25 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from raftkv.backup.catalogue import Catalogue, Upload, restorable_since_ms
-from raftkv.backup.failures import Failures, is_full
-from raftkv.backup.publishing import OLD_MS
-from raftkv.backup.restorable import Restorable, raise_floor
+from raftkv.backup.failures import Failures
+from raftkv.backup.restorable import Restorable
 from raftkv.backup.retention import DEFAULT_RETENTION, Retention, Window, horizon_ms
-from raftkv.backup.snapshots import Pruned, PublishedSnapshots
+from raftkv.backup.snapshot_job import Expiry, Outcome, SnapshotJob, Uploaded
+from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus
 from raftkv.backup.stored_log import StoredLog
-from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced, StoreUnavailable
+from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 
 log = logging.getLogger("raftkv.backup")
 
 RETRY_S: Final = (1.0, 60.0)  # the initial and the maximum backoff
+NOT_READY_S: Final = 0.25  # the pause after a job that found the store not ready
+SUPERSEDED_S: Final = 1.0  # the pause after a job whose local snapshot was deleted
 HOUSEKEEPING_S: Final = 600.0  # between clean-ups (retention, abandoned uploads), also without new snapshots
 STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
+_LONG_AGO: Final = float("-inf")  # the time of what has never happened, after which every pause is over
 
 Done = Callable[[Manifest | BaseException], None]
 Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
@@ -52,33 +55,17 @@ class ArchivePolicy:
 
 @dataclass(frozen=True, slots=True)
 class ShipperInput:
-    """The node's current state. `term` is None unless it is the leader. The archived log has a gap before
-    index `gap`, unless that is 0. `retired_index` is the log index at which the newest object of values that
-    still exists was retired, or 0. It can be deleted only after a later snapshot, even in an idle cluster.
-    The moments before `released_index` have lost values that expired while the store was full.
-    """
+    """The node's current state. An index is 0 if there is no such entry."""
 
-    term: int | None
+    term: int | None  # None unless the node is the leader
     newest: Manifest | None  # durable on the local disk
     revision: int  # applied
     log_time_ms: int
-    gap: int = 0
+    gap: int = 0  # the last entry that is missing in the archived log
+    # The entry that last retired an object of values which still exists. That object can be deleted only
+    # after a later snapshot is in the store, so even an idle cluster needs one.
     retired_index: int = 0
-    released_index: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class _Outcome:
-    published: Upload | None  # the newest in the store
-    catalogue: Catalogue
-    restorable: Restorable
-    result: Manifest | None = None  # the result for callers of `request`
-    uploaded: Manifest | None = None
-    decided: bool = False  # a new snapshot was uploaded or deliberately skipped
-    seconds: float = 0.0
-    publish_error: StoreUnavailable | None = None  # the store is full
-    pruned: Pruned | None = None
-    prune_error: RaftkvError | None = None
+    released_index: int = 0  # The moments before it have lost values that expired while the store was full.
 
 
 class SnapshotShipper:
@@ -109,22 +96,24 @@ class SnapshotShipper:
         self._prepare = prepare
         self._keep = keep or (lambda: policy.keep)
         self._clock = clock
-        self._waiting: list[tuple[Manifest, Done]] = []
+        self._input = ShipperInput(term=None, newest=None, revision=0, log_time_ms=0)  # of the last `advance`
+        self._waiting: list[tuple[Manifest, Done]] = []  # the calls of `request` that have no result yet
         self._stopped = False
-        self._check_due = False
-        self._term: int | None = None  # None unless this node is the leader
-        self._checked_term: int | None = None  # the term in which the catalogue was last read
-        self._checked_at = float("-inf")
-        self._first_checked_at = float("-inf")  # the first time in this term
-        self._decided_at = float("-inf")  # when a new snapshot was last uploaded or skipped
-        self._not_before = float("-inf")
-        self._progress_at: float | None = None  # when the running job last made progress; None if none runs
-        self._log_time_ms = 0
-        self._gap = 0
-        self._catalogue = Catalogue(cluster=snapshots.cluster)  # as the last job saw it
-        self._retired_index = self._released_index = 0
+
+        # What the last successful job found in the store. Other leaders change the store, so this decides
+        # nothing unless `_checked_term` is the current term.
+        self._catalogue = Catalogue(cluster=snapshots.cluster)
+        self.published: Upload | None = None  # the newest intact snapshot
         self.restorable = Restorable()
-        self.published: Upload | None = None
+        self._checked_term: int | None = None
+        self._checked_at = _LONG_AGO
+        self._first_checked_at = _LONG_AGO  # the first time in that term
+
+        self._check_due = False  # whether to run a job although no snapshot is due
+        self._decided_at = _LONG_AGO  # when a new snapshot was last uploaded or skipped
+        self._not_before = _LONG_AGO  # the end of the backoff
+        self._progress_at: float | None = None  # when the running job last made progress; None if none runs
+
         self.chunks_done = 0  # those that the last or running job has sent or confirmed
         self.uploads = 0
         self.uploaded_bytes = 0
@@ -144,17 +133,17 @@ class SnapshotShipper:
         """Age of the newest published snapshot, in log time; None if this node knows of none."""
         if self.published is None:
             return None
-        return max(0.0, (self._log_time_ms - self.published.log_time_ms) / 1000)
+        return max(0.0, (self._input.log_time_ms - self.published.log_time_ms) / 1000)
 
     @property
     def open_gap(self) -> bool:
         """Whether no stored snapshot covers the log's last gap yet, so the newest data is not backed up."""
-        return self._gap > (0 if self.published is None else self.published.index)
+        return self._input.gap > (0 if self.published is None else self.published.index)
 
     @property
     def _needed_index(self) -> int:
         """The index from which the store needs a snapshot, because of a gap or damage, or else 0."""
-        index = max(self._gap, self._catalogue.damaged_index)
+        index = max(self._input.gap, self._catalogue.damaged_index)
         return index if self.published is None or index > self.published.index else 0
 
     @property
@@ -164,14 +153,14 @@ class SnapshotShipper:
     @property
     def has_checked(self) -> bool:
         """Whether this node knows which snapshots the store has."""
-        return self._checked_at > float("-inf")
+        return self._checked_at > _LONG_AGO
 
     def request(self, manifest: Manifest, done: Done) -> None:
         """Publishes `manifest` or a newer snapshot once the running job has ended. `done` receives the
         published manifest, or the error. Only the leader may call this.
         """
         self._waiting.append((manifest, done))
-        self._not_before = float("-inf")
+        self._not_before = _LONG_AGO
 
     def hand_over(self, successor: SnapshotShipper) -> None:
         """Stops, and leaves the open requests and the counters to the next store's shipper."""
@@ -190,10 +179,9 @@ class SnapshotShipper:
 
     def advance(self, now: ShipperInput) -> bool:
         """Starts any job that is due. Returns True if a new local snapshot is needed."""
-        if now.gap != self._gap:
-            self._gap, self.published, self._checked_at = now.gap, None, float("-inf")
-        self._term, self._log_time_ms = now.term, now.log_time_ms
-        self._retired_index, self._released_index = now.retired_index, now.released_index
+        if now.gap != self._input.gap:  # A store that has lost its log may have lost the snapshots too.
+            self.published, self._checked_at = None, _LONG_AGO
+        self._input = now
         if self._stopped or self.running:
             return False
         if now.term is None:
@@ -209,8 +197,6 @@ class SnapshotShipper:
             return False
         return needs_replacement or self._wants_snapshot(now)
 
-    # --- deciding what is due ----------------------------------------------------------------------
-
     def _may_lack_values(self, snapshot: Manifest, term: int, now: ShipperInput) -> bool:
         """Whether values of a local snapshot may have expired while it waited for room in a full store. What
         an earlier leader has released is not known, so there the snapshot's age decides."""
@@ -219,28 +205,37 @@ class SnapshotShipper:
         has_expired = snapshot.log_time_ms < horizon_ms(self._keep(), now.log_time_ms)
         return has_expired and snapshot.term < term and snapshot.index < now.retired_index
 
+    @property
+    def _knows_store(self) -> bool:
+        """Whether the last job ran in this term, and succeeded."""
+        return self._checked_term == self._input.term and not self.failures.in_row
+
     def _is_due(self, now: ShipperInput) -> bool:
-        if self._waiting or self._check_due or self._checked_term != now.term or self.failures.in_row:
+        """Whether to start a job, once any backoff is over."""
+        if self._waiting or self._check_due or not self._knows_store:
             return True
         if self._clock() - self._checked_at >= self._housekeeping_s:
             return True
-        newer = now.newest is not None and (self.published is None or now.newest.index > self.published.index)
-        if newer and self._needed_index:
+        if now.newest is None or (self.published is not None and self.published.index >= now.newest.index):
+            return False
+        if self._needed_index:
             return True
         pause_s = self._policy.spacing_s
         if self._policy.interval_s:
             pause_s = min(pause_s, self._policy.interval_s)
-        return newer and self._clock() - self._decided_at >= pause_s
+        return self._clock() - self._decided_at >= pause_s
 
     @property
     def _housekeeping_s(self) -> float:
-        if self._retired_index and self._policy.interval_s:
+        """The longest pause between jobs. It is shorter if values or backups may expire sooner than that."""
+        if self._input.retired_index and self._policy.interval_s:
             return min(HOUSEKEEPING_S, self._policy.interval_s)
         keep = self._keep()
         return min(HOUSEKEEPING_S, max(keep.seconds, 1.0)) if isinstance(keep, Window) else HOUSEKEEPING_S
 
     def _wants_snapshot(self, now: ShipperInput) -> bool:
-        if self._checked_term != now.term or self.failures.in_row:
+        """Whether the store needs a snapshot that compaction has not made."""
+        if not self._knows_store:
             return False
         if self._needed_index:
             return now.newest is None or now.newest.index < self._needed_index
@@ -254,102 +249,53 @@ class SnapshotShipper:
             return bool(now.revision or now.retired_index)
         return now.revision > self.published.revision or now.retired_index > self.published.index
 
-    # --- the job -----------------------------------------------------------------------------------
-
     def _start(self, term: int, newest: Manifest | None) -> None:
-        requested = [manifest for manifest, _ in self._waiting]
-        target = max([*requested, *([newest] if newest is not None else [])], key=_sort_key, default=None)
-        self._progress_at, self._check_due, self.chunks_done = self._clock(), False, 0
-        self._run(lambda: self._work(target, term, bool(requested)), lambda result: self._ended(term, result))
-
-    def _work(self, target: Manifest | None, term: int, requested: bool) -> _Outcome | None:
-        """Runs on an executor thread."""
-        if not self._prepare():
-            return None
-        catalogue = self._snapshots.catalogue()
-        if requested and target is not None:  # A snapshot that is there already must be confirmed too.
-            for stored in catalogue.intact:
-                if stored.index >= target.index:
-                    catalogue = self._snapshots.confirm(
-                        catalogue, stored, lambda: self._should_continue(term)
-                    )
-        outcome = _Outcome(next(reversed(catalogue.intact), None), catalogue, self.restorable)
-        try:
-            if target is not None:
-                outcome = self._publish(outcome, target, term, requested)
-        except StoreUnavailable as error:
-            if not is_full(error):
-                raise
-            outcome = replace(outcome, publish_error=error)  # Only pruning can make room.
-        return self._prune(outcome, term)
-
-    def _publish(self, outcome: _Outcome, target: Manifest, term: int, requested: bool) -> _Outcome:
-        stored, started_at = outcome.published, self._clock()
-        if stored is not None and stored.index >= target.index:
-            return replace(outcome, result=self._snapshots.manifest(stored.snapshot) if requested else None)
-        # Nothing expires before a later snapshot is in the store, even if the cluster has become idle.
-        due_ms = max(horizon_ms(self._keep(), self._log_time_ms), self._log_time_ms - OLD_MS)
-        is_outdated = stored is not None and (
-            stored.index < self._released_index or stored.log_time_ms < due_ms
+        candidates = [manifest for manifest, _ in self._waiting]
+        if newest is not None:
+            candidates.append(newest)
+        job = SnapshotJob(
+            snapshots=self._snapshots,
+            log=self._log,
+            local=self._local,
+            node=self._node,
+            term=term,
+            target=max(candidates, key=_sort_key, default=None),
+            is_requested=bool(self._waiting),
+            restorable=self.restorable,
+            expiry=self._expiry,
+            should_continue=lambda: self._should_continue(term),
+            clock=self._clock,
         )
-        if not (requested or is_outdated or self._is_worth_sending(target)):
-            return replace(outcome, decided=True)
-        with self._local.hold(target.id):  # Compaction may supersede the snapshot during the upload.
-            stored = self._snapshots.publish(
-                self._local,
-                target.id,
-                term=term,
-                publisher=self._node,
-                sent_log_ms=self._log_time_ms,
-                should_continue=lambda: self._should_continue(term),
-            )
-        seconds = self._clock() - started_at
-        return replace(
-            outcome, published=stored, result=target, uploaded=target, decided=True, seconds=seconds
-        )
+        self._progress_at = self._clock()
+        self._check_due = False
+        self.chunks_done = 0
+        self._run(lambda: job.run() if self._prepare() else None, lambda result: self._ended(term, result))
 
-    def _prune(self, outcome: _Outcome, term: int) -> _Outcome:
-        keep, now_log_ms = self._keep(), self._log_time_ms
-        try:
-            pruned = self._snapshots.prune(
-                keep, term=term, now_log_ms=now_log_ms, step=lambda: self._should_continue(term)
-            )
-            outcome = replace(outcome, pruned=pruned)
-            if self._retired_index:
-                floor = max(pruned.log_index, self._released_index)
-                outcome = replace(outcome, restorable=self._snapshots.release_values(floor))
-            catalogue = self._log.enter_sections()
-            outcome = replace(outcome, published=next(reversed(catalogue.intact), None), catalogue=catalogue)
-        except RaftkvError as error:
-            outcome = replace(outcome, prune_error=error)
-        if is_full(outcome.publish_error or outcome.prune_error):
-            catalogue = raise_floor(self._snapshots.catalogue(), outcome.restorable.floor)
-            return replace(outcome, restorable=Restorable.of(catalogue, horizon_ms(keep, now_log_ms)))
-        return outcome
-
-    def _is_worth_sending(self, target: Manifest) -> bool:
-        log = self._log.newest()
-        return self._snapshots.is_worth_sending(target, log.last if log is not None and log.stated else 0)
+    def _expiry(self) -> Expiry:
+        """Runs on the job's thread."""
+        now = self._input
+        return Expiry(self._keep(), now.log_time_ms, now.retired_index, now.released_index)
 
     def _should_continue(self, term: int) -> bool:
+        """Runs on the job's thread before each chunk, which also shows that the store responds."""
         self._progress_at = self._clock()
         self.chunks_done += 1
-        return self._term == term and not self._stopped
+        return self._input.term == term and not self._stopped
 
-    def _ended(self, term: int, result: _Outcome | BaseException | None) -> None:
+    def _ended(self, term: int, result: Outcome | BaseException | None) -> None:
         self._progress_at = None
-        if result is None:
+        if result is None:  # The store is not ready.
             self._check_due = True
-            self._not_before = self._clock() + RETRY_S[0] / 4
+            self._not_before = self._clock() + NOT_READY_S
             return
-        if isinstance(result, _Outcome):
+        if isinstance(result, Outcome):
             self._succeeded(term, result)
             return
-        if isinstance(result, SnapshotMissing) and self._term == term:
+        if isinstance(result, SnapshotMissing) and self._input.term == term:
             # Local retention deleted the snapshot before `hold`. A newer one is next.
-            self._not_before = self._clock() + RETRY_S[0]
+            self._not_before = self._clock() + SUPERSEDED_S
             return
-        if isinstance(result, StoreFenced) and (self._term != term or self._stopped):
+        if isinstance(result, StoreFenced) and (self._input.term != term or self._stopped):
             log.info("snapshot_publish_broken_off node=%s reason=%s", self._node, result)
             self._fail_waiters(result)
             return
@@ -357,7 +303,7 @@ class SnapshotShipper:
         assert self.failures.error is not None
         self._fail_waiters(self.failures.error)
 
-    def _succeeded(self, term: int, outcome: _Outcome) -> None:
+    def _succeeded(self, term: int, outcome: Outcome) -> None:
         if self._checked_term != term:
             self._first_checked_at = self._clock()
         self._checked_term, self._checked_at = term, self._clock()
@@ -366,20 +312,7 @@ class SnapshotShipper:
         if outcome.decided:
             self._decided_at = self._clock()
         if outcome.uploaded is not None:
-            manifest = outcome.uploaded
-            self.uploads += 1
-            sent_bytes = 0 if outcome.published is None else outcome.published.sent_bytes
-            self.uploaded_bytes += sent_bytes
-            self.upload_seconds_last = outcome.seconds
-            log.info(
-                "snapshot_published node=%s snapshot=%s bytes=%d sent_bytes=%d seconds=%.3f store=%s",
-                self._node,
-                manifest.id,
-                manifest.bytes,
-                sent_bytes,
-                outcome.seconds,
-                self.url,
-            )
+            self._count(outcome.uploaded, 0 if outcome.published is None else outcome.published.sent_bytes)
         if outcome.pruned is not None and (outcome.pruned.snapshots or outcome.pruned.unfinished):
             log.info(
                 "snapshots_pruned node=%s snapshots=%d unfinished=%d",
@@ -389,14 +322,32 @@ class SnapshotShipper:
             )
         if outcome.publish_error is not None:
             self._fail_waiters(outcome.publish_error)
-        if (error := outcome.publish_error or outcome.prune_error) is not None:
-            self._not_before = self._clock() + self.failures.add(error)
+        if outcome.error is not None:
+            self._not_before = self._clock() + self.failures.add(outcome.error)
         else:
             self.failures.clear()
+        if outcome.result is not None:
+            self._answer_waiters(outcome.result)
+
+    def _count(self, uploaded: Uploaded, sent_bytes: int) -> None:
+        self.uploads += 1
+        self.uploaded_bytes += sent_bytes
+        self.upload_seconds_last = uploaded.seconds
+        log.info(
+            "snapshot_published node=%s snapshot=%s bytes=%d sent_bytes=%d seconds=%.3f store=%s",
+            self._node,
+            uploaded.manifest.id,
+            uploaded.manifest.bytes,
+            sent_bytes,
+            uploaded.seconds,
+            self.url,
+        )
+
+    def _answer_waiters(self, published: Manifest) -> None:
         waiting, self._waiting = self._waiting, []
         for manifest, done in waiting:
-            if outcome.result is not None and outcome.result.index >= manifest.index:
-                done(outcome.result)
+            if published.index >= manifest.index:
+                done(published)
             else:  # requested while the job was running
                 self._waiting.append((manifest, done))
 
@@ -408,11 +359,10 @@ class SnapshotShipper:
         for _, done in waiting:
             done(error)
 
-    # --- status ------------------------------------------------------------------------------------
-
     def status(self) -> ArchiveStatus:
-        leads = self._term is not None
+        leads = self._input.term is not None
         published = self.published if leads else None
+        since_ms = restorable_since_ms(self._catalogue) if leads else 0
         stalled_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
         is_stalled = stalled_s > STALL_TIMEOUT_S
         state: Literal["standby", "idle", "publishing", "failing"]
@@ -428,7 +378,7 @@ class SnapshotShipper:
             id=None if published is None else published.snapshot,
             index=0 if published is None else published.index,
             age_s=self.age_s if leads else None,
-            restorable_since=(restorable_since_ms(self._catalogue) / 1000 or None) if leads else None,
+            restorable_since=since_ms / 1000 if since_ms else None,
             uploads=self.uploads,
             bytes=self.uploaded_bytes,
             seconds_last=self.upload_seconds_last,
@@ -440,7 +390,7 @@ class SnapshotShipper:
         )
 
     def _describe_damage(self) -> str:
-        if self._needed_index > self._gap:  # A gap has an alarm of its own.
+        if self._needed_index > self._input.gap:  # A gap has an alarm of its own.
             return f"{self.url} has lost {', '.join(self.losses)}, and has no later snapshot yet"
         for snapshot in self._catalogue.snapshots:
             if snapshot.damage and snapshot.pinned:
