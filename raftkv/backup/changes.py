@@ -34,7 +34,7 @@ class Changes:
     def __init__(self, start: Key, end: Key | None, count: int, *, deletes: bool = False) -> None:
         self._start = start
         self._end = end
-        self._deletes = deletes
+        self._only_deletes = deletes
         self.found: deque[Changed] = deque(maxlen=count)
 
     def begin(self, machine: Machine) -> None:
@@ -42,11 +42,13 @@ class Changes:
         self.found.clear()
         if machine.open_history.window is None:  # the log is from a release without a history
             revision = machine.revision
+            # Only the last entry's changes are needed, so the smallest window will do.
             machine.keep_history(Window(1, 1, 1), 0)
             machine.revision = revision  # a log that begins the history itself would raise it from 0
 
     def add(self, machine: Machine, time_ms: int) -> None:
         """Call this after each entry, with the time at which the entry was written."""
+        # A change is (revision, key, old record, new record), and those of one revision are adjacent.
         for revision, changes in groupby(machine.open_history.new, itemgetter(0)):
             keys: list[Key] = []
             created = changed = deleted = expired = 0
@@ -62,5 +64,5 @@ class Changes:
                     created += 1
                 else:
                     changed += 1
-            if keys and (deleted or not self._deletes):
+            if keys and (deleted or not self._only_deletes):
                 self.found.append(Changed(revision, time_ms, min(keys), created, changed, deleted, expired))

@@ -31,9 +31,18 @@ from raftkv.system.sync import sync_fully
 # hangs.
 LOCK_WAIT_S = 15.0
 _LOCK_POLL_S = 0.02
+_REASONS: Mapping[int | None, str] = {
+    errno.ENOSPC: "full",
+    errno.EDQUOT: "full",
+    errno.EACCES: "refused",
+    errno.EPERM: "refused",
+}
 
 
 class DirectoryBucket:
+    """Every change is synced, with its directory, before the method returns. A register's version is a hash
+    of its content."""
+
     def __init__(self, directory: Path) -> None:
         self._root = directory
         self._objects = directory / "objects"
@@ -58,8 +67,6 @@ class DirectoryBucket:
                 _chown_to_parent(directory)
             _sync_directory(self._root)
             _sync_directory(self._root.parent)
-
-    # --- objects -----------------------------------------------------------------------------------
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         with self._translate_errors():
@@ -105,8 +112,6 @@ class DirectoryBucket:
                 return []
         return sorted(name for name in entries if name.startswith(prefix) and not name.endswith(".tmp"))
 
-    # --- registers ---------------------------------------------------------------------------------
-
     def load(self, name: str) -> Register | None:
         try:
             data = self.read(name)
@@ -128,19 +133,7 @@ class DirectoryBucket:
         descriptor = os.open(self._root / name, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             _chown_to_parent(self._root / name)
-            until = time.monotonic() + LOCK_WAIT_S
-            while True:
-                try:
-                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
-                except BlockingIOError as error:
-                    if time.monotonic() > until:
-                        raise StoreUnavailable(
-                            f"another process has held {self._root / name} for {LOCK_WAIT_S:g} s: find and "
-                            "stop it",
-                            reason="locked",
-                        ) from error
-                    time.sleep(_LOCK_POLL_S)
+            _wait_for_lock(descriptor, self._root / name)
             try:
                 yield
             finally:
@@ -148,10 +141,9 @@ class DirectoryBucket:
         finally:
             os.close(descriptor)
 
-    # --- format 1 ----------------------------------------------------------------------------------
-
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        return self._read_format_1()[1]
+        _, index = self._read_format_1()
+        return index
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
         with self._translate_errors(), self._locked("index.lock"):
@@ -166,6 +158,7 @@ class DirectoryBucket:
         return True
 
     def _read_format_1(self) -> tuple[int, Mapping[str, bytes]]:
+        """Returns the index's generation, which counts its changes, and its entries."""
         path = self._root / "index"
         with self._translate_errors():
             try:
@@ -180,8 +173,6 @@ class DirectoryBucket:
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise SnapshotDamaged(f"{path}: not an index of snapshots: {error}") from error
 
-    # --- errors ------------------------------------------------------------------------------------
-
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
         """Converts OSError to StoreUnavailable, with advice. FileExistsError is a result, and propagates."""
@@ -190,16 +181,29 @@ class DirectoryBucket:
         except FileExistsError:
             raise
         except OSError as error:
-            full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            advice = (
-                "free some space, or shorten the retention (--backup-window)"
-                if full
-                else "is it mounted and writable?"
-            )
+            reason = _REASONS.get(error.errno, "io")
+            advice = "is it mounted and writable?"
+            if reason == "full":
+                advice = "free some space, or shorten the retention (--backup-window)"
             raise StoreUnavailable(
-                f"snapshot store {self.url}: {error.strerror or error}: {advice}",
-                reason="full" if full else "refused" if error.errno in (errno.EACCES, errno.EPERM) else "io",
+                f"snapshot store {self.url}: {error.strerror or error}: {advice}", reason=reason
             ) from error
+
+
+def _wait_for_lock(descriptor: int, path: Path) -> None:
+    """Polls, because a blocking flock has no timeout."""
+    until = time.monotonic() + LOCK_WAIT_S
+    while True:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        except BlockingIOError as error:
+            if time.monotonic() > until:
+                raise StoreUnavailable(
+                    f"another process has held {path} for {LOCK_WAIT_S:g} s: find and stop it",
+                    reason="locked",
+                ) from error
+            time.sleep(_LOCK_POLL_S)
 
 
 def _write_temporary(path: Path, data: bytes, suffix: str = "tmp", flag: int = os.O_TRUNC) -> Path:

@@ -63,9 +63,7 @@ class EncryptedBucket(WrappedBucket):
     def __init__(self, bucket: Bucket, keys: Sequence[bytes]) -> None:
         super().__init__(bucket)
         self._keys = {key_id(key): key for key in keys}
-        self._first = key_id(keys[0])
-
-    # --- objects -----------------------------------------------------------------------------------
+        self._first_key_id = key_id(keys[0])
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         self._bucket.write((name, self._encrypted(name, data)) for name, data in objects)
@@ -81,23 +79,22 @@ class EncryptedBucket(WrappedBucket):
         return self._read(name, offset, size)
 
     def _read(self, name: str, offset: int, size: int | None) -> bytes:
+        """Fetches and decrypts only the pieces that the range touches. Each is authenticated on its own."""
         if size is None:
             return self._decrypted(name, self._bucket.read(name))[offset:]
         # Most partial reads are small and near the start, so fetch the first piece with the header.
         start = self._bucket.read(name, 0, FILE_HEADER.size + STORED_PIECE_BYTES)
         content = self._content(name, start)
         # An offset past the end reads the last piece, which proves that the content ends there.
-        first, last = (
-            min(at // PIECE_BYTES, content.pieces - 1) for at in (offset, offset + max(size, 1) - 1)
-        )
-        pieces = start[FILE_HEADER.size :]
-        if last:
+        first = min(offset // PIECE_BYTES, content.pieces - 1)
+        last = min((offset + max(size, 1) - 1) // PIECE_BYTES, content.pieces - 1)
+        if last == 0:
+            pieces = start[FILE_HEADER.size :]
+        else:
             at = FILE_HEADER.size + first * STORED_PIECE_BYTES
             pieces = self._bucket.read(name, at, (last + 1 - first) * STORED_PIECE_BYTES)
         begin = offset - first * PIECE_BYTES
         return self._decrypted_pieces(name, content, first, last, pieces)[begin : begin + size]
-
-    # --- registers ---------------------------------------------------------------------------------
 
     def load(self, name: str) -> Register | None:
         register = self._bucket.load(name)
@@ -121,8 +118,6 @@ class EncryptedBucket(WrappedBucket):
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
         return False
 
-    # --- changing the key --------------------------------------------------------------------------
-
     def rekey(self, name: str) -> bool:
         """Re-encrypts an object or register with the first key. Returns False if it already uses that key or
         does not exist. Raises SnapshotDamaged.
@@ -132,7 +127,7 @@ class EncryptedBucket(WrappedBucket):
                 header = self._bucket.read(name, 0, FILE_HEADER.size)
             except SnapshotMissing:
                 return False
-            if key_id_of_file(header) == self._first:
+            if key_id_of_file(header) == self._first_key_id:
                 return False
             register = self._bucket.load(name)
             if register is None:
@@ -143,10 +138,8 @@ class EncryptedBucket(WrappedBucket):
                 return True
         raise StoreUnavailable(f"{name} in {self.url} keeps changing", reason="contended")
 
-    # --- encryption --------------------------------------------------------------------------------
-
     def _encrypted(self, name: str, data: bytes) -> bytes:
-        return encrypt_file(self._keys[self._first], name, data)
+        return encrypt_file(self._keys[self._first_key_id], name, data)
 
     def _decrypted(self, name: str, stored: bytes) -> bytes:
         content = self._content(name, stored)
@@ -193,4 +186,5 @@ class EncryptedBucket(WrappedBucket):
 
 def _is_nearly(known: bytes, found: bytes) -> bool:
     """Whether `found` is a damaged copy of an id. Two keys' ids hardly ever share half of their bytes."""
-    return 2 * sum(ours == theirs for ours, theirs in zip(known, found, strict=True)) >= len(known)
+    equal = [ours for ours, theirs in zip(known, found, strict=True) if ours == theirs]
+    return len(equal) >= len(known) / 2

@@ -10,6 +10,7 @@ from raftkv.errors import RaftkvError, StoreUnavailable
 
 # A deposed leader's last writes explain a few conflicts in a row. More than this are a failure.
 CONFLICTS_MAX: Final = 3
+_DOUBLINGS_MAX: Final = 10  # enough to reach the maximum delay; a long outage would overflow a float
 
 
 class Failures:
@@ -20,8 +21,8 @@ class Failures:
         self, url: str, backoff_s: tuple[float, float], report: Callable[[float, RaftkvError], None]
     ) -> None:
         self.total = 0
-        self.in_row = 0
-        self.error: RaftkvError | None = None
+        self.in_row = 0  # since the last success
+        self.error: RaftkvError | None = None  # the last of those
         self._report = report
         self._url = url
         self._backoff_s = backoff_s
@@ -31,10 +32,12 @@ class Failures:
         if not isinstance(error, RaftkvError):
             error = StoreUnavailable(f"{self._url}: {type(error).__name__}: {error}", reason="error")
         first_s, longest_s = self._backoff_s
-        delay_s: float = min(first_s * 2 ** min(self.in_row, 10), longest_s)
+        delay_s: float = min(first_s * 2 ** min(self.in_row, _DOUBLINGS_MAX), longest_s)
         if self.error is None or _kind(self.error) != _kind(error):
             self._report(delay_s, error)
-        self.total, self.in_row, self.error = self.total + 1, self.in_row + 1, error
+        self.total += 1
+        self.in_row += 1
+        self.error = error
         return delay_s
 
     def clear(self) -> None:

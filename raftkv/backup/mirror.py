@@ -26,12 +26,12 @@ from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.catalogue import Catalogue, Extent, Pin, Upload, names_of
 from raftkv.backup.failures import unless_full
 from raftkv.backup.log_reader import LogReader, Newest
-from raftkv.backup.ranges import Range, clocks_from, head_after
+from raftkv.backup.ranges import Range, clocks_from
 from raftkv.backup.restorable import raise_floor
 from raftkv.backup.retention import Retention, horizon_ms
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, StoredLog
+from raftkv.backup.stored_log import OTHER_HISTORY, Addition, StoredLog
 from raftkv.backup.stretches import with_lost
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
@@ -69,7 +69,7 @@ def identify_mirror(
     identity, name = listed.primary, f"{cluster}.mirror"
     store.check(cluster, identity)
     record, version = store.load(name, _MirrorRecord)
-    copies = (*listed.copies, *([record.mirror] if record else []))
+    copies = listed.copies if record is None else (*listed.copies, record.mirror)
     expected = next((each for each in copies if each.url == mirror.url and each.id != identity.id), None)
     if expected is not None and mirror.id() != expected.id and mirror.has_backups(cluster):
         expected = None  # This is another of the cluster's stores, such as one in a second Ceph.
@@ -127,6 +127,7 @@ class BackupMirror:
         return point
 
     def _check_continues(self, point: Point, mirrored: Newest) -> None:
+        """Compares the mirror's last entry with the same entry in the store, if the store has that."""
         last = mirrored.last
         source = None if point.newest is None else point.newest.range
         if source is not None and last + 1 < source.head.first:
@@ -141,11 +142,12 @@ class BackupMirror:
         return StoreUnavailable(
             f"{self._mirror.url} has another history of this cluster: {detail}. Nothing is sent there. Keep "
             "it for restores, and use another, empty location",
-            reason="other_history",
+            reason=OTHER_HISTORY,
         )
 
     def copy(self, point: Point, spares: Sequence[BackupStore] = ()) -> None:
-        """What is unreadable in the store is left out, unless it is a snapshot that the `spares` complete."""
+        """Copies the log, the snapshots and their pins. What is unreadable in the store is left out. `spares`
+        are further stores, in which to look for the missing parts of a damaged snapshot."""
         self._copy_log(point)
         copies = AnyCopy([self._store, *spares], self._cluster)
         present = {upload.snapshot: upload for upload in point.mirrored.intact}
@@ -179,16 +181,19 @@ class BackupMirror:
     def _copy_pin(self, upload: Upload, copied: Upload) -> None:
         """A pin that was made in the mirror itself stays, whatever happens in the store. A copied one stays
         too if the store has only lost it."""
+        if upload.pin is Pin.NEVER:
+            return
+        has_same_reason = copied.pinned == upload.pinned
+        is_outdated = copied.pin is not Pin.OWN and not has_same_reason
         # Earlier releases did not mark the pins that they copied, so those are known by their reason.
-        follows = copied.pin is not Pin.OWN or copied.pinned == upload.pinned
-        is_current = copied.pinned == upload.pinned and copied.pin is not Pin.OWN
-        if follows and not is_current and upload.pin is not Pin.NEVER:
+        is_unmarked_copy = copied.pin is Pin.OWN and has_same_reason
+        if is_outdated or is_unmarked_copy:
             self.snapshots.pin(upload.snapshot, upload.pinned, Pin.COPIED)
 
     def _copy_log(self, point: Point) -> None:
         """Copies entries rather than objects, because a store that was replaced cuts the same log into other
         ranges. What the store has lost becomes a gap, unless the mirror has it already."""
-        end, snapshot = point.mirrored_newest, next(reversed(point.catalogue.intact), None)
+        end, snapshot = point.mirrored_newest, point.catalogue.newest_intact
         floor, mirror_floor = point.catalogue.values_floor, point.mirrored.values_floor
         for source in self._log.ranges_after(point.catalogue, 0 if end is None else end.last, point.newest):
             self._step()
@@ -204,12 +209,14 @@ class BackupMirror:
             self.copied_index = end.last
         if end is None or point.newest is None or point.newest.last != end.last:
             return
+        # The mirror has every entry. An empty addition still seals its range, or updates `as_of_ms`.
         if end.is_sealed_by(snapshot) or _is_worth_stating(point.newest, end):
             self._mirror_log.add(end, _addition(point.newest.range, end.last + 1, snapshot))
 
     def _note_unread_start(self, listed: Catalogue, first: int) -> None:
-        """What the store lists before its first readable entry is a gap like any other: it is reported, and
-        repaired if possible. The store's floor then applies to it."""
+        """Records the entries that the store lists before `first`, its first readable one, as lost in the
+        mirror. They are then reported, and repaired if possible. The store's `values_floor` is copied too, so
+        that a repair doesn't offer moments whose values are gone."""
         if listed.log and listed.log[0].first < first:
             gap, floor = Extent(listed.log[0].first, first - 1), listed.values_floor
             self._mirror.change(self._cluster, lambda known: raise_floor(with_lost(known, gap, [gap]), floor))
@@ -217,15 +224,14 @@ class BackupMirror:
     def prune(self, point: Point, keep: Retention, now_log_ms: int, *, has_values: bool) -> Catalogue:
         """Returns what is left. Snapshots that the store still has stay, or they would be copied again."""
         spared = {upload.snapshot for upload in point.catalogue.intact}
-        log_index = self.snapshots.prune(
-            keep, now_log_ms=now_log_ms, spared=spared, step=self._step
-        ).log_index
+        pruned = self.snapshots.prune(keep, now_log_ms=now_log_ms, spared=spared, step=self._step)
         with unless_full():
             self._mirror_log.enter_sections()
         if not has_values:
             return self.snapshots.catalogue()
-        self.snapshots.release_values(log_index)
-        return raise_floor(self.snapshots.catalogue(), log_index)  # A full mirror has not recorded that.
+        self.snapshots.release_values(pruned.log_index)
+        # A full mirror has not recorded the new floor.
+        return raise_floor(self.snapshots.catalogue(), pruned.log_index)
 
 
 def has_expired(point: Point, keep: Retention, now_log_ms: int) -> bool:
@@ -233,7 +239,7 @@ def has_expired(point: Point, keep: Retention, now_log_ms: int) -> bool:
     times_ms = [upload.log_time_ms for upload in point.mirrored.snapshots]
     if point.mirrored_newest is not None:
         newest = point.mirrored_newest.range
-        times_ms.append(head_after(newest, newest.head).log_time_ms)
+        times_ms.append(newest.log_time_at(newest.head.last))
     return max(times_ms, default=0) < horizon_ms(keep, now_log_ms)
 
 

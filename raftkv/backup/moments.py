@@ -8,7 +8,7 @@ several.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -51,17 +51,19 @@ class NotRestorable(BadRequest):
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """Consecutive entries. `revision` is the revision after entry `last`. `after` is the last stored index
-    before the block; if it isn't `first - 1`, entries are missing.
-    """
+    """Consecutive entries, and the Unix times between which they were written."""
 
     first: int
     last: int
     earliest_ms: int
     latest_ms: int
-    revision: int
-    after: int
+    revision: int  # after entry `last`
+    after: int  # the last stored index before the block
     raw_bytes: int = 0
+
+    @property
+    def follows_gap(self) -> bool:
+        return self.after != self.first - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,17 +76,11 @@ class Span:
 
 def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, floor: int = 0) -> list[Span]:
     """Returns the restorable spans, oldest first: contiguous parts of the log that begin at a snapshot or at
-    the log's first entry, and isolated snapshots. Before the index `floor`, only snapshots count.
-    """
-    runs: list[list[Block]] = []
-    for block in blocks:
-        if runs and runs[-1][-1].last == block.first - 1:
-            runs[-1].append(block)
-        else:
-            runs.append([block])
+    the index `founded`, where every log begins, and isolated snapshots. Before the index `floor`, only
+    snapshots count."""
     result = []
     uncovered = list(snapshots)
-    for run in runs:
+    for run in _contiguous(blocks):
         first, last = run[0], run[-1]
         bases = [moment for moment in snapshots if max(first.first - 1, floor) <= moment.index <= last.last]
         uncovered = [moment for moment in uncovered if moment not in bases]
@@ -98,6 +94,18 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, fl
     )
 
 
+def _contiguous(blocks: Sequence[Block]) -> Iterator[list[Block]]:
+    """Splits the blocks at each gap."""
+    run: list[Block] = []
+    for block in blocks:
+        if run and run[-1].last != block.first - 1:
+            yield run
+            run = []
+        run.append(block)
+    if run:
+        yield run
+
+
 Times = Callable[[Block], Iterable[tuple[int, TimeBounds]]]  # yields each entry's index and time
 
 
@@ -108,51 +116,69 @@ def index_at(
 
     `blocks` has everything committed by `as_of_ms`. `snapshots` maps each snapshot's index to its time.
     """
-    at = max((position for position, block in enumerate(blocks) if block.earliest_ms <= time_ms), default=-1)
-    if at >= 0 and all(earliest_ms > time_ms for _, (earliest_ms, _) in times(blocks[at])):
-        at -= 1  # A section that once began with lost entries has too early a bound.
-    following = blocks[at + 1] if at + 1 < len(blocks) else None
-    last = 0
-    if at >= 0:
-        last = _last_entry_by(time_ms, blocks, at, times)
-        if last < blocks[at].last or (following is not None and following.after == following.first - 1):
-            return last
-    if following is not None:
-        if snapshots.get(following.first - 1, time_ms + 1) <= time_ms:
-            return following.first - 1  # this was the state until the log continued
-        if at < 0 and not any(created_ms <= time_ms for created_ms in snapshots.values()):
+    begun = _count_begun(time_ms, blocks, times)
+    following = blocks[begun] if begun < len(blocks) else None
+    if begun == 0:
+        if following is None:
+            raise NotRestorable(
+                "the store has no log of this cluster, so only its snapshots can be restored", ()
+            )
+        if all(created_ms > time_ms for created_ms in snapshots.values()):
             raise NotRestorable(
                 f"{text_of(time_ms)} is before everything in the store: its log begins at "
                 f"{text_of(following.earliest_ms)}",
-                [Moment(following.first - 1, 0, following.earliest_ms)],
+                [Moment(following.first - 1, time_ms=following.earliest_ms)],
             )
-        raise NotRestorable(
-            f"{text_of(time_ms)} falls into a gap in the store's log: entries {last + 1} to "
-            f"{following.first - 1} are missing",
-            [Moment(last, blocks[at].revision, blocks[at].latest_ms)] if at >= 0 else [],
-        )
-    if at < 0:
-        raise NotRestorable("the store has no log of this cluster, so only its snapshots can be restored", ())
-    known_ms = max(as_of_ms, blocks[at].latest_ms)
+        return _index_in_gap(time_ms, None, following, snapshots)
+    block = blocks[begun - 1]
+    last = _last_entry_by(time_ms, block, blocks[: begun - 1], times)
+    if last < block.last:
+        return last
+    # The time is after the block's last entry, so something has to show that no other entry came before it.
+    end = Moment(last, block.revision, block.latest_ms)
+    if following is not None:
+        return _index_in_gap(time_ms, end, following, snapshots) if following.follows_gap else last
+    known_ms = max(as_of_ms, block.latest_ms)
     if time_ms > known_ms:
         raise NotRestorable(
-            f"the store has the writes up to {text_of(known_ms)}, and nothing for {text_of(time_ms)}",
-            [Moment(last, blocks[at].revision, blocks[at].latest_ms)],
+            f"the store has the writes up to {text_of(known_ms)}, and nothing for {text_of(time_ms)}", [end]
         )
     return last
 
 
-def _last_entry_by(time_ms: int, blocks: Sequence[Block], at: int, times: Times) -> int:
-    """Returns the last entry written by `time_ms`, which is in block `at`. Raises NotRestorable if an earlier
+def _count_begun(time_ms: int, blocks: Sequence[Block], times: Times) -> int:
+    """Counts the blocks up to the last one with an entry that may have been written by `time_ms`."""
+    count = max((number for number, block in enumerate(blocks, 1) if block.earliest_ms <= time_ms), default=0)
+    if count and all(earliest_ms > time_ms for _, (earliest_ms, _) in times(blocks[count - 1])):
+        return count - 1  # A section that once began with lost entries has too early a bound.
+    return count
+
+
+def _index_in_gap(time_ms: int, before: Moment | None, following: Block, snapshots: Mapping[int, int]) -> int:
+    """A snapshot at the end of a gap was the state from its own time until the log continued. For any other
+    time in the gap, this raises NotRestorable."""
+    end = following.first - 1
+    if end in snapshots and snapshots[end] <= time_ms:
+        return end
+    first = 1 if before is None else before.index + 1
+    raise NotRestorable(
+        f"{text_of(time_ms)} falls into a gap in the store's log: entries {first} to {end} are missing",
+        [] if before is None else [before],
+    )
+
+
+def _last_entry_by(time_ms: int, block: Block, earlier: Sequence[Block], times: Times) -> int:
+    """Returns the last entry written by `time_ms`, which is in `block`. Raises NotRestorable if an earlier
     entry may have been written after that time.
     """
-    last = certain = blocks[at].first - 1
-    for index, (earliest_ms, latest_ms) in times(blocks[at]):
+    # Entry `last` may have been written by then. All entries up to `certain` definitely were.
+    last = certain = block.first - 1
+    for index, (earliest_ms, latest_ms) in times(block):
         if earliest_ms <= time_ms:
             last = index
         if latest_ms <= time_ms and certain == index - 1:
             certain = index
-    passed = next((block for block in blocks[:at] if block.latest_ms > time_ms), None)
+    passed = next((each for each in earlier if each.latest_ms > time_ms), None)
     if passed is not None:
         certain = _last_before(time_ms, passed, times)
     if certain < last:

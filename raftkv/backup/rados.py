@@ -30,7 +30,8 @@ import secrets
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, NoReturn
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn
 
 from raftkv.backup.bucket import Register, version_of
 from raftkv.backup.rados_errors import explain
@@ -38,7 +39,7 @@ from raftkv.backup.rados_location import DEFAULT_CONF, Location, is_bare_key
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 PACKAGE: Final = "python3-rados"
-VERSION: Final = "version"
+VERSION: Final = "version"  # the omap key of a register's version
 LOADS_MAX: Final = 5  # attempts to read a register whose version and data change between the two reads
 INDEX_OBJECT_OF_FORMAT_1: Final = "raftkv.index"
 OMAP_PAGE_ENTRIES: Final = 1024
@@ -65,7 +66,12 @@ OPTIONS: Final = {
 CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margin
 
 
-Job = tuple[str, int, Callable[..., Any], tuple[Any, ...]]  # object, bytes, method, arguments
+class _Job(NamedTuple):
+    """An asynchronous operation on one object. `submit` starts it, and returns the binding's completion."""
+
+    name: str
+    size: int  # the bytes that it holds while it is in flight
+    submit: Callable[[], Any]
 
 
 def load_binding() -> Any:
@@ -110,11 +116,11 @@ class RadosBucket:
         if handle is not None and idle:
             handle.close()
 
-    # --- objects -----------------------------------------------------------------------------------
-
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         with self._io() as io:
-            self._pipelined((name, len(data), io.aio_write_full, (name, data)) for name, data in objects)
+            self._pipelined(
+                _Job(name, len(data), partial(io.aio_write_full, name, data)) for name, data in objects
+            )
 
     def create(self, name: str, data: bytes) -> None:
         with self._io() as io, self._write_op(io) as operation:
@@ -141,28 +147,32 @@ class RadosBucket:
 
     def remove(self, names: Iterable[str]) -> None:
         with self._io() as io:
-            self._pipelined(((name, 0, io.aio_remove, (name,)) for name in names), ignored=(errno.ENOENT,))
+            jobs = (_Job(name, 0, partial(io.aio_remove, name)) for name in names)
+            self._pipelined(jobs, ignored=(errno.ENOENT,))
 
-    def _pipelined(self, jobs: Iterable[Job], *, ignored: tuple[int, ...] = ()) -> None:
+    def _pipelined(self, jobs: Iterable[_Job], *, ignored: tuple[int, ...] = ()) -> None:
         """Submits the jobs, a few in flight at a time, and checks the result of each."""
-        pending: deque[tuple[str, int, Any]] = deque()
-        in_flight = 0
+        pending: deque[tuple[str, int, Any]] = deque()  # name, size and completion, the oldest first
+        pending_bytes = 0
+
+        def has_room(size: int) -> bool:
+            return len(pending) < IN_FLIGHT_MAX and pending_bytes + size <= IN_FLIGHT_BYTES_MAX
 
         def finish_oldest() -> None:
-            nonlocal in_flight
+            nonlocal pending_bytes
             name, size, completion = pending.popleft()
             completion.wait_for_complete()
-            in_flight -= size
+            pending_bytes -= size
             code = completion.get_return_value()
             if code < 0 and -code not in ignored:
                 raise _Failed(-code, name)
 
         try:
-            for name, size, submit, arguments in jobs:
-                while pending and (len(pending) >= IN_FLIGHT_MAX or in_flight + size > IN_FLIGHT_BYTES_MAX):
+            for name, size, submit in jobs:
+                while pending and not has_room(size):
                     finish_oldest()
-                pending.append((name, size, submit(*arguments)))
-                in_flight += size
+                pending.append((name, size, submit()))
+                pending_bytes += size
             while pending:
                 finish_oldest()
         finally:
@@ -175,9 +185,9 @@ class RadosBucket:
         with self._io() as io:
             return sorted(entry.key for entry in io.list_objects() if entry.key.startswith(prefix))
 
-    # --- registers ---------------------------------------------------------------------------------
-
     def load(self, name: str) -> Register | None:
+        """The version and the data take two reads, between which a writer may replace both. The version is a
+        hash of the data, which shows whether they belong together."""
         version, data = "", b""
         for _ in range(LOADS_MAX):
             with self._io() as io:
@@ -219,10 +229,9 @@ class RadosBucket:
         finally:
             io.release_read_op(operation)
 
-    # --- format 1 ----------------------------------------------------------------------------------
-
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        return self._read_format_1()[1]
+        _, index = self._read_format_1()
+        return index
 
     def _read_format_1(self) -> tuple[int, Mapping[str, bytes]]:
         """Returns the index's generation and its entries. All pages are of that generation."""
@@ -261,8 +270,6 @@ class RadosBucket:
                     return False
                 raise
         return True
-
-    # --- the handle --------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _io(self) -> Iterator[Any]:
@@ -306,6 +313,8 @@ class RadosBucket:
             threading.Thread(target=handle.close, name="raftkv-rados-close", daemon=True).start()
 
     def _connect(self) -> _Handle:
+        """Connects in a thread that can be abandoned, since the binding may hang. The caller holds
+        the lock."""
         if self._connecting is not None and self._connecting.is_alive():
             raise StoreUnavailable(
                 f"{self.url}: an earlier connect still hangs: is the Ceph monitor up, and is there a pool "
@@ -334,13 +343,15 @@ class RadosBucket:
                 f"{self.url}: no connection within {CONNECT_S:g} s: is the Ceph monitor up?",
                 reason="timed_out",
             )
-        if isinstance(result[0], self._rados.Error):
-            self._raise_unavailable(result[0], connecting=True)
-        if isinstance(result[0], BaseException):
-            raise result[0]
-        return result[0]
+        (outcome,) = result
+        if isinstance(outcome, self._rados.Error):
+            self._raise_unavailable(outcome, connecting=True)
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
 
     def _drop(self, handle: _Handle) -> None:
+        """Makes the next operation reconnect. Those in progress keep the old handle until they end."""
         with self._lock:
             if self._handle is handle:
                 self._handle = None

@@ -81,7 +81,8 @@ _NEW_KEY_TYPE: Final = Handling(
 def explain(error: Exception, location: Location, *, connecting: bool = True) -> Handling:
     """Looks the error up, and fills in the advice."""
     code, pool, namespace = getattr(error, "errno", 0), location.pool, location.namespace
-    table = _ERRORS | _CONNECT_ERRORS if connecting and "opening pool" not in str(error) else _ERRORS
+    is_connected = not connecting or "opening pool" in str(error)  # That step follows the connection.
+    table = _ERRORS if is_connected else _ERRORS | _CONNECT_ERRORS
     handling = table.get(code, Handling("error", f"Ceph refused with error {code}"))
     if handling.reason == "bad_keyring" and has_new_key_type(location.keyring):
         handling = _NEW_KEY_TYPE

@@ -14,6 +14,7 @@ from raftkv.errors import ConfigError
 
 DEFAULT_CONF: Final = "/etc/ceph/ceph.conf"
 
+_OPTIONS: Final = ("conf", "keyring", "user")
 _KEY: Final = re.compile(rb"^\s*key\s*=\s*(\S+)", re.MULTILINE)
 _BARE_KEY: Final = re.compile(rb"([A-Za-z0-9+/]{20,}=*)\s*")
 _AES256K: Final = b"\x02\x00"
@@ -39,10 +40,10 @@ class Location:
         namespace = unquote(parts.path.strip("/"))
         if parts.scheme != "rados" or not parts.netloc or "/" in namespace:
             raise ConfigError(f"{url}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
-        if unknown := query.keys() - {"conf", "keyring", "user"}:
+        if unknown := query.keys() - set(_OPTIONS):
             raise ConfigError(f"{url}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
         options = {name: values[0] for name, values in query.items()}
-        for name in ("conf", "keyring", "user"):
+        for name in _OPTIONS:
             value = options.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")
             if value:
                 options[name] = value

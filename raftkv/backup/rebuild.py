@@ -1,10 +1,16 @@
-"""Rebuilds a lost or damaged catalogue from the objects in the store. It lacks nothing that was durable."""
+"""Rebuilds a lost or damaged catalogue from the objects in the store.
+
+Names say which upload or log index an object belongs to. A manifest is written last and removed first, so an
+upload that has one is complete. Pins are objects too. The result is marked as `rebuilt`, because it can't
+show whether there was a log of which nothing is left.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -45,6 +51,7 @@ def _uploads(bucket: Bucket, cluster: str, names: list[str], now_ms: int) -> Ite
     by_upload: dict[str, list[re.Match[str]]] = {}
     for name in names:
         match = _UPLOAD_OBJECT.fullmatch(name)
+        # In format 1, a name has only the first digits of the cluster's id, at the end of the snapshot's.
         if match and match["cluster"] in (cluster, None) and match["snapshot"].endswith(cluster[:8]):
             by_upload.setdefault(match["upload"], []).append(match)
     for name, objects in by_upload.items():
@@ -67,19 +74,15 @@ def _upload(
     bucket: Bucket, cluster: str, name: str, objects: list[re.Match[str]], now_ms: int
 ) -> Upload | None:
     """Returns None if the upload belongs to another cluster with the same id prefix."""
-    parts: dict[str, int] = {}
-    for match in objects:
-        if match["chunk"]:
-            number = str(int(match["chunk"]))
-            parts[number] = parts.get(number, 0) + 1
+    parts = Counter(int(match["chunk"]) for match in objects if match["chunk"])  # by the chunk's number
     rebuilt = Upload(
         name=name,
         snapshot=objects[0]["snapshot"],
         term=0,
         publisher="",
         time_ms=now_ms,
-        chunks=max(map(int, parts), default=-1) + 1,
-        parts={number: count for number, count in parts.items() if count > 1},
+        chunks=max(parts) + 1 if parts else 0,
+        parts={str(number): count for number, count in parts.items() if count > 1},
         manifest_sha256="",
     )
     try:
@@ -89,7 +92,8 @@ def _upload(
     except SnapshotDamaged as error:
         return replace(rebuilt, state="whole", damage=str(error))
     with contextlib.suppress(SnapshotDamaged):
-        if decode_with_locations(data)[0].cluster != cluster:
+        manifest, _ = decode_with_locations(data)
+        if manifest.cluster != cluster:
             return None
     return described(replace(rebuilt, state="whole"), data)
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.catalogue import NO_END, Catalogue
 from raftkv.kv.objects import StoredObject
 
 
@@ -68,6 +68,6 @@ def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:
 
 
 def oldest_index(catalogue: Catalogue) -> int:
-    """Returns the log index before which the store has no state. Without any state, it is very large."""
+    """Returns the log index before which the store has no state. Without any state, it is `NO_END`."""
     starts = [stretch.first - 1 for stretch in catalogue.log]
-    return min([*starts, *(snapshot.index for snapshot in catalogue.snapshots)], default=1 << 62)
+    return min([*starts, *(snapshot.index for snapshot in catalogue.snapshots)], default=NO_END)

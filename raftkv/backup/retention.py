@@ -1,4 +1,8 @@
-"""Decides which snapshots, and how much of the log, a store no longer has to keep. No I/O."""
+"""Decides which snapshots, and how much of the log, a store no longer has to keep. No I/O.
+
+The *base* is the snapshot from which the oldest moment that has to be kept is restored. Everything before it
+goes, except pinned snapshots. Snapshots after it only make restores faster, so a window thins them out.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +58,9 @@ def longest(retentions: Sequence[Retention]) -> Retention:
 
 def horizon_ms(keep: Retention, now_log_ms: int) -> int:
     """Returns the log time before which no moment has to be restorable. It is 0 if age does not decide."""
-    seconds = keep.seconds if isinstance(keep, Window) else keep.age_s or now_log_ms / 1000
-    return now_log_ms - round(seconds * 1000)
+    if isinstance(keep, Window):
+        return now_log_ms - round(keep.seconds * 1000)
+    return now_log_ms - round(keep.age_s * 1000) if keep.age_s else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,19 +87,21 @@ def prunable(
             recent = (snapshot for snapshot in newest if now_ms - snapshot.time_ms <= keep.age_s * 1000)
             base = next(recent, intact[-1]) if keep.age_s else newest[0]
         case Window():
-            intact = intact[: max(len(intact) - keep.count, 0) + 1]
-            before = _count_until(intact, horizon_ms(keep, now_log_ms))
-            thinned = _thinned(catalogue, intact[max(before - 1, 0) :], now_log_ms)
-            if not before:
-                return thinned, 0
-            base = intact[before - 1]
-    old = [
-        Superseded(snapshot, base)
-        for snapshot in catalogue.snapshots
-        if not snapshot.pinned
-        and (snapshot.index < base.index or (snapshot.damage and snapshot.index == base.index))
-    ]
+            # The oldest of the `count` snapshots that stay in any case can still be the base.
+            candidates = intact[: max(len(intact) - keep.count, 0) + 1]
+            before_window = _count_until(candidates, horizon_ms(keep, now_log_ms))
+            if before_window == 0:  # Only the log leads to the first moments of the window.
+                return _thinned(catalogue, candidates, now_log_ms), 0
+            base = candidates[before_window - 1]
+            thinned = _thinned(catalogue, candidates[before_window - 1 :], now_log_ms)
+    old = [Superseded(snapshot, base) for snapshot in catalogue.snapshots if _replaces(base, snapshot)]
     return [*old, *thinned], base.index
+
+
+def _replaces(base: Upload, snapshot: Upload) -> bool:
+    if snapshot.pinned:
+        return False
+    return snapshot.index <= base.index if snapshot.damage else snapshot.index < base.index
 
 
 def _count_until(snapshots: Sequence[Upload], log_time_ms: int) -> int:
@@ -127,5 +134,5 @@ def _log_covers(catalogue: Catalogue, index: int, to: int) -> bool:
     if catalogue.has_lost(index + 1, to):
         return False
     return not catalogue.log or any(
-        stretch.first <= index + 1 and (stretch.last == 0 or stretch.last >= to) for stretch in catalogue.log
+        stretch.first <= index + 1 and to <= stretch.end for stretch in catalogue.log
     )

@@ -29,6 +29,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final, Self, TypeVar
 
 import boto3
@@ -73,8 +74,8 @@ class S3Bucket:
     def __init__(self, bucket: str, prefix: str = "") -> None:
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
-        self._lock = threading.Lock()
-        self._client: Any = None
+        self._lock = threading.Lock()  # guards `_client`
+        self._client: Any = None  # boto3's, or None until the next request connects
         self._bare_etags = False  # whether If-Match needs ETags without quotes
 
     @classmethod
@@ -112,18 +113,21 @@ class S3Bucket:
         server accepts a write whose condition is false."""
         name = f"raftkv.check.{secrets.token_hex(4)}"
         put = partial(self._put_if, name, bare_etags=bare_etags)
-        other = f'"{"0" * 32}"'
+        wrong_etag = f'"{"0" * 32}"'
         created: list[str | None] = []
 
         def create(data: bytes) -> None:
             created.append(put(data, None))
 
         try:
-            if put(b"", other) is not None:
+            if put(b"", wrong_etag) is not None:  # No ETag may match an object that doesn't exist.
                 raise self._unsafe_conditions()
             self._run_concurrently(partial(create, b"%d" % number) for number in range(CONCURRENCY))
+            winners = [version for version in created if version is not None]
             current = self.load(name)
-            if current is None or created.count(None) != CONCURRENCY - 1 or put(b"", other) is not None:
+            if current is None or len(winners) != 1:
+                raise self._unsafe_conditions()
+            if put(b"", wrong_etag) is not None:
                 raise self._unsafe_conditions()
             return put(b"", current.version) is not None
         finally:
@@ -136,8 +140,6 @@ class S3Bucket:
             "versioning: move to a bucket without it. Otherwise upgrade the server, or use another one",
             reason="no_conditions",
         )
-
-    # --- objects -----------------------------------------------------------------------------------
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         self._run_concurrently(partial(self._put, name, data) for name, data in objects)
@@ -154,7 +156,8 @@ class S3Bucket:
         try:
             register = self._get(name, **options)
         except StoreUnavailable as error:
-            if isinstance(error.__cause__, ClientError) and _status(error.__cause__) == 500:
+            cause = error.__cause__
+            if isinstance(cause, ClientError) and _status(cause) == HTTPStatus.INTERNAL_SERVER_ERROR:
                 # The outcome of a read is never in doubt. This is how a server reports an unreadable object.
                 raise StoreUnavailable(str(error), reason="io") from error
             raise
@@ -190,16 +193,14 @@ class S3Bucket:
             for future in in_flight:
                 future.result()
 
-    # --- registers ---------------------------------------------------------------------------------
-
     def load(self, name: str) -> Register | None:
         return self._get(name)
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
         """A rejection counts as a conflict only if the register really has another version. Otherwise the
         server needs the other form of ETag, or its conditions have stopped working."""
-        for is_probed in (False, True):
-            if is_probed:
+        for is_retry in (False, True):
+            if is_retry:
                 self.prepare()
             written = self._put_if(name, data, version, bare_etags=self._bare_etags)
             if written is not None or version is None:
@@ -207,8 +208,6 @@ class S3Bucket:
             if (current := self.load(name)) is None or current.version != version:
                 return None
         raise self._unsafe_conditions()
-
-    # --- settings ----------------------------------------------------------------------------------
 
     def check_settings(self) -> tuple[list[str], bool]:
         """Returns the lifecycle rules that would destroy the store, and whether old versions pile up. Raises
@@ -221,25 +220,23 @@ class S3Bucket:
         return [], keeps_old_versions(versioning.get("Status", ""), rules, self._prefix)
 
     def _setting(self, get: Callable[[Any], Mapping[str, Any]]) -> Mapping[str, Any]:
+        """Returns a setting of the bucket, or {} if it is not set or the server has no such feature."""
+
         def get_if_set(s3: Any) -> Mapping[str, Any]:
             try:
                 return get(s3)
             except ClientError as error:
-                if _status(error) in (404, 501):  # It is not set, or the server has no such feature.
+                if _status(error) in (HTTPStatus.NOT_FOUND, HTTPStatus.NOT_IMPLEMENTED):
                     return {}
                 raise
 
         return self._request(get_if_set)
-
-    # --- format 1 ----------------------------------------------------------------------------------
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
         return {}  # the first release did not support S3
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
         return False
-
-    # --- requests ----------------------------------------------------------------------------------
 
     def _get(self, name: str, **options: str) -> Register | None:
         def get(s3: Any) -> Register | None:

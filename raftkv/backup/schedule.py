@@ -26,14 +26,14 @@ def next_batch(
 ) -> Batch:
     """Chooses about `bytes_max` of the pieces that are due after `until_ms`. An interval of 0 means never."""
     after_ms = min(max(until_ms, now_ms - interval_ms), now_ms)
-    is_due = interval_ms and now_ms - after_ms >= interval_ms // BATCHES
-    times = (
-        sorted((_next_time_ms(number, after_ms, interval_ms), number) for number in sizes) if is_due else []
-    )
+    times = []
+    if interval_ms and now_ms - after_ms >= interval_ms // BATCHES:
+        times = sorted((_next_time_ms(number, after_ms, interval_ms), number) for number in sizes)
     numbers: list[int] = []
     for due_ms, number in times:
         if due_ms > now_ms:
             break
+        # A timestamp can't say that only some of the pieces with that time were read.
         if bytes_max <= 0 and due_ms > after_ms:
             return Batch(numbers, after_ms, has_more=True)
         numbers.append(number)

@@ -1,4 +1,4 @@
-"""What a node reports about its backup. PURE."""
+"""What a node reports about its backup. The fields' docstrings are published as the reference."""
 
 from __future__ import annotations
 

@@ -47,10 +47,12 @@ class Stores:
         self.own = own
         self.mirror = mirror
         self._open_bucket = open_bucket or _cannot_open
-        self._opened: dict[tuple[str, bool], list[BackupStore]] = {}
+        self._opened: dict[
+            tuple[str, bool], list[BackupStore]
+        ] = {}  # routes without a flag, by (URL, encrypted)
         self._addresses = addresses or (lambda url: [url])
         self._ids: dict[BackupStore, str] = {}  # of the routes that have led to a store of the cluster
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # so that two threads don't open the same routes
 
     def of(self, recorded: StoreIdentity | None) -> BackupStore:
         """Returns the best known route to a store, or this node's own store if none is recorded yet. It does
@@ -60,11 +62,15 @@ class Stores:
         return self._routes(recorded)[0]
 
     def has_found(self, identity: StoreIdentity) -> bool:
+        """Whether the route that `of` returns has led to this store before."""
         return self._ids.get(self.of(identity)) == identity.id
 
     def name_of(self, store: BackupStore) -> str:
         """Tells routes with the same URL apart."""
-        return f"{store.url} #{[self.own, self.mirror, *chain(*self._opened.values())].index(store)}"
+        return f"{store.url} #{self._all_routes().index(store)}"
+
+    def _all_routes(self) -> list[BackupStore | None]:
+        return [self.own, self.mirror, *chain(*self._opened.values())]
 
     def _routes(self, identity: StoreIdentity) -> list[BackupStore]:
         """First come those that have led to the store, and last those that have led to another one."""
@@ -94,7 +100,10 @@ class Stores:
         """Finds a store, to read from it. Blocks, and raises the StoreUnavailable of the best route.
 
         It may be unencrypted although this node has keys, since a move is how encryption is turned on."""
-        routes, errors = self._routes(identity)[: 1 if self.has_found(identity) else None], []
+        routes = self._routes(identity)
+        if self.has_found(identity):
+            routes = routes[:1]
+        errors = []
         for route in routes:  # The list may grow.
             try:
                 # `check` gives this id to a store that has lost its record, so it must not get a guess.
@@ -105,12 +114,12 @@ class Stores:
             except StoreUnavailable as error:
                 errors.append(error)
                 if error.reason == "not_encrypted":
-                    routes += [
-                        each for each in self._unnamed(identity.url, encrypted=False) if each not in routes
-                    ]
+                    unencrypted = self._unnamed(identity.url, encrypted=False)
+                    routes += [each for each in unencrypted if each not in routes]
         raise errors[0]
 
     def _unnamed(self, url: str, *, encrypted: bool) -> list[BackupStore]:
+        """Returns the routes to a URL that don't come from a flag. They connect only when they are used."""
         with self._lock:
             if (url, encrypted) not in self._opened:
                 openers = (
@@ -121,6 +130,6 @@ class Stores:
 
     def close(self) -> None:
         """Blocks."""
-        for store in (self.own, self.mirror, *chain(*self._opened.values())):
+        for store in self._all_routes():
             if store is not None:
                 store.bucket.close()
