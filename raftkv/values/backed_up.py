@@ -27,7 +27,9 @@ from raftkv.values.objects import Inventory
 
 @dataclass(frozen=True, slots=True)
 class _Table:
-    in_use: frozenset[int]
+    """What matters here of one snapshot's table of objects."""
+
+    in_use: frozenset[int]  # the numbers of the reserved and the live objects
     live_sizes: dict[int, int]  # by number
     next_number: int
 
@@ -44,7 +46,10 @@ class BackedUp:
         if not numbers:
             return []
         tables = self._read(each for each in catalogue.snapshots if each.index <= catalogue.values_floor)
-        if not tables or (base := tables[-1]) is None:  # Without any, every moment since the start is kept.
+        if not tables:  # Every moment since the start is kept.
+            return []
+        base = tables[-1]
+        if base is None:
             return []
         return _unused((number for number in numbers if number < base.next_number), tables)
 
@@ -55,16 +60,19 @@ class BackedUp:
     def with_pinned(self, inventory: Inventory, catalogue: Catalogue) -> Inventory:
         """Adds the objects of the pinned snapshots, which a copy of this store needs too."""
         sizes: dict[int, int] = {}
-        if inventory.next_number > 1:
+        if inventory.ever_had_objects:
             for table in filter(None, self._read(each for each in catalogue.snapshots if each.pinned)):
                 sizes |= table.live_sizes
         return replace(inventory, sizes=inventory.sizes | sizes)
 
     def _read(self, uploads: Iterable[Upload]) -> list[_Table | None]:
+        """Returns the uploads' tables, and drops all others from the cache."""
         self._tables = {each.name: self._tables.get(each.name) or self._table(each) for each in uploads}
         return list(self._tables.values())
 
     def _table(self, upload: Upload) -> _Table | None:
+        """Returns None if the snapshot is damaged. If it is intact, the store has only failed for a moment,
+        and the error is raised."""
         try:
             objects = self._snapshots.object_table(upload.snapshot)
         except (SnapshotDamaged, StoreUnavailable):

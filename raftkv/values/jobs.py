@@ -1,11 +1,16 @@
-"""What the leader's long jobs have in common: the scrub, the mirror and a move to another store."""
+"""What the leader's long jobs have in common: the scrub, the mirror and a move to another store.
+
+A job works in rounds. A round is a coroutine that reads the replicated state on the event loop, and passes
+everything that blocks to the job's own thread (`Job.call`). There it calls `Job.step` before each transfer,
+which ends the round once the node no longer leads.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
@@ -49,18 +54,19 @@ class Member(Protocol):
 
 
 class Job:
-    """A job's thread and its health. `term` is None unless this node is the leader."""
+    """A job's thread and its health."""
 
     def __init__(self, name: str, run: Run, member: Member) -> None:
         self._name = name
         self._run = run
         self._member = member
         self._progress_at: float | None = None  # None while the thread is idle
-        self.term: int | None = None
-        self.error = ""
+        self.term: int | None = None  # in which the node led when the round began; None if it did not
+        self.error = ""  # why the last round failed, or ""
         self.conflicts = 0  # the rounds in a row that another writer has ended
 
     def begin(self, term: int | None) -> None:
+        """Starts a round. The failures of another term no longer count."""
         if term != self.term:
             self.term, self.error, self.conflicts = term, "", 0
 
@@ -85,12 +91,14 @@ class Job:
         self._progress_at = time.monotonic()
 
     def fail(self, error: Exception) -> None:
+        """Records why a round has failed. Only the first failure in a row is logged."""
         expected = isinstance(error, RaftkvError)
         if not self.error:
             log.error("maintenance_failed job=%s error=%s", self._name, error, exc_info=not expected)
         self.error = str(error) if expected else f"{type(error).__name__}: {error}"
 
     def problem(self) -> str:
+        """Returns the error for the leader's status, or an empty string."""
         if not self.leads:
             return ""
         silent_s = 0.0 if self._progress_at is None else time.monotonic() - self._progress_at
@@ -98,8 +106,11 @@ class Job:
 
 
 async def take_inventory(member: Member, catalogue: Catalogue) -> Inventory:
-    """A retired object must exist only if a backup refers to it. A restore does not copy the others. The
-    journal counts as a backup, because a store that was replaced is about to get all of it."""
+    """Sorts the table's objects by whether a store with the backups in `catalogue` must have them.
+
+    A retired object must exist only if a backup refers to it, since a restore does not copy the others. The
+    journal counts as a backup, because a store that was replaced is about to get all of it.
+    """
     restorable, oldest = Restorable.of(catalogue), min(oldest_index(catalogue), member.first_index())
     inventory = Inventory({}, set(), member.machine.objects.next_number)
     async for found in scan_objects(lambda: member.machine):
@@ -111,6 +122,12 @@ async def take_inventory(member: Member, catalogue: Catalogue) -> Inventory:
             else:
                 inventory.others.add(each.number)
     return inventory
+
+
+def used_by_keys(member: Member, numbers: Iterable[int]) -> tuple[int, ...]:
+    """Returns those of the objects that a key refers to now."""
+    objects = map(member.machine.objects.get, numbers)
+    return tuple(each.number for each in objects if each is not None and each.live > 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +144,9 @@ async def find_users(member: Member, numbers: Container[int]) -> dict[int, Users
     with closing(referring(member.machine, numbers)) as pages:
         for page in pages:
             for number, key, stored in page:
-                users = found.get(number) or found.setdefault(number, Users([], []))
+                if number not in found:
+                    found[number] = Users([], [])
+                users = found[number]
                 users.keys.append(key)
                 users.records.append(stored)
             await asyncio.sleep(0)

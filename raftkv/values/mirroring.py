@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -23,6 +24,13 @@ from raftkv.values.replica import Replica
 from raftkv.values.store import ValueStore
 
 PRUNE_S: Final = 600.0  # between checks of the retention while the store's catalogue does not change
+
+
+class _Unusable(Enum):
+    """Why this node can't rely on the mirror."""
+
+    UNCONFIRMED = auto()  # No round has caught up yet, or one has failed since. The mirror stays listed.
+    OTHER_HISTORY = auto()  # It must not be listed, because members write their uploads to a listed mirror.
 
 
 @dataclass(slots=True)
@@ -51,39 +59,50 @@ class Mirroring:
         self._values = values
         self._member = member
         self._job = job
-        self._known: _Known | None = None  # Only a round that has caught up sets it.
-        self.has_other_history = False  # according to the last round
+        self._state: _Known | _Unusable = _Unusable.UNCONFIRMED  # known once a round has caught up
         self._mirrored_at: float | None = None  # when the last complete round began; monotonic
 
     def status(self) -> MirrorStatus:
         lag_s = None if self._mirrored_at is None else time.monotonic() - self._mirrored_at
-        losses = () if self._known is None else self._known.losses
+        losses = self._state.losses if isinstance(self._state, _Known) else ()
         return MirrorStatus(
             self._mirror.url, lag_s, self._job.problem(), self._values.unmirrored_bytes, losses
         )
 
-    def copies_of(self, primary: StoreIdentity) -> tuple[StoreIdentity, ...]:
-        """Returns the mirror, if this leader has found it to work and to have that store's history."""
-        known = self._known
-        return known.stores.copies if known and self._job.leads and known.stores.primary == primary else ()
+    def is_copy_of(self, primary: StoreIdentity) -> bool:
+        """Whether this leader has found the mirror to work, and to have that store's history."""
+        state = self._state
+        return isinstance(state, _Known) and self._job.leads and state.stores.primary == primary
+
+    def wanted_copies(self, listed: StoreList) -> tuple[StoreIdentity, ...]:
+        """Returns the copies that the cluster's list of stores should have."""
+        match self._state:
+            case _Unusable.OTHER_HISTORY:
+                return ()
+            case _Known(stores=found) if self.is_copy_of(listed.primary):
+                return found.copies
+            case _:
+                return listed.copies
 
     async def round(self) -> bool:
         """Returns True if the next round is due at once."""
         membership, values = self._member.committed_membership(), self._values
         if self._job.term is None or membership is None or membership.stores is None:
-            self._known = self._mirrored_at = None
+            self._state, self._mirrored_at = _Unusable.UNCONFIRMED, None
             values.unmirrored_bytes = 0
-            values.mirror_is_failing = self.has_other_history = False
+            values.mirror_is_failing = False
             return False
         if values.stores.mirror_of(membership.store) is None:
             return False  # The alarm about this node's flags says why.
         try:
             return await self._round(membership.cluster, membership.stores)
-        except Exception as error:
-            self._known = None
-            if isinstance(error, StoreUnavailable):
-                values.mirror_is_failing = True
-                self.has_other_history = error.reason == OTHER_HISTORY
+        except StoreUnavailable as error:
+            self._state = _Unusable.OTHER_HISTORY if error.reason == OTHER_HISTORY else _Unusable.UNCONFIRMED
+            values.mirror_is_failing = True
+            raise
+        except Exception:
+            if isinstance(self._state, _Known):
+                self._state = _Unusable.UNCONFIRMED
             raise
 
     async def _round(self, cluster: str, listed: StoreList) -> bool:
@@ -100,16 +119,16 @@ class Mirroring:
         known = await self._identify(cluster, listed, store)
         point = await known.replica.point()
         if point.mirrored_index < known.index:  # It was replaced, or went back to an older copy.
-            self._known = None
+            self._state = _Unusable.UNCONFIRMED
             return True
 
         await self._catch_up(known, point, [store, *await values.reach_all(listed.leaving)])
-        if known is not self._known:  # The mirror may be a former store, which a move marked as superseded.
+        if known is not self._state:  # The mirror may be a former store, which a move marked as superseded.
             await job.call(partial(self._mirror.set_successor, cluster, ""))
         known.index = max(point.mirrored_index, known.replica.backups.copied_index)
         values.unmirrored_bytes -= unmirrored_bytes
-        values.mirror_is_failing = self.has_other_history = False
-        self._known, self._mirrored_at = known, began
+        values.mirror_is_failing = False
+        self._state, self._mirrored_at = known, began
 
         healed = await job.call(partial(known.replica.heal, [store], self._scrub_interval_s, values.level))
         known.losses = healed.losses
@@ -118,8 +137,8 @@ class Mirroring:
     async def _identify(self, cluster: str, listed: StoreList, store: BackupStore) -> _Known:
         """Returns what earlier rounds found out, unless that is stale or was about other stores."""
         found = await self._job.call(partial(identify_mirror, store, listed, self._mirror, cluster))
-        known, stores = self._known, StoreList(listed.primary, (found,))
-        if known is not None and known.stores == stores and not known.replica.is_stale:
+        known, stores = self._state, StoreList(listed.primary, (found,))
+        if isinstance(known, _Known) and known.stores == stores and not known.replica.is_stale:
             return known
         replica = Replica(self._mirror, cluster, self._member, self._job, origin=store)
         return _Known(stores, replica, BackedUp(replica.backups.snapshots))
@@ -157,6 +176,6 @@ class Mirroring:
         if only_pins:
             replica.remove(known.backed_up.unpinned(forgotten(), point.mirrored))
         if known.pruned_for != (point.catalogue, forgotten()) or time.monotonic() > known.pruned_at + PRUNE_S:
-            left = replica.backups.prune(point, keep, now_log_ms, has_values=inventory.next_number > 1)
+            left = replica.backups.prune(point, keep, now_log_ms, has_values=inventory.ever_had_objects)
             replica.remove(known.backed_up.unneeded(forgotten(), left))
             known.pruned_for, known.pruned_at = (point.catalogue, forgotten()), time.monotonic()

@@ -37,6 +37,7 @@ T = TypeVar("T")
 
 BLOCK_BYTES: Final = 64 << 10
 PART_BYTES: Final = 4 << 20
+FIRST_NUMBER: Final = 1  # `ObjectTable.next_number` until an object is reserved
 
 # The header also keeps a value from looking like an encrypted object.
 _HEADER: Final = b"rkv-val\x01"
@@ -217,6 +218,10 @@ class Inventory:
     sizes: dict[int, int]
     others: set[int]
     next_number: int
+
+    @property
+    def ever_had_objects(self) -> bool:
+        return self.next_number > FIRST_NUMBER
 
     def has_forgotten(self, number: int) -> bool:
         return number < self.next_number and number not in self.sizes and number not in self.others
