@@ -1,6 +1,6 @@
 """Moves the cluster to another store, once its operator has restarted the nodes with another `--snapshots`.
 
-    1  agree     A majority of the voters names the new store (`NominateStore`), and the leader is among them.
+    1  agree     A majority of the voters names the new store (`store_votes.py`), including the leader.
                  So one node with outdated flags moves nothing. With values, that majority must also find
                  the same store there as the leader, and not a mount point without its file system.
     2  copy      The leader copies what the new store lacks, from the old store or the mirror. The cluster
@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -32,18 +31,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.backup.backup import Backup
-from raftkv.backup.mirror import BackupMirror, copy_mirror_identity
-from raftkv.backup.move_record import Loss, MoveRecord, load_move, save_move
+from raftkv.backup.move_record import Loss, MoveRecord, load_move, record_start, record_switch, save_move
 from raftkv.backup.status import MoveStatus
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations.values import NominateStore
 from raftkv.model import Membership, StoreIdentity, StoreList
 from raftkv.values.garbage import scan_objects
-from raftkv.values.jobs import Job, Member, find_users, take_inventory
+from raftkv.values.jobs import Job, Member, find_users, take_inventory, used_by_keys
 from raftkv.values.objects import Objects, clusters_with_values
 from raftkv.values.replica import Replica
 from raftkv.values.store import ValueStore
+from raftkv.values.store_votes import Votes
 
 log = logging.getLogger("raftkv.values")
 
@@ -63,16 +62,22 @@ class Move:
         self._stores = values.stores
         self._member = member
         self._job = job
-        self._replica: Replica | None = None
         self._target: StoreIdentity | None = None  # the new store, as the last round found it
-        self._finished: tuple[int | None, StoreIdentity] | None = None  # so that each term checks only once
-        self._needed: tuple[StoreIdentity, ...] = ()
-        self._reserved_below: dict[StoreIdentity, int] = {}  # Later reservations know about this store.
-        self._loss = Loss()
+        self._replica: Replica | None = None  # what that store is known to have, so that it is read only once
+        # Whether this node's own store is the cluster's under another URL, and the recorded URL leads
+        # nowhere. Recording such an alias needs no vote.
         self._is_alias = False
+        self._needed: tuple[StoreIdentity, ...] = ()  # during step 4, the stores that the cluster has left
+        # During step 4, by the new store: uploads of objects with lower numbers may still write to an old
+        # one.
+        self._reserved_below: dict[StoreIdentity, int] = {}
+        self._loss = Loss()  # kept between rounds, because finding its keys takes a search of all keys
+        # The term and the store for which step 4 has ended, so that each leader checks only once.
+        self._finished: tuple[int | None, StoreIdentity] | None = None
         self.attempted_term: int | None = None  # the last term in which a round has ended
 
     def status(self) -> MoveStatus | None:
+        """Returns None if this node names the cluster's store, and no move is left to finish."""
         membership = self._member.committed_membership()
         if membership is None or membership.store is None:
             return None
@@ -87,18 +92,17 @@ class Move:
         return MoveStatus(store=store, wanted=wanted, needed=needed, error=error)
 
     async def round(self) -> bool:
-        """Raises StoreUnavailable with what keeps the move from going on."""
+        """Takes the next steps, if any. Returns False, since no round is due at once. Raises StoreUnavailable
+        with what keeps the move from going on."""
         membership = self._member.committed_membership()
         if membership is None or membership.store is None:
             return False
-        recorded, stores = membership.store, self._stores
+        recorded = membership.store
         try:
             old = await self._locate(membership.cluster, recorded)
             if self._job.term is None:
                 self._replica, self._needed = None, ()
-            elif stores.of(recorded) is not stores.own and (
-                self._is_alias or self._is_agreed(membership, recorded)
-            ):
+            elif self._should_adopt(membership, recorded):
                 await self._adopt(membership, recorded, old)
             elif not self.has_finished(recorded):
                 await self._finish(membership, recorded)
@@ -114,45 +118,47 @@ class Move:
         """Whether this leader has found that the store needs nothing from any that the cluster has left."""
         return self._finished == (self._member.leading_term(), recorded)
 
+    @property
+    def is_finishing(self) -> bool:
+        """Whether objects may be missing in the store only because they have not been copied yet."""
+        return bool(self._needed) and not self._job.error
+
     def other_agreed_store(self) -> str:
         """Returns the store that a majority of the voters names, if this node names another, or else ""."""
-        membership, own = self._member.committed_membership(), self._stores.own.url
+        membership = self._member.committed_membership()
         if membership is None or membership.store is None or self._is_alias:
             return ""
-        objects, recorded = self._member.machine.objects, membership.store.url
-        named = [
-            own if name == self._name else objects.nominee(name) or recorded for name in membership.voters
-        ]
-        return next((url for url in named if url != own and _is_majority(named.count(url), membership)), "")
+        return self._votes(membership, membership.store).other_agreed_url()
 
-    def _is_agreed(self, membership: Membership, recorded: StoreIdentity) -> bool:
-        if membership.level < NominateStore.since:  # Members can't say which store they want yet.
-            return True
-        objects, wanted = self._member.machine.objects, self._stores.own.url
+    def _votes(self, membership: Membership, recorded: StoreIdentity) -> Votes:
+        table = self._member.machine.objects
+        return Votes(self._name, self._stores.own.url, recorded, membership.voters, table)
 
-        def may_want_it(name: str) -> bool:
-            """A member with the recorded URL and no id shows what it means once the store exists."""
-            named = StoreIdentity(objects.nominee(name) or recorded.url, objects.found_store(name))
-            return name == self._name or (named.url == wanted and named != recorded)
+    def _needs_vote(self, membership: Membership) -> bool:
+        """At a lower protocol level, members can't say which store they want, and the leader decides."""
+        return membership.level >= NominateStore.since and not self._is_alias
 
-        return _is_majority(sum(map(may_want_it, membership.voters)), membership)
+    def _should_adopt(self, membership: Membership, recorded: StoreIdentity) -> bool:
+        """Step 1: whether the cluster is to move to this node's own store."""
+        if self._stores.of(recorded) is self._stores.own:
+            return False
+        return not self._needs_vote(membership) or self._votes(membership, recorded).agree_on_own_store()
 
     async def _locate(self, cluster: str, recorded: StoreIdentity) -> BackupStore | None:
-        """Finds out what this node's own store is, and returns the cluster's if that can be reached.
-
-        If the node has it under another URL, and only there, that is an alias. Recording it needs no vote."""
+        """Finds out what this node's own store is, and returns the cluster's if that can be reached."""
         stores, values = self._stores, self._values
 
         def is_own() -> bool:
+            """Each look at a store can change the answer."""
             return stores.of(recorded) is stores.own and stores.has_found(recorded)
 
-        def has_its_id() -> bool:
+        def own_has_recorded_id() -> bool:
             with suppress(StoreUnavailable):
                 values.own_store_id = stores.look_at_own(cluster, recorded)
                 return values.own_store_id == recorded.id and not stores.own.successor(cluster)
             return False
 
-        is_same = is_own() or await self._job.call(has_its_id)
+        is_same = is_own() or await self._job.call(own_has_recorded_id)
         found = stores.own if is_own() else await values.reach(recorded)
         self._is_alias = is_same and found is None
         if is_own():
@@ -171,8 +177,10 @@ class Move:
         return mirror if has_backups else None
 
     async def _adopt(self, membership: Membership, recorded: StoreIdentity, old: BackupStore | None) -> None:
-        """Steps 2 and 3."""
-        job, cluster, target, backup = self._job, membership.cluster, self._stores.own, self._values.backup
+        """Steps 2 and 3: makes this node's own store the cluster's. `old` is None if the recorded store can't
+        be reached."""
+        job, cluster = self._job, membership.cluster
+        target, backup = self._stores.own, self._values.backup
         if backup is None or backup.store is not self._stores.of(recorded) or backup.successor is not None:
             return  # The switch is under way.
         spare = await self._spare(cluster)
@@ -181,30 +189,30 @@ class Move:
                 await job.call(partial(target.check_has_values, cluster, recorded))
             if membership.level < NominateStore.since:  # There was no vote.
                 await job.call(partial(_refuse_superseded, target, cluster))
-        backups = old if old is backup.store and await self._takes_backups(cluster, backup) else None
+        origin = old if old is backup.store and await self._takes_backups(cluster, backup) else None
         identity = await job.call(partial(target.identify, cluster, None))
         if identity == recorded:  # This node's own route to it was down for a moment.
             return
         if identity != self._target:  # It was emptied while the move waited, so it lacks what was copied.
             self._target, self._replica = identity, None
         await self._wait_until_found(membership, recorded, identity)
-        record = await job.call(
-            partial(self._begin, membership, identity, recorded, old, backup.divergence is None)
-        )
+        start = partial(record_start, continues_history=backup.divergence is None, check_leads=job.step)
+        record = await job.call(partial(start, target, identity, old, membership))
         try:
-            if record is None:
+            if record is None:  # Only the URL changes, so there is nothing to copy.
                 await self._pause(backup, wait=False)
             else:
                 earlier = await self._values.reach_all(record.previous[1:])
                 sources = [each for each in (old, *earlier, spare) if each is not None]
-                await self._catch_up(cluster, record, sources, backups, backup)
+                await self._catch_up(cluster, record, sources, origin, backup)
         except BaseException:
             backup.resume()
             raise
-        copies = tuple(each for each in membership.copies if each.id != identity.id and not backup.divergence)
-        backup.switch_to(
-            StoreList(identity, copies, membership.leaving if record is None else record.previous)
-        )
+        copies = tuple(each for each in membership.copies if each.id != identity.id)
+        if backup.divergence is not None:  # They are copies of the old store, with its other history.
+            copies = ()
+        leaving = membership.leaving if record is None else record.previous
+        backup.switch_to(StoreList(identity, copies, leaving))
         log.info("store_adopted store=%s previous=%s", identity.url, recorded.url)
 
     async def _wait_until_found(
@@ -213,12 +221,12 @@ class Move:
         """Raises StoreUnavailable unless a majority of the voters finds this store at its URL. Backups alone
         don't need that, since only the leader writes them, unless the two stores have one URL."""
         is_needed = self._member.machine.objects.is_configured or store.url == recorded.url
-        if self._is_alias or membership.level < NominateStore.since or not is_needed:
+        if not (is_needed and self._needs_vote(membership)):
             return
-        others = [name for name in membership.voters if name != self._name]
         for _ in range(FIND_POLLS):
-            blind = [name for name in others if self._member.machine.objects.found_store(name) != store.id]
-            if _is_majority(len(membership.voters) - len(blind), membership):
+            votes = self._votes(membership, recorded)
+            blind = votes.still_looking_for(store)
+            if votes.majority_has_found(store):
                 return
             await asyncio.sleep(POLL_S)
         raise StoreUnavailable(
@@ -246,65 +254,26 @@ class Move:
         cluster: str,
         record: MoveRecord,
         sources: Sequence[BackupStore],
-        backups: BackupStore | None,
+        origin: BackupStore | None,
         backup: Backup,
     ) -> None:
         """Copies twice. The first pass may take long, so the backups are paused only for the second."""
         target = self._stores.own
-        await self._check_loss(
-            cluster, target, record.previous, await self._copy(cluster, target, sources, backups)
-        )
-        await self._pause(backup, wait=backups is not None)
-        await self._check_loss(
-            cluster, target, record.previous, await self._copy(cluster, target, sources, backups)
-        )
+
+        async def copy() -> None:
+            missing = await self._copy(cluster, target, sources, origin)
+            await self._check_loss(cluster, target, record.previous, missing)
+
+        await copy()
+        await self._pause(backup, wait=origin is not None)
+        await copy()
         next_number = self._member.machine.objects.next_number
-        await self._job.call(partial(self._note_switch, cluster, next_number, backups))
+        await self._job.call(partial(record_switch, target, cluster, next_number, origin))
         self._needed = record.previous
 
-    def _begin(
-        self,
-        membership: Membership,
-        identity: StoreIdentity,
-        recorded: StoreIdentity,
-        old: BackupStore | None,
-        continues_history: bool,
-    ) -> MoveRecord | None:
-        """Records the move in the new store. Returns None if both URLs lead to the same place. Blocks."""
-        cluster, target = membership.cluster, self._stores.own
-        before, version = load_move(target, cluster)
-        self._job.step()  # A deposed leader must not reopen a move that its successor has finished.
-        inherited = () if old is None else load_move(old, cluster)[0].needed
-        previous = tuple(
-            each for each in dict.fromkeys((recorded, *inherited, *membership.leaving)) if each != identity
-        )
-        record = replace(
-            before, previous=previous, is_finished=False, continues_history=continues_history, former_url=""
-        )
-        if old is not None and identity.id == recorded.id:  # The same place, or a copy of its files?
-            probe = replace(before, attempt=secrets.token_hex(8))
-            save_move(target, cluster, probe, version)
-            before, version = load_move(target, cluster)
-            if load_move(old, cluster)[0].attempt == probe.attempt:
-                save_move(target, cluster, replace(before, former_url=recorded.url), version)
-                return None
-            record = replace(record, attempt=probe.attempt)
-        if old is not None and continues_history:
-            copy_mirror_identity(old, target, cluster)
-        if record != before:
-            save_move(target, cluster, record, version)
-        return record
-
-    def _note_switch(self, cluster: str, next_number: int, backups: BackupStore | None) -> None:
-        target = self._stores.own
-        record, version = load_move(target, cluster)
-        unreadable = () if backups is None else BackupMirror(backups, target, cluster).left_out()
-        record = replace(record, took_backups=backups is not None and not unreadable, unreadable=unreadable)
-        save_move(target, cluster, replace(record, inherited_below=next_number), version)
-        target.set_successor(cluster, "")
-
     async def _pause(self, backup: Backup, *, wait: bool) -> None:
-        """Once the last job has ended, journals drop no entry that the new store would not get."""
+        """Stops the backups to the old store, and with `wait`, waits for their last job. From then on,
+        journals drop no entry that the new store would not get."""
         assert self._job.term is not None
         backup.pause(self._job.term)
         for _ in range(IDLE_POLLS):
@@ -314,15 +283,16 @@ class Move:
         raise StoreUnavailable(f"a backup to {backup.store.url} is still running", reason="timed_out")
 
     async def _copy(
-        self, cluster: str, target: BackupStore, sources: Sequence[BackupStore], old: BackupStore | None
+        self, cluster: str, target: BackupStore, sources: Sequence[BackupStore], origin: BackupStore | None
     ) -> list[int]:
-        """Copies the values from `sources`, and the backups of `old`. Returns the objects that none has."""
+        """Copies the values from `sources`, and the backups of `origin`. Returns the objects that
+        none has."""
         job, replica = self._job, self._replica
-        if replica is None or replica.store is not target or old not in (None, replica.origin):
+        if replica is None or replica.store is not target or origin not in (None, replica.origin):
             replica = self._replica = Replica(
-                target, cluster, self._member, job, origin=old, trusts_listing=False
+                target, cluster, self._member, job, origin=origin, trusts_listing=False
             )
-        point = None if old is None else await replica.point()
+        point = None if origin is None else await replica.point()
         catalogue = point.catalogue if point else await job.call(partial(target.catalogue, cluster))
         inventory = await take_inventory(self._member, catalogue)
         if not sources and target is not self._stores.of(self._values.recorded):
@@ -336,8 +306,7 @@ class Move:
         self, cluster: str, target: BackupStore, previous: Sequence[StoreIdentity], missing: Iterable[int]
     ) -> None:
         """Raises StoreUnavailable if keys would lose their values, and nobody has accepted that."""
-        table = self._member.machine.objects
-        lost = tuple(number for number in missing if (found := table.get(number)) and found.live)
+        lost = used_by_keys(self._member, missing)
         record, version = await self._job.call(partial(load_move, target, cluster))
         is_accepted = set(lost) <= set(record.accepted)
         if is_accepted:
@@ -360,7 +329,7 @@ class Move:
             )
 
     async def _finish(self, membership: Membership, recorded: StoreIdentity) -> None:
-        """Step 4."""
+        """Step 4. If it has to wait, it returns, and the next round tries again."""
         job, cluster, store = self._job, membership.cluster, self._stores.of(recorded)
         await job.call(partial(store.check, cluster, recorded))
         record, version = await job.call(partial(load_move, store, cluster))
@@ -378,7 +347,9 @@ class Move:
             reached = [await self._values.reach(each) for each in record.previous]
             sources = [each for each in (*reached, await self._spare(cluster)) if each is not None]
             missing = await self._copy(cluster, store, sources, None)
-            await self._check_loss(cluster, store, record.previous, missing if None in reached else ())
+            # Waiting helps only if an old store may come back. Any other loss is the scrub's to report.
+            awaited = missing if None in reached else []
+            await self._check_loss(cluster, store, record.previous, awaited)
             self._values.suspects.update(missing)
             if is_uploading:
                 return
@@ -399,21 +370,17 @@ class Move:
         return False
 
     def _mark_finished(self, cluster: str, store: BackupStore, reached: Sequence[BackupStore | None]) -> None:
+        """Marks the old stores as superseded, and then the move as finished. Blocks."""
         record, version = load_move(store, cluster)
         others: set[str] = set()
         for source in filter(None, reached):
             others.update(source.clusters(), clusters_with_values(source.bucket))
         record = replace(record, left_behind=tuple(sorted(others - {cluster})), finished_ms=store.now_ms())
-        for old in reached if record.continues_history else ():
-            if old is not None and old is not self._stores.mirror:
+        for old in filter(None, reached):
+            if record.continues_history and old is not self._stores.mirror:
                 with suppress(StoreUnavailable):  # It may be full, which is a good reason to leave it.
                     old.set_successor(cluster, store.url)
         save_move(store, cluster, replace(record, is_finished=True, loss=Loss(), accepted=()), version)
-
-    @property
-    def is_finishing(self) -> bool:
-        """Whether objects may be missing in the store only because they have not been copied yet."""
-        return bool(self._needed) and not self._job.error
 
 
 def _refuse_superseded(target: BackupStore, cluster: str) -> None:
@@ -422,7 +389,3 @@ def _refuse_superseded(target: BackupStore, cluster: str) -> None:
             f"the cluster has left {target.url} for {successor}. To go back, use it as the --mirror first",
             reason="other_store",
         )
-
-
-def _is_majority(count: int, membership: Membership) -> bool:
-    return 2 * count > len(membership.voters)

@@ -87,20 +87,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
-        (
-            Edit(
-                move.Move,
-                "_is_agreed",
-                "_is_majority(sum(map(may_want_it, membership.voters)), membership)",
-                "True",
-            ),
-            Edit(
-                move.Move,
-                "_wait_until_found",
-                "_is_majority(len(membership.voters) - len(blind), membership)",
-                "True",
-            ),
-        ),
+        (Edit(move.Move, "_needs_vote", "not self._is_alias", "False"),),
         episode="move_and_forget_a_node",
         seed=9,
     ),
