@@ -9,7 +9,7 @@ business. The state machine never reads the store, so a slow store cannot stall 
 its value or a reference to it, and the node that responds to a client resolves the reference.
 
     objects.py    the format of an object, and blocking reads and writes that verify it
-    store.py      runs those calls in bounded thread pools, for the event loop
+    store.py      runs those calls in bounded thread pools (`pool.py`), for the event loop
     cache.py      this node's cache of cold values
     resolver.py   replaces references with values in records, changes and results, for every read path
     transfer.py   streams large values in and out; `second_copy.py` writes them to the mirror too

@@ -38,12 +38,12 @@ class Cache:
 
     def __init__(self, submit: Submit, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.bytes = 0
+        self.bytes = 0  # of the values, plus ENTRY_BYTES for each; at most `bytes_max`
         self.hits = 0
         self.misses = 0
         self._submit = submit
-        self._values: OrderedDict[bytes, bytes] = OrderedDict()
-        self._pending: dict[bytes, Read] = {}
+        self._values: OrderedDict[bytes, bytes] = OrderedDict()  # by digest, the least recently used first
+        self._pending: dict[bytes, Read] = {}  # by digest, the read in progress that will deliver the value
         self._long_fetches = asyncio.Semaphore(LONG_FETCHES_MAX)
 
     def get(self, digest: bytes) -> bytes | None:
@@ -92,6 +92,7 @@ class Cache:
         return self._pending[digest]
 
     async def _read_into(self, values: Values, runs: Sequence[Sequence[Reference]], keep: bool) -> None:
+        """Joins the reads in progress, starts one for the rest of each run, and waits for all of them."""
         pending = self._pending
         reads: dict[bytes, Read] = {}
         for run in runs:
@@ -104,7 +105,7 @@ class Cache:
     def _start(self, run: Sequence[Reference], *, keep: bool) -> None:
         if len(self._pending) >= PENDING_MAX:
             raise StoreUnavailable("too many values are waiting for the store", reason="overloaded")
-        read = self._submit(partial(_read_run, run))
+        read = self._submit(partial(read_by_digest, run))
         read.add_done_callback(partial(self._finished, run, keep))
         for each in run:
             self._pending[each.digest] = read
@@ -123,7 +124,8 @@ class Cache:
         self._values[digest] = value
         self.bytes += size
         while self.bytes > self.bytes_max:
-            self.bytes -= len(self._values.popitem(last=False)[1]) + ENTRY_BYTES
+            _, evicted = self._values.popitem(last=False)
+            self.bytes -= len(evicted) + ENTRY_BYTES
 
 
 def when_read(read: Read, done: Callable[[Values | Exception], None], deadline: Deadline) -> None:
@@ -167,5 +169,6 @@ def _runs(references: list[Reference]) -> Iterator[list[Reference]]:
     yield run
 
 
-def _read_run(run: Sequence[Reference], objects: Objects) -> Values:
+def read_by_digest(run: Sequence[Reference], objects: Objects) -> Values:
+    """Returns values of one object, with a single read. Runs in a thread."""
     return dict(zip((each.digest for each in run), objects.read_values(run), strict=True))

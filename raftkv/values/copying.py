@@ -29,6 +29,7 @@ PARTS_PER_THREAD: Final = 4  # They stay in memory until it is their turn to be 
 EXAMPLES_MAX: Final = 5
 
 Lost = dict[int, str]  # by object number, what is wrong with it
+ReadPart = Callable[[int, int, int], bytes]  # like `Objects.read_part`: object number, part, object size
 
 
 def live_objects(machine: Machine) -> dict[int, int]:
@@ -65,9 +66,8 @@ def copy_values(machine: Machine, source: Objects, target: Objects, progress: Pr
             return supply_part(target, [source], number, part, size).data
         except ValueLost:
             with suppress(SnapshotMissing, SnapshotDamaged):
-                target.bucket.write(
-                    [(name, ObjectErrors(source.bucket).read(source.part_name(number, part)))]
-                )
+                damaged = ObjectErrors(source.bucket).read(source.part_name(number, part))
+                target.bucket.write([(name, damaged)])
         return source.read_part(number, part, size)  # This raises the source's error, not the target's.
 
     return _each_part(machine, source, copy, "copying the values", progress, THREADS)
@@ -83,7 +83,7 @@ def verify_values(
 def _each_part(
     machine: Machine,
     source: Objects,
-    read: Callable[[int, int, int], bytes],
+    read: ReadPart,
     step: str,
     progress: Progress,
     threads: int,
@@ -104,7 +104,8 @@ def _each_part(
             return b""
 
     places = ((number, part) for number, size in sizes.items() for part in range(parts_in(size)))
-    done, total, digests = 0, sum(sizes.values()), Digests(())
+    done, total = 0, sum(sizes.values())
+    digests = Digests(())  # of the current object: `pool.map` returns the parts in order
     with ThreadPoolExecutor(threads) as pool:
         while batch := list(islice(places, threads * PARTS_PER_THREAD)):
             for (number, part), data in zip(batch, pool.map(attempt, batch), strict=True):

@@ -41,9 +41,10 @@ from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects, HoldObjects, RetireObjects, TrimHistory
 from raftkv.model import Result
 from raftkv.values.backed_up import BackedUp
-from raftkv.values.objects import PART_BYTES, Objects
+from raftkv.values.objects import FIRST_NUMBER, PART_BYTES, Objects
+from raftkv.values.pool import CALL_S
 from raftkv.values.resolver import cold_items
-from raftkv.values.store import CALL_S, ValueStore
+from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
 
@@ -116,7 +117,7 @@ class Collector:
         self._propose = propose
         self._restorable = restorable
         self._log_time_ms = log_time_ms
-        self._sweep_at_ms = 0
+        self._sweep_at_ms = 0  # the log time at which to list the store again
 
     async def collect(self) -> None:
         """Retires unused objects, condemns retired ones that nothing needs, and deletes condemned ones.
@@ -132,12 +133,14 @@ class Collector:
             await self._delete(found)
         if unused:
             await self._retire(unused)
-        if self._log_time_ms() >= self._sweep_at_ms and self._machine().objects.next_number > 1:
+        ever_had_objects = self._machine().objects.next_number > FIRST_NUMBER
+        if ever_had_objects and self._log_time_ms() >= self._sweep_at_ms:
             await self._sweep()
             self._sweep_at_ms = self._log_time_ms() + SWEEP_MS
 
     async def _age_history(self, found: list[StoredObject]) -> None:
-        """The history ages only when an entry changes something, which never happens in an idle cluster."""
+        """Trims the history if its oldest change has expired, and an object may wait for that. By itself, the
+        history ages only when an entry changes something, which never happens in an idle cluster."""
         history = self._machine().history
         waits_for_history = any(each.state == "live" and not each.live for each in found)
         if not waits_for_history or history.window is None:
@@ -161,6 +164,7 @@ class Collector:
             await self._propose(RetireObjects(()))  # Outcomes expire only while commands are applied.
 
     async def _condemn(self, found: list[StoredObject]) -> None:
+        """Condemns the retired objects that no reader and no backup needs."""
         now_ms, restorable = self._log_time_ms(), self._restorable()
         held = self._machine().objects.held_index(now_ms)
         garbage = []
@@ -171,12 +175,15 @@ class Collector:
                 garbage.append(each.number)
             elif restorable.has_expired(each):
                 garbage.append(each.number)
+                # The store is full, and its backups lose this value. They must stop offering those moments.
                 if (backup := self._store.backup) is not None:
                     backup.released_index = max(backup.released_index, each.retired_index)
         if garbage:
             await self._propose(CondemnObjects(tuple(garbage), GRACE_MS))
 
     async def _delete(self, found: list[StoredObject]) -> None:
+        """Removes the condemned objects from the store, and then from the table."""
+        # `found` is from before `_condemn`.
         current = (self._machine().objects.get(each.number) for each in found if each.state != "live")
         condemned = [each for each in current if each is not None and each.state == "condemned"]
         removed = []
@@ -216,7 +223,7 @@ class Collector:
         """Runs in a thread, and returns the number of parts that it has removed."""
         self._store.check_identity(objects)
         store, cluster = BackupStore(objects.bucket), objects.cluster
-        inherited_below = load_move(store, cluster)[0].inherited_below
+        inherited_below = load_move(store, cluster).document.inherited_below
         inherited = [number for number in parts if number < inherited_below]
         numbers = [number for number in parts if number >= inherited_below]
         numbers += BackedUp(PublishedSnapshots(store, cluster)).unneeded(inherited, store.catalogue(cluster))

@@ -25,7 +25,7 @@ from raftkv.system.futures import callback_for
 from raftkv.values.digests import referring
 from raftkv.values.garbage import scan_objects
 from raftkv.values.objects import Inventory
-from raftkv.values.store import Run
+from raftkv.values.pool import Run
 
 log = logging.getLogger("raftkv.values")
 

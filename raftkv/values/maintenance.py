@@ -24,8 +24,9 @@ from raftkv.system.supervisor import Supervisor
 from raftkv.values.jobs import Job, Member
 from raftkv.values.mirroring import Mirroring
 from raftkv.values.move import Move
+from raftkv.values.pool import Run
 from raftkv.values.scrubbing import Scrubbing
-from raftkv.values.store import Run, ValueStore
+from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
 

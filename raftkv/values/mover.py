@@ -1,13 +1,15 @@
 """Moves values from memory into the store, out of sparse packs, and back into memory. Runs on the leader.
 
-A cursor goes round the keys like the hand of a clock. While memory is above the mark, it takes the values of
-1 KiB or more that were not written within the history's window. It also takes those whose pack is less than
-half alive. They are written in key order into a new pack, which is read back before the move is committed.
+A *pack* is an object that holds many values. It is *sparse* once keys refer to less than half of it.
+
+A cursor goes round the keys like the hand of a clock. While the data is above half of the quota, it takes the
+values of 1 KiB or more that were not written within the history's window. It also takes those in sparse
+packs. They are written in key order into a new pack, which is read back before the move is committed.
 
     quota      writes that grow are rejected
     9/10       values move even if the mirror is down
     3/4        large writes are slowed down, and the history is shortened if its values have to move
-    1/2        the mark
+    1/2        values begin to move
 
 With a mirror, a pack is written to both stores before its values leave memory. Until then they are on every
 member's disk, so moving them to one store alone would make them less safe.
@@ -46,6 +48,7 @@ from raftkv.kv.operations.values import (
 )
 from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
+from raftkv.values.cache import read_by_digest
 from raftkv.values.garbage import Propose, scan_objects
 from raftkv.values.objects import Objects
 from raftkv.values.resolver import filled
@@ -80,7 +83,7 @@ class Marks:
         return self.stall + (self.stall - self.move) * 3 // 5
 
 
-NO_MARKS: Final = Marks.of(1 << 62)
+NO_MARKS: Final = Marks.of(1 << 62)  # never reached
 
 
 @dataclass(slots=True)
@@ -96,6 +99,10 @@ class _Batch:
         self.key_bytes += len(key)
         self.value_bytes += record.value_length(found)
 
+    @property
+    def has_cold_values(self) -> bool:
+        return any(record.is_reference(found) for _, found in self.pairs)
+
     def is_full(self, bytes_max: int) -> bool:
         fills_an_entry = len(self.pairs) >= PACK_VALUES_MAX or self.key_bytes >= ENTRY_BYTES
         return fills_an_entry or self.value_bytes >= bytes_max
@@ -105,7 +112,7 @@ class _Batch:
 class _Round:
     """What the cursor has seen since it started at the first key."""
 
-    cursor: Key | None = b""
+    cursor: Key | None = b""  # the next key to look at; None once the round has ended
     moved_bytes: int = 0
     # The highest revision of a value that could not move only because the history still has it, or 0.
     blocked_revision: int = 0
@@ -129,10 +136,11 @@ class Mover:
         self.marks = marks
         self._memory_is_low = memory_is_low
         self._round = _Round()
-        self._exhausted = False
+        self._exhausted = False  # whether the last round found no value that could move, now or later
+        # After a round that found little, the search rests until this time, or until the data has this size.
         self._rest_until = 0.0
-        self._rest_below = 0  # The rest ends early if the data grows to this size.
-        self._sparse: frozenset[int] = frozenset()
+        self._rest_below = 0
+        self._sparse: frozenset[int] = frozenset()  # the packs that this round rewrites
         self._lost: set[int] = set()  # objects that could not be read, and are left to the scrub
 
     @property
@@ -170,7 +178,7 @@ class Mover:
         sparse: set[int] = set()
         if self._machine().objects.garbage_bytes:
             async for found in scan_objects(self._machine):
-                sparse.update(each.number for each in found if 0 < 2 * each.live < each.size)
+                sparse.update(each.number for each in found if 0 < each.live < each.size / 2)
         self._sparse, self._lost = frozenset(sparse), set()
 
     async def step(self) -> None:
@@ -179,29 +187,36 @@ class Mover:
         if mode == "draining":
             await self._recall(await self._gather(self._is_cold, ENTRY_BYTES))
         else:
-            if self._mirror_is_out_of_reach:  # The mirror has the old packs, and would lack the new one.
-                self._sparse = frozenset()
-            wanted = partial(self._should_move, self.is_pressed)
-            cursor = self._round.cursor
-            try:
-                await self._pack(await self._gather(wanted, PACK_BYTES))
-            except StoreUnavailable as error:
-                if is_full(error):  # Otherwise the rest of the round could look like a recovery.
-                    self._round.cursor = cursor
-                raise
+            await self._pack_next_batch()
         if self._round.cursor is not None:
             return
-        ended, self._round, self._sparse = self._round, _Round(), frozenset()
+        ended, self._round = self._round, _Round()
+        self._sparse = frozenset()
         end_round = self._end_draining if mode == "draining" else self._end_packing
         has_more_work = await end_round(ended)
         if not has_more_work:
             self._rest()
 
+    async def _pack_next_batch(self) -> None:
+        if self._mirror_is_out_of_reach:  # The mirror has the old packs, and would lack the new one.
+            self._sparse = frozenset()
+        cursor = self._round.cursor
+        batch = await self._gather(partial(self._should_move, self.is_pressed), PACK_BYTES)
+        try:
+            await self._pack(batch)
+        except StoreUnavailable as error:
+            # A full store gets the same batch again. The rest of the round may have nothing to write, and its
+            # success would look like a recovery.
+            if is_full(error):
+                self._round.cursor = cursor
+            raise
+
     def _rest(self) -> None:
         """Pauses the search, which costs time for each key, until enough was written to fill a pack."""
         machine = self._machine()
         self._rest_until = asyncio.get_running_loop().time() + REST_S_MIN + machine.keys * REST_S_PER_KEY
-        self._rest_below = machine.bytes + min(PACK_BYTES, self.marks.move // 8) + 1
+        growth_bytes = min(PACK_BYTES, self.marks.move // 8)  # A small quota has no room to wait for a pack.
+        self._rest_below = machine.bytes + growth_bytes + 1
 
     def _should_move(self, pressed: bool, found: Record) -> bool:
         """This runs for every key, so the checks that need no decoding come first."""
@@ -211,6 +226,7 @@ class Mover:
         return pressed and len(found) > VALUE_BYTES_MIN and record.value_length(found) >= VALUE_BYTES_MIN
 
     def _is_cold(self, found: Record) -> bool:
+        """Whether the value is in a pack that is not known to be lost."""
         reference = record.reference(found)
         return reference is not None and not reference.large and reference.object not in self._lost
 
@@ -235,42 +251,49 @@ class Mover:
         return batch
 
     async def _pack(self, batch: _Batch) -> None:
+        """Moves the batch's values into a new pack, if the stores are in a state to take it."""
         pairs = await self._with_values(batch.pairs)
         if not pairs:
             return
         # Otherwise every attempt on a store that is down would leave a reservation to be collected.
         await self._store.background.submit(self._store.check_identity)
-        has_mirror = self._store.stores.mirror is not None
         skips_mirror = self._mirror_is_out_of_reach
-        if skips_mirror and (
-            self._waits_for_mirror or any(record.is_reference(found) for _, found in batch.pairs)
-        ):
-            return  # It has failed since this batch was chosen.
-        if has_mirror and not skips_mirror:
+        if skips_mirror and (self._waits_for_mirror or batch.has_cold_values):
+            return  # The mirror has failed since this batch was chosen.
+        is_mirrored = self._store.stores.mirror is not None and not skips_mirror
+        if is_mirrored:
             await self._store.check_mirror(lambda: self._machine().applied_index)
         size = sum(record.value_length(found) for _, found in pairs)
         reserved = await self._propose(reserving(size, RESERVATION_MS, self._store.level))
         if not isinstance(reserved, ObjectReserved):  # The mode has changed.
             return
-        result, abandon = None, AbandonObject(reserved.object, size)
-        try:
-            pack, moves = await self._store.background.submit(partial(_write, reserved.object, pairs))
-            if has_mirror and not skips_mirror:
-                await self._store.mirror_pack(reserved.object, pack)
-            result = await self._propose(MoveValues(reserved.object, size, moves))
-        except StoreUnavailable as error:
-            # An attempt each second would take what room is left, and count its whole pack as garbage.
-            if is_full(error) and self._store.level >= AbandonUpload.since:
-                await self._store.background.submit(lambda objects: objects.remove(reserved.object, size))
-                abandon = AbandonUpload(reserved.object, 0)
-            raise
-        finally:
-            if not isinstance(result, ObjectsChanged):
-                self._propose(abandon)  # If this fails, the reservation expires.
+        await self._write_and_commit(reserved.object, size, pairs, is_mirrored=is_mirrored)
         self._round.moved_bytes += size
         self._exhausted = False
         if skips_mirror:
             self._store.unmirrored_bytes += size
+
+    async def _write_and_commit(
+        self, number: int, size: int, pairs: list[tuple[Key, Record]], *, is_mirrored: bool
+    ) -> None:
+        """Fills a reserved object and makes the keys refer to it. Otherwise, gives the reservation up."""
+        result = None
+        abandon = AbandonObject(number, size)
+        try:
+            pack, moves = await self._store.background.submit(partial(_write, number, pairs))
+            if is_mirrored:
+                await self._store.mirror_pack(number, pack)
+            result = await self._propose(MoveValues(number, size, moves))
+        except StoreUnavailable as error:
+            # A full store is cleaned up at once. Otherwise an attempt each second would take what room is
+            # left, and count its whole pack as garbage.
+            if is_full(error) and self._store.level >= AbandonUpload.since:
+                await self._store.background.submit(lambda objects: objects.remove(number, size))
+                abandon = AbandonUpload(number, 0)
+            raise
+        finally:
+            if not isinstance(result, ObjectsChanged):
+                self._propose(abandon)  # If this fails, the reservation expires.
 
     async def _end_packing(self, ended: _Round) -> bool:
         """Returns whether the next round should start at once."""
@@ -299,14 +322,16 @@ class Mover:
         values: dict[bytes, bytes] = {}
         for number, references in packs.items():
             try:
-                values |= await self._store.background.submit(partial(_read, references))
+                values |= await self._store.background.submit(partial(read_by_digest, references))
             except ValueLost as error:
                 self._lost.add(number)
                 log.error("values_not_moved object=%d %s", number, error)
         resolved = ((key, filled(found, values)) for key, found in pairs)
-        return [pair for pair in resolved if not record.is_reference(pair[1])]
+        return [(key, found) for key, found in resolved if not record.is_reference(found)]
 
     async def _recall(self, batch: _Batch) -> None:
+        """Moves cold values back into memory. They travel through the log, as the state machine reads no
+        store."""
         pairs = await self._with_values(batch.pairs)
         if pairs:
             values = tuple((key, record.mod_revision(found), record.value(found)) for key, found in pairs)
@@ -314,7 +339,8 @@ class Mover:
             self._round.moved_bytes += batch.value_bytes
 
     async def _end_draining(self, ended: _Round) -> bool:
-        """Turns the mode off once neither a key nor the history refers to the store."""
+        """Turns the mode off once neither a key nor the history refers to the store. Returns whether the next
+        round should start at once."""
         objects = self._machine().objects
         if objects.live_bytes:
             await self._trim_history(ended.blocked_revision)
@@ -356,8 +382,3 @@ def _value_view(found: Record) -> memoryview:
     """Returns a record's value without copying it."""
     *_, value_offset = record.fields(found)
     return memoryview(found)[value_offset:]
-
-
-def _read(references: Sequence[Reference], objects: Objects) -> dict[bytes, bytes]:
-    """Returns the values of one pack by their digests. Runs in a thread."""
-    return dict(zip((each.digest for each in references), objects.read_values(references), strict=True))

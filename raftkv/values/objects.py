@@ -20,13 +20,14 @@ transfers 4 KB. Any other range is read in whole blocks, and checked against the
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NamedTuple, NoReturn, TypeVar
 
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.wrappers import ObjectErrors
@@ -45,6 +46,20 @@ _CRC: Final = struct.Struct("<I")
 _POSITION: Final = struct.Struct("<QQ")
 _STORED_BLOCK_BYTES: Final = BLOCK_BYTES + _CRC.size
 _PART_NAME: Final = re.compile(r"values\.([0-9a-f]{32})\.([0-9a-f]{16})\.([0-9]{1,10})", re.ASCII)
+
+
+class PartName(NamedTuple):
+    cluster: str
+    number: int  # of the object
+    part: int
+
+
+class _Span(NamedTuple):
+    """The bytes from `start` to `end` of one part's content."""
+
+    part: int
+    start: int
+    end: int
 
 
 class Objects:
@@ -94,7 +109,7 @@ class Objects:
 
     def read(self, number: int, offset: int, length: int) -> bytes:
         """Returns a range that lies inside the object."""
-        return b"".join(piece for span in _spans(offset, length) for piece in self._verified(number, *span))
+        return b"".join(piece for span in _spans(offset, length) for piece in self._verified(number, span))
 
     def read_part(self, number: int, part: int, size: int) -> bytes:
         """Returns one part of an object of `size` bytes."""
@@ -102,22 +117,24 @@ class Objects:
 
     def read_value(self, number: int, offset: int, length: int, digest: bytes) -> bytes:
         """Returns the value at this range, whose SHA-256 must be `digest`."""
-        return self.read_values([Reference(number, offset, length, digest)])[0]
+        (value,) = self.read_values([Reference(number, offset, length, digest)])
+        return value
 
     def read_values(self, references: Sequence[Reference]) -> list[bytes]:
         """Returns values of one object, by reading the one range that covers them all."""
         number, start = references[0].object, min(each.offset for each in references)
         length = max(each.offset + each.length for each in references) - start
         spans = _spans(start, length)
-        data = b"".join([piece for span in spans for piece in self._unverified(number, *span)])
+        data = b"".join([piece for span in spans for piece in self._unverified(number, span)])
         values = [data[each.offset - start : each.offset - start + each.length] for each in references]
         for each, value in zip(references, values, strict=True):
             if hashlib.sha256(value).digest() != each.digest:
                 raise self._lost(number, each.offset // PART_BYTES, "damaged", "has a damaged value")
         return values
 
-    def _verified(self, number: int, part: int, start: int, end: int) -> Iterator[memoryview]:
-        """Yields bytes `start` to `end` of a part, after checking the CRC of each block."""
+    def _verified(self, number: int, span: _Span) -> Iterator[memoryview]:
+        """Yields the bytes of the span, after checking the CRC of each block."""
+        part, start, end = span
         blocks = range(start - start % BLOCK_BYTES, end, BLOCK_BYTES)
         stored = self._fetch(number, part, _stored_offset(blocks[0]), len(blocks) * _STORED_BLOCK_BYTES)
         for index, at in enumerate(blocks):
@@ -129,8 +146,9 @@ class Objects:
                 raise self._lost(number, part, "damaged", f"has a wrong checksum at offset {at}")
             yield data[max(0, start - at) : end - at]
 
-    def _unverified(self, number: int, part: int, start: int, end: int) -> Iterator[memoryview]:
-        """Yields bytes `start` to `end` of a part. It fetches no more than that, and skips the CRCs."""
+    def _unverified(self, number: int, span: _Span) -> Iterator[memoryview]:
+        """Yields the bytes of the span. It fetches no more than that, and skips the CRCs."""
+        part, start, end = span
         first = _stored_offset(start)
         stored = self._fetch(number, part, first, _stored_offset(end - 1) + 1 - first)
         # The first block may begin before what was fetched, so its position is zero or negative.
@@ -154,7 +172,7 @@ class Objects:
         return self._lost(number, 0, "damaged", "has other bytes than its keys' SHA-256 says")
 
     def reject(self, number: int) -> NoReturn:
-        """Raises `mismatch`."""
+        """Raises `mismatch`, for a caller that has verified the digest itself. `Copies` also reports it."""
         raise self.mismatch(number)
 
     def _lost(self, number: int, part: int, reason: str, problem: str) -> ValueLost:
@@ -190,7 +208,8 @@ class Copies(Objects):
         return self._from_any(lambda objects: Objects.read_values(objects, references))
 
     def reject(self, number: int) -> NoReturn:
-        self._on_lost(error := self.mismatch(number))
+        error = self.mismatch(number)
+        self._on_lost(error)
         raise error
 
     def _from_any(self, read: Callable[[Objects], T]) -> T:
@@ -234,18 +253,21 @@ class Inventory:
 
 def parts_in(size: int) -> int:
     """Returns the number of parts of an object of `size` bytes."""
-    return max(1, -(-size // PART_BYTES))
+    return max(1, math.ceil(size / PART_BYTES))
 
 
-def parse_part_name(name: str) -> tuple[str, int, int] | None:
-    """Returns `(cluster, object number, part number)`, or None if this is not the name of a part."""
+def parse_part_name(name: str) -> PartName | None:
+    """Returns None if this is not the name of a part."""
     match = _PART_NAME.fullmatch(name)
-    return None if match is None else (match[1], int(match[2], 16), int(match[3]))
+    if match is None:
+        return None
+    cluster, number, part = match.groups()
+    return PartName(cluster, int(number, 16), int(part))
 
 
 def clusters_with_values(bucket: Bucket) -> set[str]:
     """Also finds a restored cluster that has not started yet, which the store does not list. Blocks."""
-    return {part[0] for part in map(parse_part_name, bucket.names("values.")) if part is not None}
+    return {part.cluster for part in map(parse_part_name, bucket.names("values.")) if part is not None}
 
 
 def _encode(number: int, part: int, data: memoryview) -> bytes:
@@ -265,11 +287,11 @@ def _stored_offset(offset: int) -> int:
     return len(_HEADER) + offset + offset // BLOCK_BYTES * _CRC.size
 
 
-def _spans(offset: int, length: int) -> Iterator[tuple[int, int, int]]:
-    """Splits a range of an object into `(part number, start, end)`, with offsets in each part."""
+def _spans(offset: int, length: int) -> Iterator[_Span]:
+    """Splits a range of an object at the borders of its parts."""
     end = offset + length
     while offset < end:
         part, start = divmod(offset, PART_BYTES)
         taken = min(end - offset, PART_BYTES - start)
-        yield part, start, start + taken
+        yield _Span(part, start, start + taken)
         offset += taken

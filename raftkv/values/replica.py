@@ -39,6 +39,13 @@ class Healed(NamedTuple):
     losses: tuple[str, ...]  # what is still lost
 
 
+class _Attempt(NamedTuple):
+    """A repair from `sources` that has left these `losses`."""
+
+    losses: tuple[str, ...]
+    sources: Sequence[BackupStore]
+
+
 class Replica:
     """It remembers what `store` has, so replace it once it `is_stale`, and after an error of the store.
 
@@ -68,7 +75,7 @@ class Replica:
         self._made_at = time.monotonic()
         self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` as of the last listing
         # A repair is not repeated while nothing has changed that could help it.
-        self._beyond_repair: tuple[tuple[str, ...], Sequence[BackupStore]] | None = None  # losses and sources
+        self._beyond_repair: _Attempt | None = None
         self._full_with: Catalogue | None = None  # Another catalogue shows that the store takes writes again.
 
     @property
@@ -105,6 +112,7 @@ class Replica:
         return await self._job.call(copy)
 
     def _fill(self, sizes: Mapping[int, int], sources: Sequence[Objects]) -> list[int]:
+        """Copies the parts that the store lacks. Returns the objects with a part that no source has."""
         missing = set()
         for number, size in sizes.items():
             present = self.parts.setdefault(number, set())
@@ -119,7 +127,7 @@ class Replica:
         return sorted(missing)
 
     def remove(self, numbers: Iterable[int]) -> None:
-        """Blocks."""
+        """Deletes these objects from the store. Blocks."""
         for number in numbers:
             self._job.step()
             self._objects.remove_parts((number, part) for part in self.parts[number])
@@ -127,6 +135,20 @@ class Replica:
 
     def heal(self, sources: Sequence[BackupStore], interval_s: float, level: int) -> Healed:
         """Blocks. The `sources` must have this cluster's history. `level` is its protocol level."""
+        catalogue = self._look_for_missing()
+        scrubbed = self._repair.scrub(catalogue, int(interval_s * 1000))
+        losses = self._catalogue().losses if scrubbed.numbers else catalogue.losses
+        is_futile = _Attempt(losses, sources) == self._beyond_repair or catalogue == self._full_with
+        if losses and not is_futile:
+            self._restore(catalogue, sources, level)
+            found, losses = ", ".join(losses), self._catalogue().losses
+            log.warning("backup_damaged store=%s found=%s left=%d", self.store.url, found, len(losses))
+        if not losses:
+            self._beyond_repair = None
+        return Healed(scrubbed, losses)
+
+    def _look_for_missing(self) -> Catalogue:
+        """Lists the store in the first round, and after each new damage. Returns the current catalogue."""
         catalogue = self._catalogue()
         if self._listed_for_ms is None:
             self._repair.verify_unlisted()
@@ -135,21 +157,16 @@ class Replica:
             self._repair.verify_unlisted(whole_log=True)
             catalogue = self._catalogue()
             self._listed_for_ms = catalogue.damaged_ms
-        scrubbed = self._repair.scrub(catalogue, int(interval_s * 1000))
-        found = left = (self._catalogue() if scrubbed.numbers else catalogue).losses
-        if found and (found, sources) != self._beyond_repair and catalogue != self._full_with:
-            self._full_with = catalogue
-            with unless_full():
-                self._repair.restore_snapshots(sources)
-                self._repair.restore_log(sources if level >= WITH_STORE_LIST else ())
-                self._beyond_repair, self._full_with = (self._catalogue().losses, sources), None
-            left = self._catalogue().losses
-            log.warning(
-                "backup_damaged store=%s found=%s left=%d", self.store.url, ", ".join(found), len(left)
-            )
-        if not left:
-            self._beyond_repair = None
-        return Healed(scrubbed, left)
+        return catalogue
+
+    def _restore(self, catalogue: Catalogue, sources: Sequence[BackupStore], level: int) -> None:
+        self._full_with = catalogue  # It stays set if the block ends early.
+        with unless_full():
+            self._repair.restore_snapshots(sources)
+            # An older member would take a patched log for a broken chain.
+            self._repair.restore_log(sources if level >= WITH_STORE_LIST else ())
+            self._beyond_repair = _Attempt(self._catalogue().losses, sources)
+            self._full_with = None
 
     def _catalogue(self) -> Catalogue:
         return self.store.catalogue(self._objects.cluster)

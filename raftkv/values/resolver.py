@@ -15,7 +15,7 @@ import dataclasses
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -44,7 +44,7 @@ Done = Callable[[Sequence[Applied] | RaftkvError], None]
 STREAM_FETCH_S: Final = 20.0
 BATCH_BYTES: Final = 1 << 20  # of the values that a scan fetches at a time
 HELD_BYTES_MAX: Final = 16 << 20  # of the cold values that one command or one pass of a sort holds
-SORT_WIDTH_MIN: Final = 32
+SORT_WIDTH_MIN: Final = 32  # the bytes of each value that a pass of a sort compares, however many there are
 _CONTAINERS: Final = (Result, tuple, list, Items)
 
 
@@ -52,6 +52,14 @@ def stream_deadline() -> Deadline:
     """Returns the deadline for the next batch of a response that has begun. The request's own deadline does
     not cover the transfer of a body."""
     return deadline_in(STREAM_FETCH_S)
+
+
+class _Tie(NamedTuple):
+    """Records whose values begin with the same `shared` bytes. They take the ranks from `rank` on."""
+
+    indexes: list[int]
+    shared: int
+    rank: int
 
 
 class Resolver:
@@ -105,10 +113,10 @@ class Resolver:
 
     async def items(self, found: T, deadline: Deadline) -> T:
         """Resolves an item, or all items in a result or a sequence."""
-        references = list(cold_items(found))
-        if not references:
+        cold = list(cold_items(found))
+        if not cold:
             return found
-        resolved: T = _with_values(found, await self.fetch(references, deadline))
+        resolved: T = _with_values(found, await self.fetch(cold, deadline))
         return resolved
 
     async def committed(self, applied: Applied, deadline: Deadline) -> Applied:
@@ -144,25 +152,32 @@ class Resolver:
         The values may not fit into memory. So they are compared by as long a beginning as does fit, and those
         that are equal so far are read again for their next bytes."""
         ranks = [0] * len(records)
-        ties = [(list(range(len(records))), 0, 0)]  # indexes, the length that they share, and their rank
+        ties = [_Tie(list(range(len(records))), shared=0, rank=0)]
         while ties:
             indexes, shared, rank = ties.pop()
             width = max(SORT_WIDTH_MIN, HELD_BYTES_MAX // max(1, len(indexes)))
-            pieces: list[bytes] = []
-            for batch in batches([records[index] for index in indexes]):
-                resolved = await self.records(batch, deadline, keep=False)
-                if references(resolved):
-                    raise ValueNotInline("a range that has a large value can't be sorted by value")
-                pieces += [record.value(each)[shared : shared + width] for each in resolved]
-                await asyncio.sleep(0)
-            for piece, pairs in groupby(sorted(zip(pieces, indexes, strict=True)), lambda pair: pair[0]):
-                equal = [index for _, index in pairs]
-                if len(equal) > 1 and len(piece) == width:
-                    ties.append((equal, shared + width, rank))
+            tied = [records[index] for index in indexes]
+            pieces = await self._pieces(tied, slice(shared, shared + width), deadline)
+            piece_of = dict(zip(indexes, pieces, strict=True)).__getitem__
+            for piece, group in groupby(sorted(indexes, key=piece_of), piece_of):
+                equal = list(group)
+                if len(equal) > 1 and len(piece) == width:  # A shorter piece is the end of its values.
+                    ties.append(_Tie(equal, shared + width, rank))
                 for index in equal:
                     ranks[index] = rank
                 rank += len(equal)
         return ranks
+
+    async def _pieces(self, records: list[Record], part: slice, deadline: Deadline) -> list[bytes]:
+        """Returns the same part of each value. It holds only one batch of whole values at a time."""
+        pieces: list[bytes] = []
+        for batch in batches(records):
+            resolved = await self.records(batch, deadline, keep=False)
+            if references(resolved):
+                raise ValueNotInline("a range that has a large value can't be sorted by value")
+            pieces += [record.value(each)[part] for each in resolved]
+            await asyncio.sleep(0)
+        return pieces
 
 
 def references(records: Iterable[Record]) -> list[Reference]:
@@ -188,15 +203,16 @@ def records_of(change: Change, *, previous: bool) -> tuple[Record, ...]:
 
 
 def filled_change(change: Change, values: Values) -> Change:
-    return change._replace(old=change.old and filled(change.old, values), new=filled(change.new, values))
+    old = None if change.old is None else filled(change.old, values)
+    return change._replace(old=old, new=filled(change.new, values))
 
 
 def blank(found: Record) -> Record:
     """Returns the record with zeros in place of a cold value, to measure a response without reading it."""
     reference = record.reference(found)
-    return (
-        found if reference is None or reference.large else record.with_value(found, bytes(reference.length))
-    )
+    if reference is None or reference.large:
+        return found
+    return record.with_value(found, bytes(reference.length))
 
 
 def batches(records: Iterable[Record]) -> Iterator[list[Record]]:
@@ -220,7 +236,8 @@ def has_cold_value(result: Result) -> bool:
 
 
 def cold_items(found: Any) -> Iterator[Reference]:
-    """Walks the fields of any result, so that a new operation needs no change here."""
+    """Yields the cold references in an item, a result or a sequence. It walks the fields of any result, so
+    that a new operation needs no change here."""
     if type(found) is Item:
         if found.reference is not None and not found.reference.large:
             yield found.reference
@@ -233,6 +250,7 @@ def cold_items(found: Any) -> Iterator[Reference]:
 
 
 def _with_values(found: Any, values: Values) -> Any:
+    """Returns a copy in which the references that `cold_items` finds are resolved."""
     if type(found) is Item:
         if found.reference is None or found.reference.large:
             return found

@@ -36,9 +36,13 @@ class AgreedRetention:
     def update(self, name: str, membership: Membership, table: ObjectTable) -> None:
         """The leader calls this before it starts a job that deletes."""
         by_member = {name: self.own}
-        for member in membership.names if membership.level >= NameRetention.since else ():
-            if member != name and ((named := _named(member, table)) or member not in membership.learners):
-                by_member[member] = named or DEFAULT_RETENTION
+        if membership.level >= NameRetention.since:
+            for member in membership.names:
+                named = _named(member, table)
+                if named is not None:
+                    by_member.setdefault(member, named)
+                elif member not in membership.learners:
+                    by_member.setdefault(member, DEFAULT_RETENTION)
         if by_member != self._by_member:
             self._by_member, self._changed_at = by_member, time.monotonic()
             self.agreed = longest(list(by_member.values()))

@@ -29,6 +29,7 @@ from raftkv.values.objects import Objects, parts_in
 
 ROUND_BYTES_MAX: Final = 1 << 30  # Progress is saved after this much.
 RETRIES_MAX: Final = 100  # damaged objects that one round reads again, the longest waiting first
+_PART_FAILURES: Final = ("io", "refused", "full")  # A store that fails so at one part may serve the others.
 
 
 class _State(msgspec.Struct, frozen=True):
@@ -42,11 +43,11 @@ class _State(msgspec.Struct, frozen=True):
 class Plan:
     """What one round reads. `postponed` objects are damaged, and wait for a later round."""
 
-    sizes: dict[int, int]
+    sizes: dict[int, int]  # by number
     postponed: tuple[int, ...]
-    until_ms: int
+    until_ms: int  # the progress once they have been read
     has_more_due: bool
-    before: _State
+    before: _State  # the register that the plan is based on
     version: str | None
 
 
@@ -71,6 +72,15 @@ class _Copy:
     bytes: int = 0
     problem: str = ""  # why a part is still unreadable
     defects: set[str] = field(default_factory=set)  # the reasons for which parts were replaced
+
+    @property
+    def is_sound(self) -> bool:
+        return not self.problem and self.digests.match
+
+    @property
+    def has_other_bytes(self) -> bool:
+        """Whether every part has the right checksums, but the keys' digests don't match."""
+        return not self.problem and not self.digests.match
 
 
 class Scrub:
@@ -98,16 +108,18 @@ class Scrub:
         """Chooses those of `sizes` that are due or were damaged. With an interval of 0, none is due."""
         state, version = self._load()
         damaged = [number for number in state.damaged if number in sizes]
-        due = next_batch(
-            {**sizes, **dict.fromkeys(damaged, 0)}, state.until_ms, now_ms, interval_ms, ROUND_BYTES_MAX
-        )
+        costs = {**sizes, **dict.fromkeys(damaged, 0)}  # Damaged objects must not use up the round.
+        due = next_batch(costs, state.until_ms, now_ms, interval_ms, ROUND_BYTES_MAX)
         postponed = set(damaged[RETRIES_MAX:])
         chosen = {number: sizes[number] for number in (*damaged, *due.numbers) if number not in postponed}
+        # A new store gets its register even if nothing is due. Otherwise its first objects would all be due
+        # at once.
         until_ms = now_ms if version is None and not due.has_more else due.until_ms
         return Plan(chosen, tuple(damaged[RETRIES_MAX:]), until_ms, due.has_more, state, version)
 
     def carry_out(self, plan: Plan, records: Mapping[int, Sequence[Record]]) -> Round:
-        """`records` has those of the keys that refer to each object."""
+        """Checks the plan's objects, and saves the progress. `records` has, by object, the records of the
+        keys that refer to it."""
         done = Round()
         for number, size in plan.sizes.items():
             self._check(number, size, records.get(number, ()), done)
@@ -132,6 +144,7 @@ class Scrub:
         return not new or self._save(_State(state.until_ms, (*new, *state.damaged)), version)
 
     def _check(self, number: int, size: int, records: Sequence[Record], done: Round) -> None:
+        """Reads an object in both stores, repairs each copy from the other, and adds the result to `done`."""
         stored, mirrored = _Copy(self._store, Digests(records)), None
         try:
             if self._mirror is not None:
@@ -147,13 +160,14 @@ class Scrub:
                 with contextlib.suppress(StoreUnavailable):
                     self._settle(mirrored, stored, number, size)
         done.bytes += stored.bytes
-        if stored.problem or not stored.digests.match:
+        if not stored.is_sound:
             done.lost[number] = stored.problem or str(self._store.mismatch(number))
         if stored.defects or (mirrored is not None and mirrored.defects):
             done.repaired.append(number)
 
     def _supply(self, copy: _Copy, sources: Sequence[Objects], number: int, size: int) -> _Copy:
-        """A part that can't be written stays damaged, and does not keep the others from being checked."""
+        """Reads every part of a copy, and replaces the unreadable ones from `sources`. A part that can't be
+        written stays damaged, and does not keep the others from being checked."""
         for part in range(parts_in(size)):
             self._step()
             try:
@@ -161,18 +175,19 @@ class Scrub:
             except ValueLost as error:
                 copy.problem = copy.problem or str(error)
             except StoreUnavailable as error:
-                if error.reason not in ("io", "refused", "full") or not sources:
+                if error.reason not in _PART_FAILURES or not sources:
                     raise
                 copy.problem = f"{copy.objects.part_name(number, part)} can't be repaired: {error}"
             else:
                 copy.digests.update(data)
                 copy.bytes += len(data)
-                copy.defects.update([defect.reason] if defect else [])
+                if defect is not None:
+                    copy.defects.add(defect.reason)
         return copy
 
     def _settle(self, copy: _Copy, other: _Copy, number: int, size: int) -> None:
         """Overwrites a copy that contradicts the keys' digests, if the other one matches them."""
-        if not (copy.problem or copy.digests.match or other.problem) and other.digests.match:
+        if copy.has_other_bytes and other.is_sound:
             for part in range(parts_in(size)):
                 self._step()
                 copy.objects.write_part(number, part, other.objects.read_part(number, part, size))

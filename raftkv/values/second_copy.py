@@ -26,6 +26,8 @@ class SecondCopy:
     def __init__(self, values: ValueStore, number: int, left_s: float) -> None:
         self._values = values
         self._number = number
+        # How much longer the upload may wait for the mirror. Waiting uses it up, and each part renews a
+        # little.
         self._patience_s = self._patience_s_max = min(WAIT_S_MAX, left_s * WAIT_SHARE)
         self._writes: deque[asyncio.Future[None]] = deque()  # in the order of the parts; empty once closed
         self._is_open = values.has_listed_mirror and not values.overdue_copies
@@ -45,9 +47,13 @@ class SecondCopy:
         await asyncio.wait([self._writes[0]], timeout=self._patience_s)
         self._patience_s = min(max(deadline - clock(), 0) + WAIT_S_PER_PART, self._patience_s_max)
         write = self._writes.popleft()
-        if not write.done():
+        problem: BaseException | str | None
+        if write.done():
+            problem = write.exception()
+        else:
+            problem = "the mirror is too slow"
             self._values.overdue_copies.add(write)
-        if problem := write.exception() if write.done() else "the mirror is too slow":
+        if problem is not None:
             log.warning("upload_not_mirrored object=%016x error=%s", self._number, problem)
             self.close()
 

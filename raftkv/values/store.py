@@ -13,11 +13,10 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Bucket
@@ -31,17 +30,14 @@ from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUniqueObject
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Membership, StoreIdentity, StoreList
-from raftkv.system.futures import callback_for
 from raftkv.values.cache import Cache
 from raftkv.values.objects import Copies, Objects
+from raftkv.values.pool import Pool, Run
 from raftkv.values.retention import AgreedRetention
 
 T = TypeVar("T")
 
-# Runs a job in the daemon thread with the given name, and passes its result or exception to the callback.
-Run = Callable[[str, Callable[[], Any], Callable[[Any], None]], None]
 
-CALL_S: Final = 20.0  # longer than any store's own timeout
 READ_THREADS: Final = 8
 TRANSFER_THREADS: Final = 4  # Each holds up to three copies of a part.
 BACKGROUND_THREADS: Final = 3  # One each to pack values, collect garbage and scrub.
@@ -68,10 +64,12 @@ class ValueStore:
         self.enabled = enabled
         self.stores = Stores(store, mirror, open_bucket, addresses)
         self.retention = AgreedRetention(keep)
-        self.backup: Backup | None = None  # which compares this node's history with the store's
+        # The backup to the cluster's store, which compares this node's history with the store's. The node
+        # sets it once the cluster has formed, and replaces it after each move.
+        self.backup: Backup | None = None
         self.suspects: set[int] = set()  # objects that a read found missing or damaged, for the scrub
         self.own_store_id = ""  # of the store at this node's `--snapshots`, if it has found one
-        self.mirror_is_failing = False
+        self.mirror_is_failing = False  # on the leader: from a failure until a round of the mirror succeeds
         self.unmirrored_bytes = 0  # of the packs that were written without the mirror
         # Writes to the mirror that an upload has stopped waiting for. Until they end, uploads skip it.
         self.overdue_copies: set[asyncio.Future[None]] = set()
@@ -137,6 +135,7 @@ class ValueStore:
         return self.is_confirmed
 
     def check_history(self) -> None:
+        """Raises StoreUnavailable if the store is known to have another history than this node."""
         if (error := self.divergence) is not None:
             raise StoreUnavailable(str(error), reason=error.reason)
 
@@ -156,7 +155,8 @@ class ValueStore:
         return listed
 
     async def reach(self, identity: StoreIdentity) -> BackupStore | None:
-        """Returns None if the store is lost, down or hung. That must not keep the cluster there."""
+        """Finds one of the cluster's stores. Returns None if it is lost, down or hung, and raises nothing,
+        because the cluster must be able to leave such a store."""
         with suppress(StoreUnavailable):
             return await self.probes.submit(lambda objects: self.stores.source(objects.cluster, identity))
         return None
@@ -166,6 +166,7 @@ class ValueStore:
 
     @property
     def has_listed_mirror(self) -> bool:
+        """Whether this node has a mirror, and the cluster lists one, so that uploads go there too."""
         membership = self._membership()
         return bool(membership and membership.copies and self.stores.mirror_of(membership.store))
 
@@ -192,6 +193,8 @@ class ValueStore:
         )
 
     async def _in_mirror(self, job: Callable[[BackupStore, BackupStore, str], object]) -> None:
+        """Calls `job` with the store, the mirror and the cluster's id, after verifying both identities."""
+
         def checked(objects: Objects) -> None:
             listed = self._check_store(self._known_membership())
             store, mirror = self.stores.of(listed.primary), self.stores.mirror_of(listed.primary)
@@ -218,6 +221,7 @@ class ValueStore:
         return Copies(bucket, membership.cluster, partial(self._other_buckets, membership), on_lost)
 
     def _other_buckets(self, membership: Membership) -> Iterator[Bucket]:
+        """Yields every other place that may have an object. Those that take I/O to find come last."""
         stores, cluster = self.stores, membership.cluster
         current = stores.of(membership.store)
         for store in (stores.own, stores.mirror):
@@ -227,7 +231,7 @@ class ValueStore:
         if membership.store is not None and not stores.has_found(membership.store):
             leaving.append(membership.store)  # It may be on another route, or unencrypted.
         with suppress(StoreUnavailable):
-            leaving += load_move(current, cluster)[0].needed
+            leaving += load_move(current, cluster).document.needed
         for identity in dict.fromkeys(leaving):
             with suppress(StoreUnavailable):
                 if (source := stores.source(cluster, identity)) is not current:
@@ -258,46 +262,3 @@ def reserving(size: int, ttl_ms: int, level: int) -> ReserveObject:
         return ReserveObject(size, ttl_ms)
     unix_ms, nonce = max(0, int(time.time() * 1000)), secrets.randbits(NONCE_BITS)
     return ReserveUniqueObject(size, ttl_ms, unix_ms=unix_ms, nonce=nonce)
-
-
-class Pool:
-    """A fixed number of threads, which start on demand. Jobs start in the order of their submission. Callers
-    bound the queue, since each of them waits for its jobs."""
-
-    def __init__(self, name: str, threads: int, run: Run, bind: Callable[[Any], Callable[[], Any]]) -> None:
-        self._idle = [f"{name}-{number}" for number in reversed(range(threads))]
-        self._queue: OrderedDict[asyncio.Future[Any], Callable[[], Any]] = OrderedDict()
-        self._run = run
-        self._bind = bind
-
-    def submit(self, job: Callable[[Objects], T], *, timeout_s: float = CALL_S) -> asyncio.Future[T]:
-        """Returns the future result of `job`, which fails with StoreUnavailable after `timeout_s`. A job that
-        times out or is cancelled never starts, but if it has started, it runs to its end."""
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[T] = loop.create_future()
-        timer = loop.call_later(timeout_s, _time_out, future, timeout_s)
-        future.add_done_callback(partial(self._forget, timer))
-        self._queue[future] = self._bind(job)
-        self._start_jobs()
-        return future
-
-    def _start_jobs(self) -> None:
-        while self._idle and self._queue:
-            future, job = self._queue.popitem(last=False)
-            if not future.done():
-                thread = self._idle.pop()
-                self._run(thread, job, partial(self._finished, thread, future))
-
-    def _finished(self, thread: str, future: asyncio.Future[Any], result: Any) -> None:
-        self._idle.append(thread)
-        callback_for(future)(result)
-        self._start_jobs()
-
-    def _forget(self, timer: asyncio.TimerHandle, future: asyncio.Future[Any]) -> None:
-        timer.cancel()
-        self._queue.pop(future, None)
-
-
-def _time_out(future: asyncio.Future[Any], timeout_s: float) -> None:
-    error = StoreUnavailable(f"the store has not responded for {timeout_s:g} s", reason="timed_out")
-    callback_for(future)(error)

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from raftkv.model import Reference
 from raftkv.values.objects import PART_BYTES, Objects
+from raftkv.values.pool import Pool
 from raftkv.values.second_copy import SecondCopy
-from raftkv.values.store import Pool
 
 WRITES_IN_FLIGHT: Final = 2
 READ_BYTES: Final = 1 << 20  # Less than a part, because a slow client keeps its reads in memory.
@@ -99,7 +99,9 @@ async def read_range(pool: Pool, reference: Reference, offsets: range) -> AsyncG
             async for piece in pieces:
                 yield piece
         return
-    loop, digest, left = asyncio.get_running_loop(), hashlib.sha256(), reference.length
+    loop = asyncio.get_running_loop()
+    digest = hashlib.sha256()
+    left = reference.length
     async with aclosing(_read_pieces(pool, reference, offsets)) as pieces:
         async for piece in pieces:
             await loop.run_in_executor(None, digest.update, piece)
@@ -111,7 +113,9 @@ async def read_range(pool: Pool, reference: Reference, offsets: range) -> AsyncG
 
 async def _read_pieces(pool: Pool, reference: Reference, offsets: range) -> AsyncGenerator[bytes, None]:
     start, end = reference.offset + offsets.start, reference.offset + offsets.stop
-    borders = (start, *range(start - start % READ_BYTES + READ_BYTES, end, READ_BYTES), end)
+    # Reads meet at multiples of READ_BYTES, so that none spans two parts, and no block is fetched twice.
+    first_border = (start // READ_BYTES + 1) * READ_BYTES
+    borders = (start, *range(first_border, end, READ_BYTES), end)
     reads: deque[asyncio.Future[bytes]] = deque()
     try:
         for low, high in pairwise(borders):

@@ -24,7 +24,7 @@ from raftkv.values import garbage, mover
 from raftkv.values.garbage import GRACE_MS, Collector
 from raftkv.values.mover import VALUE_BYTES_MIN, Marks, Mover
 from raftkv.values.objects import PART_BYTES
-from raftkv.values.store import CALL_S
+from raftkv.values.pool import CALL_S
 from tests.unit.leader import MIRROR, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER
 
