@@ -132,10 +132,6 @@ class Scrub:
             self._save(state, plan.version)
         return done
 
-    def run(self, sizes: Mapping[int, int], now_ms: int, interval_ms: int) -> Round:
-        """Plans a round and carries it out, by the objects' own checksums alone."""
-        return self.carry_out(self.plan(sizes, now_ms, interval_ms), {})
-
     def report(self, numbers: Iterable[int]) -> bool:
         """Has the next round read these objects, on whichever node it runs. Returns False after a
         conflict."""

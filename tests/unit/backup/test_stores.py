@@ -19,7 +19,7 @@ from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, Source
 from tests.unit.leader import run_now
 from tests.unit.snapshot_samples import CLUSTER
-from tests.unit.values.test_value_copies import NOW_MS, WEEK_MS, objects_with
+from tests.unit.values.test_value_copies import NOW_MS, WEEK_MS, objects_with, run_round
 
 
 def test_a_node_with_keys_opens_the_unencrypted_store_that_it_leaves_once_and_closes_it() -> None:
@@ -87,8 +87,8 @@ def test_a_part_that_cannot_be_written_back_stays_damaged(monkeypatch, reason: s
 
     if reason == "timed_out":
         with pytest.raises(StoreUnavailable, match="no write"):
-            Scrub(store, mirror).run({1: 10, 2: 10}, NOW_MS, WEEK_MS)
+            run_round(Scrub(store, mirror), {1: 10, 2: 10}, NOW_MS, WEEK_MS)
     else:
-        done = Scrub(store, mirror).run({1: 10, 2: 10}, NOW_MS, WEEK_MS)
+        done = run_round(Scrub(store, mirror), {1: 10, 2: 10}, NOW_MS, WEEK_MS)
         assert (done.repaired, done.damaged) == ([], (1,))
         assert done.lost[1] == f"{store.part_name(1, 0)} can't be repaired: no write"

@@ -10,16 +10,16 @@ from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.scrub import RETRIES_MAX, Scrub
 from tests.sim.bucket import MemoryBucket
 from tests.unit.snapshot_samples import CLUSTER
-from tests.unit.values.test_value_copies import NOW_MS, WEEK_MS, damage, objects_with
+from tests.unit.values.test_value_copies import NOW_MS, WEEK_MS, damage, objects_with, run_round
 
 MANY = dict.fromkeys(range(1, RETRIES_MAX * 5 // 2), 100)
 
 
 def test_damage_beyond_one_round_of_retries_stays_known_and_is_retried_in_turn() -> None:
     store = objects_with({})
-    assert set(Scrub(store, None).run(MANY, NOW_MS, WEEK_MS).damaged) == MANY.keys()
+    assert set(run_round(Scrub(store, None), MANY, NOW_MS, WEEK_MS).damaged) == MANY.keys()
 
-    rounds = [Scrub(store, None).run(MANY, NOW_MS, WEEK_MS) for _ in range(3)]
+    rounds = [run_round(Scrub(store, None), MANY, NOW_MS, WEEK_MS) for _ in range(3)]
 
     assert [sorted(each.damaged) for each in rounds] == [list(MANY)] * 3
     assert [(len(each.lost), each.behind) for each in rounds] == [(RETRIES_MAX, False)] * 3
@@ -30,7 +30,7 @@ def test_rounds_follow_each_other_at_once_until_all_damage_is_repaired() -> None
     store, mirror = objects_with({}), objects_with(MANY)
     Scrub(store, None).report(MANY)
 
-    rounds = [Scrub(store, mirror).run(MANY, NOW_MS, 0) for _ in range(3)]
+    rounds = [run_round(Scrub(store, mirror), MANY, NOW_MS, 0) for _ in range(3)]
 
     assert [each.behind for each in rounds] == [True, True, False]
     assert [number for each in rounds for number in each.repaired] == list(MANY)
@@ -42,7 +42,7 @@ def test_a_damaged_object_that_is_also_due_is_read_once() -> None:
     store = objects_with(sizes)
     Scrub(store, None).report([1])
 
-    assert Scrub(store, None).run(sizes, NOW_MS, WEEK_MS).bytes == 110
+    assert run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS).bytes == 110
 
 
 def test_retries_do_not_count_against_the_size_of_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,28 +51,28 @@ def test_retries_do_not_count_against_the_size_of_a_round(monkeypatch: pytest.Mo
     store = objects_with(sizes)
     Scrub(store, None).report([1])
 
-    assert Scrub(store, None).run(sizes, NOW_MS, WEEK_MS).bytes == 1200
+    assert run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS).bytes == 1200
 
 
 def test_a_report_keeps_the_progress_and_the_known_damage() -> None:
     sizes = dict.fromkeys((1, 2, 3), 100)
     store = objects_with(sizes)
     damage(store, 1)
-    Scrub(store, None).run(sizes, NOW_MS, WEEK_MS)
+    run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS)
     damage(store, 2)
 
     assert Scrub(store, None).report([2])
     assert Scrub(store, None).report([1, 2])
-    later = Scrub(store, None).run(sizes, NOW_MS, WEEK_MS)
+    later = run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS)
     assert (later.damaged, later.bytes) == ((2, 1), 0)
 
 
 def test_a_round_does_not_erase_what_another_node_reports_meanwhile() -> None:
     sizes = {1: 100}
     store = objects_with(sizes)
-    Scrub(store, None, step=lambda: Scrub(store, None).report([2])).run(sizes, NOW_MS, WEEK_MS)
+    run_round(Scrub(store, None, step=lambda: Scrub(store, None).report([2])), sizes, NOW_MS, WEEK_MS)
 
-    assert Scrub(store, None).run({2: 100}, NOW_MS, 0).damaged == (2,)
+    assert run_round(Scrub(store, None), {2: 100}, NOW_MS, 0).damaged == (2,)
 
 
 def test_a_damaged_register_is_replaced_and_makes_everything_due() -> None:
@@ -80,7 +80,7 @@ def test_a_damaged_register_is_replaced_and_makes_everything_due() -> None:
     store = objects_with(sizes)
     store.bucket.swap(f"{CLUSTER}.scrub", b"damaged", None)
 
-    assert [Scrub(store, None).run(sizes, NOW_MS, WEEK_MS).bytes for _ in range(2)] == [200, 0]
+    assert [run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS).bytes for _ in range(2)] == [200, 0]
 
 
 def test_the_parts_after_a_lost_one_are_still_repaired() -> None:
@@ -89,7 +89,7 @@ def test_the_parts_after_a_lost_one_are_still_repaired() -> None:
     for objects, part in ((store, 0), (mirror, 0), (store, 1)):
         damage(objects, 1, part)
 
-    assert Scrub(store, mirror).run(sizes, NOW_MS, WEEK_MS).damaged == (1,)
+    assert run_round(Scrub(store, mirror), sizes, NOW_MS, WEEK_MS).damaged == (1,)
     assert len(store.read_part(1, 1, sizes[1])) == 100
 
 
@@ -98,7 +98,7 @@ def test_a_copy_that_the_mirror_lacks_is_added_but_is_no_repair() -> None:
     store, mirror = objects_with(sizes), objects_with({2: 100})
     damage(mirror, 2)
 
-    assert Scrub(store, mirror).run(sizes, NOW_MS, WEEK_MS).repaired == [2]
+    assert run_round(Scrub(store, mirror), sizes, NOW_MS, WEEK_MS).repaired == [2]
     assert [mirror.read(number, 0, 100) for number in sizes] == [store.read(n, 0, 100) for n in sizes]
 
 
@@ -114,7 +114,7 @@ def test_a_mirror_that_is_down_is_tried_once_and_does_not_stop_the_round() -> No
     sizes = dict.fromkeys((1, 2, 3), 100)
     mirror = Objects(UnreachableBucket(), CLUSTER)
 
-    done = Scrub(objects_with(sizes), mirror).run(sizes, NOW_MS, WEEK_MS)
+    done = run_round(Scrub(objects_with(sizes), mirror), sizes, NOW_MS, WEEK_MS)
 
     assert (done.bytes, done.repaired, mirror.bucket.reads) == (300, [], 1)
-    assert Scrub(objects_with({}), mirror).run({1: 100}, NOW_MS, WEEK_MS).damaged == (1,)
+    assert run_round(Scrub(objects_with({}), mirror), {1: 100}, NOW_MS, WEEK_MS).damaged == (1,)

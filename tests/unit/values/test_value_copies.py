@@ -33,6 +33,11 @@ def objects_with(sizes: dict[int, int]) -> Objects:
     return objects
 
 
+def run_round(checker: Scrub, sizes: dict[int, int], now_ms: int, interval_ms: int) -> scrub.Round:
+    """Plans a round and carries it out, by the objects' own checksums alone."""
+    return checker.carry_out(checker.plan(sizes, now_ms, interval_ms), {})
+
+
 def damage(objects: Objects, number: int, part: int = 0) -> None:
     name = objects.part_name(number, part)
     data = bytearray(objects.bucket.read(name))
@@ -43,8 +48,13 @@ def damage(objects: Objects, number: int, part: int = 0) -> None:
 def test_the_scrub_reads_each_object_once_per_interval_and_evenly_across_leaders() -> None:
     sizes = dict.fromkeys(range(1, 701), 100)
     store = objects_with(sizes)
-    assert Scrub(store, None).run(sizes, NOW_MS, WEEK_MS).bytes == 70_000, "everything is due in a new store"
-    days = [Scrub(store, None).run(sizes, NOW_MS + day * WEEK_MS // 7, WEEK_MS).bytes for day in range(1, 8)]
+    assert run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS).bytes == 70_000, (
+        "everything is due in a new store"
+    )
+    days = [
+        run_round(Scrub(store, None), sizes, NOW_MS + day * WEEK_MS // 7, WEEK_MS).bytes
+        for day in range(1, 8)
+    ]
     assert sum(days) == 70_000
     assert max(days) < 11_000
 
@@ -53,7 +63,7 @@ def test_a_long_scrub_continues_where_its_last_round_ended(monkeypatch: pytest.M
     monkeypatch.setattr(scrub, "ROUND_BYTES_MAX", 400)
     sizes = dict.fromkeys(range(1, 11), 100)
     store = objects_with(sizes)
-    rounds = [Scrub(store, None).run(sizes, NOW_MS, WEEK_MS) for _ in range(3)]
+    rounds = [run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS) for _ in range(3)]
     assert [(report.bytes, report.behind) for report in rounds] == [(400, True), (400, True), (200, False)]
 
 
@@ -62,11 +72,11 @@ def test_damage_stays_known_until_the_object_is_repaired_or_unused() -> None:
     store = objects_with(sizes)
     damage(store, 1)
     store.remove(2, 100)
-    assert sorted(Scrub(store, None).run(sizes, NOW_MS, WEEK_MS).damaged) == [1, 2]
-    later = Scrub(store, None).run({1: 100, 3: 100}, NOW_MS + 1, WEEK_MS)
+    assert sorted(run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS).damaged) == [1, 2]
+    later = run_round(Scrub(store, None), {1: 100, 3: 100}, NOW_MS + 1, WEEK_MS)
     assert later.damaged == (1,)
     assert store.part_name(1, 0) in later.lost[1]
-    repaired = Scrub(store, objects_with(sizes)).run(sizes, NOW_MS + 2, WEEK_MS)
+    repaired = run_round(Scrub(store, objects_with(sizes)), sizes, NOW_MS + 2, WEEK_MS)
     assert (repaired.repaired, repaired.damaged) == ([1], ())
 
 
@@ -75,9 +85,9 @@ def test_a_reported_object_is_repaired_part_by_part_in_both_stores() -> None:
     store, mirror = objects_with(sizes), objects_with(sizes)
     damage(store, 1, part=0)
     damage(mirror, 1, part=1)
-    assert Scrub(store, mirror).run(sizes, NOW_MS, 0).bytes == 0
+    assert run_round(Scrub(store, mirror), sizes, NOW_MS, 0).bytes == 0
     assert Scrub(store, None).report([1])
-    assert Scrub(store, mirror).run(sizes, NOW_MS, 0).repaired == [1]
+    assert run_round(Scrub(store, mirror), sizes, NOW_MS, 0).repaired == [1]
     for replica in (store, mirror):
         assert replica.read(1, 0, sizes[1]) == random.Random(1).randbytes(sizes[1])
 
@@ -85,11 +95,11 @@ def test_a_reported_object_is_repaired_part_by_part_in_both_stores() -> None:
 def test_an_idle_scrub_writes_nothing() -> None:
     sizes = {1: 100}
     store = objects_with(sizes)
-    Scrub(store, None).run(sizes, NOW_MS, WEEK_MS)
+    run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS)
     before = store.bucket.load(f"{CLUSTER}.scrub")
 
     for seconds in range(5, 600, 5):
-        Scrub(store, None).run(sizes, NOW_MS + seconds * 1000, WEEK_MS)
+        run_round(Scrub(store, None), sizes, NOW_MS + seconds * 1000, WEEK_MS)
 
     assert store.bucket.load(f"{CLUSTER}.scrub") == before
 
@@ -126,8 +136,8 @@ def test_an_unreadable_part_is_repaired_and_blocks_no_other(reason: str) -> None
     sizes = {1: 100, 2: 100}
     store, empty = with_bad_sector(sizes, 1, reason), objects_with({})
 
-    alone = Scrub(store, empty).run(sizes, NOW_MS, WEEK_MS)
-    mirrored = Scrub(store, objects_with(sizes)).run(sizes, NOW_MS, WEEK_MS)
+    alone = run_round(Scrub(store, empty), sizes, NOW_MS, WEEK_MS)
+    mirrored = run_round(Scrub(store, objects_with(sizes)), sizes, NOW_MS, WEEK_MS)
 
     assert list(empty.list_parts()) == [2]
     assert (alone.bytes, alone.damaged, "Input/output error" in alone.lost[1]) == (100, (1,), True)
