@@ -107,7 +107,7 @@ class SnapshotStatus:
     bytes: int
     """Its size."""
     state: Literal["idle", "writing", "sending", "installing"] = "idle"
-    """`idle`, `writing`, `sending` to a follower, or `installing` from the leader."""
+    """`idle`, `writing`, or `installing` from the leader. `sending` is reserved, and never reported."""
     store: str = ""
     """Its directory."""
     failures_in_row: int = 0
