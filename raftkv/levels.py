@@ -14,7 +14,7 @@ FIRST_LEVEL: Final = 1
 WITH_HISTORY: Final = 2  # the history of changes (`kv.history`), and the watches that read it
 WITH_LEASES: Final = 2  # leases, and writes that are fenced by one (`kv.leases`)
 WITH_RANGES: Final = 2  # commands that read or delete a range of keys
-WITH_SPACED_FRAMES: Final = 2  # the journal's second frame format (`journal.record`)
+WITH_SPACED_FRAMES: Final = 2  # the journal's second frame format (`journal.frame`)
 
 WITH_OWNED_KEYS: Final = 3  # idempotency keys that belong to a token (`kv.idempotency`)
 

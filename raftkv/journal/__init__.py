@@ -15,7 +15,7 @@ leaves nothing in doubt, so then the journal waits.
     wal.py          the interface for consensus: the log in memory, and its group commits
     writer.py       writes, syncs and deletes segments in a crash-safe order
     kernel_sync.py  syncs without a thread, where the kernel can
-    record.py       the format on disk
+    record.py       the format on disk, with `frame.py` and `segment_header.py`
     recovery.py     the decisions at startup, as a table of every case
     in_place.py     the startup on a disk that is full
     reader.py       reads entries that have left memory, for a follower that is behind

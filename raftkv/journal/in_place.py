@@ -7,8 +7,9 @@ space, but holds the whole log in memory until it is applied, so it is only the 
 from __future__ import annotations
 
 from raftkv.encryption import DiskKeys, key_id
-from raftkv.journal.record import Entry, Reset, SegmentHeader, Truncate, segment_name
+from raftkv.journal.record import Entry, Reset, Truncate
 from raftkv.journal.recovery import FrameFound, Recovered
+from raftkv.journal.segment_header import SegmentHeader, segment_name
 from raftkv.journal.writer import Segment, Writer
 
 

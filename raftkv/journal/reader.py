@@ -11,21 +11,10 @@ from dataclasses import dataclass
 
 from raftkv.encryption import DiskKeys
 from raftkv.journal.disk import Disk
-from raftkv.journal.record import (
-    FRAME_HEAD_BYTES,
-    HEADER_BYTES_MAX,
-    Entry,
-    LogEntry,
-    SegmentHeader,
-    Unreadable,
-    body_of,
-    decode_body,
-    decode_frame_head,
-    decode_header,
-    is_whole,
-    segment_name,
-)
+from raftkv.journal.frame import FRAME_HEAD_BYTES, body_of, decode_frame_head, is_whole
+from raftkv.journal.record import Entry, LogEntry, Unreadable, decode_body
 from raftkv.journal.recovery import cipher_of
+from raftkv.journal.segment_header import HEADER_BYTES_MAX, SegmentHeader, decode_header, segment_name
 
 READ_BYTES = 1 << 20
 

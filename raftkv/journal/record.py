@@ -1,50 +1,8 @@
-"""The journal's format on disk: segments, frames and records. PURE.
+"""The records of the journal, each of which is one change to the log, the term or the vote. Pure.
 
-All numbers are little endian; all checksums are CRC-32 (zlib's). A journal is a directory of segments,
-`NNNNNNNNNNNNNNNN.journal`, numbered in decimal without a gap. A segment is a header, then consecutive
-frames, then the zeros it was preallocated with.
-
-    segment header, 64 bytes
-     0  8  magic               b"raftkvJ\\n"
-     8  4  version             1
-    12  4  flags               bit 0 ANEW: the journal starts here, older segments are superseded
-                               bit 1 ENCRYPTED: the header is longer, and the bodies of its frames are
-                               encrypted
-    16 16  journal id          random, once per directory; it reveals a foreign segment
-    32  8  segment number      the one in the file's name
-    40  8  first sequence      of the first frame in this segment
-    48  8  settled sequence    frames up to this one were on disk before the file got its name
-    56  4  preallocated        in units of 512 bytes; the file is never shorter. 0: it grows as written
-    60  4  checksum            of bytes 0..59. Later versions keep this layout up to here.
-
-    an encrypted segment has 32 more bytes
-    64  8  key's id            of the key from the settings
-    72 16  salt                random, for each segment
-    88  4  reserved            0
-    92  4  checksum            of bytes 0..91
-
-    encrypted body: in the format of `raftkv/encryption.py`
-     The context is the whole header, the number is the frame's sequence. The pieces also authenticate the
-     record count u32 and the size of the records u32. Startup never writes to an older segment, and a failed
-     write is never repeated, so each number is used once. Everything around the body is as in other segments,
-     and checksums cover the ciphertext, so torn frames are distinguished from damage in the same way.
-
-    frame: one group commit
-     0  4  magic               b"RKVF"
-     4  2  version             1, or 2: the body is spaced
-     6  2  reserved            0
-     8  8  sequence            one more than the frame before, across segments
-    16  4  body length         n, as stored
-    20  4  record count
-    24  4  body checksum       seeded with the head's first 24 bytes, the journal id and segment number
-    28  4  head checksum       of bytes 0..27, seeded with the journal id and the segment number
-    32  n  body                records
-  32+n  4  end mark            b"\\nRKV": its last byte is not zero, which reveals a truncated write
-
-    spaced body: after each 255 bytes of the records one byte 0xff, but not at the end
-     A sector that was never written reads as zeros. So a frame that may be torn must have none that looks
-     like that, whatever clients store. Where a sector would have less than two bytes that are not zero, the
-     body is spaced: then each has two, and a change to one byte does not make it look unwritten either.
+The journal's format has three layers. A segment is a file with a header (`segment_header.py`) and a series of
+frames (`frame.py`). The body of a frame is a series of records. In all three, numbers are little endian, and
+checksums are zlib's CRC-32.
 
     record: kind u8 | length u32 (of what follows) | fields
      1 ENTRY      index u64 | term u64 | payload
@@ -64,33 +22,11 @@ or allocated from it. Reading never raises anything but `Unreadable`.
 
 from __future__ import annotations
 
-import re
 import struct
-import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.encryption import Cipher, decrypted_bytes, pieces_in
-
-VERSION = 1
-SPACED_VERSION = 2  # the version of a frame with a spaced body
-SEGMENT_MAGIC = b"raftkvJ\n"
-FRAME_MAGIC = b"RKVF"
-FRAME_END = b"\nRKV"
-FLAG_ANEW = 1
-FLAG_ENCRYPTED = 2
-SECTOR_BYTES = 512  # a disk writes a sector whole or not at all
-_SPACE = b"\xff"
-_SPACED_BYTES = 255
-_ZERO_HALF_SECTOR = bytes(SECTOR_BYTES // 2)
-
-_SEGMENT_HEADER = struct.Struct("<8sII16sQQQI")
-_ENCRYPTION = struct.Struct("<8s16sI")
-_CHECKSUM = struct.Struct("<I")
-_FRAME_START = struct.Struct("<4sHHQII")
-_FRAME_CHECKSUMS = struct.Struct("<II")
-_COUNTS = struct.Struct("<II")
 _RECORD_HEAD = struct.Struct("<BI")
 _WITH_PAYLOAD = struct.Struct("<BIQQ")
 _INDEX_TERM = struct.Struct("<QQ")
@@ -98,13 +34,13 @@ _INDEX = struct.Struct("<Q")
 _HARD_STATE = struct.Struct("<QB")
 _CARRY = struct.Struct("<QQQQQBH")
 
-HEADER_BYTES = _SEGMENT_HEADER.size + _CHECKSUM.size
-HEADER_BYTES_MAX = HEADER_BYTES + _ENCRYPTION.size + _CHECKSUM.size
-FRAME_HEAD_BYTES = _FRAME_START.size + _FRAME_CHECKSUMS.size
-FRAME_OVERHEAD_BYTES = FRAME_HEAD_BYTES + len(FRAME_END)
-FRAME_BODY_BYTES_MAX = (1 << 32) - 1  # the largest value of its length field
-
-KIND_ENTRY, KIND_HARD_STATE, KIND_TRUNCATE, KIND_COMMIT, KIND_COMPACT, KIND_RESET, KIND_CARRY = range(1, 8)
+KIND_ENTRY: Final = 1
+KIND_HARD_STATE: Final = 2
+KIND_TRUNCATE: Final = 3
+KIND_COMMIT: Final = 4
+KIND_COMPACT: Final = 5
+KIND_RESET: Final = 6
+KIND_CARRY: Final = 7
 
 # An entry is a plain tuple, because that is how PySyncObj keeps them. These are the positions of its fields.
 LogEntry = tuple[bytes, int, int]
@@ -121,232 +57,10 @@ class Unreadable(ValueError):
         self.newer = newer
 
 
-# --- segments --------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Encryption:
-    """`key` is the key's id, and `salt` is 16 random bytes."""
-
-    key: bytes
-    salt: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class SegmentHeader:
-    journal_id: bytes
-    number: int
-    first_sequence: int
-    settled_sequence: int
-    anew: bool
-    preallocated_bytes: int
-    encryption: Encryption | None = None
-
-    @property
-    def bytes(self) -> int:
-        """The header's size, which is also the offset of the first frame."""
-        return HEADER_BYTES if self.encryption is None else HEADER_BYTES_MAX
-
-    @property
-    def seed(self) -> int:
-        """The start value of the checksums in this segment's frames, so that a frame from elsewhere never
-        matches."""
-        return zlib.crc32(self.journal_id + _INDEX.pack(self.number))
-
-
-_SEGMENT_NAME = re.compile(r"([0-9]{16})\.journal(\.new)?\Z", re.ASCII)
-
-
-def segment_name(number: int) -> str:
-    return f"{number:016d}.journal"
-
-
-def unfinished_name(number: int) -> str:
-    """Returns a segment's temporary name, used until its first bytes are durable."""
-    return segment_name(number) + ".new"
-
-
-def parse_name(name: str) -> tuple[int, bool] | None:
-    """Returns `(number, finished)`, or None if the file does not belong to the journal."""
-    match = _SEGMENT_NAME.match(name)
-    return (int(match[1]), match[2] is None) if match else None
-
-
-def encode_header(header: SegmentHeader) -> bytes:
-    units, rest = divmod(header.preallocated_bytes, SECTOR_BYTES)
-    assert rest == 0
-    fixed = _SEGMENT_HEADER.pack(
-        SEGMENT_MAGIC,
-        VERSION,
-        (FLAG_ANEW if header.anew else 0) | (FLAG_ENCRYPTED if header.encryption else 0),
-        header.journal_id,
-        header.number,
-        header.first_sequence,
-        header.settled_sequence,
-        units,
-    )
-    fixed += _CHECKSUM.pack(zlib.crc32(fixed))
-    if header.encryption is None:
-        return fixed
-    fixed += _ENCRYPTION.pack(header.encryption.key, header.encryption.salt, 0)
-    return fixed + _CHECKSUM.pack(zlib.crc32(fixed))
-
-
-def decode_header(data: bytes) -> SegmentHeader:
-    """Decodes a segment's first `HEADER_BYTES_MAX` bytes; fewer suffice if it isn't encrypted. Raises
-    Unreadable."""
-    if len(data) < HEADER_BYTES:
-        raise Unreadable(f"the file has {len(data)} bytes, its header alone needs {HEADER_BYTES}")
-    magic, version, flags, journal_id, number, first, settled, units = _SEGMENT_HEADER.unpack_from(data)
-    if magic != SEGMENT_MAGIC:
-        raise Unreadable("this is not a journal segment: its first bytes are wrong")
-    (checksum,) = _CHECKSUM.unpack_from(data, _SEGMENT_HEADER.size)
-    if checksum != zlib.crc32(data[: _SEGMENT_HEADER.size]):
-        raise Unreadable("the header's checksum is wrong")
-    if version != VERSION or flags & ~(FLAG_ANEW | FLAG_ENCRYPTED):
-        raise Unreadable(
-            f"segment version {version} flags {flags:#x}; this release reads version {VERSION}", newer=True
-        )
-    return SegmentHeader(
-        journal_id,
-        number,
-        first,
-        settled,
-        bool(flags & FLAG_ANEW),
-        units * SECTOR_BYTES,
-        _decode_encryption(data) if flags & FLAG_ENCRYPTED else None,
-    )
-
-
-def _decode_encryption(data: bytes) -> Encryption:
-    if len(data) < HEADER_BYTES_MAX:
-        raise Unreadable(f"the file has {len(data)} bytes, its header alone needs {HEADER_BYTES_MAX}")
-    key, salt, reserved = _ENCRYPTION.unpack_from(data, HEADER_BYTES)
-    (checksum,) = _CHECKSUM.unpack_from(data, HEADER_BYTES_MAX - _CHECKSUM.size)
-    if checksum != zlib.crc32(data[: HEADER_BYTES_MAX - _CHECKSUM.size]):
-        raise Unreadable("the checksum of the header's second part is wrong")
-    if reserved:
-        raise Unreadable("the segment is encrypted with a scheme that this release does not know", newer=True)
-    return Encryption(key, salt)
-
-
-class BodyCipher:
-    """Encrypts the bodies of one segment's frames."""
-
-    def __init__(self, key: bytes, header: SegmentHeader) -> None:
-        self._cipher = Cipher(key, encode_header(header))
-
-    def encrypt(self, sequence: int, record_count: int, parts: Sequence[bytes]) -> bytes:
-        records = b"".join(parts)
-        return self._cipher.encrypt(records, sequence, _COUNTS.pack(record_count, len(records)))
-
-    def decrypt(self, sequence: int, record_count: int, body: memoryview) -> bytes:
-        """Raises Unreadable."""
-        size = decrypted_bytes(len(body))
-        try:
-            return self._cipher.decrypt(
-                body, 0, pieces_in(size) - 1, sequence, _COUNTS.pack(record_count, size)
-            )
-        except ValueError as error:
-            raise Unreadable(str(error)) from error
-
-
-# --- frames ----------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class FrameHead:
-    sequence: int
-    body_bytes: int
-    record_count: int
-    body_checksum: int
-    body_seed: int
-    spaced: bool
-
-    @property
-    def frame_bytes(self) -> int:
-        return self.body_bytes + FRAME_OVERHEAD_BYTES
-
-
-def encode_frame_at(
-    offset: int, seed: int, sequence: int, record_count: int, parts: Sequence[bytes]
-) -> bytes:
-    """As `encode_frame`, for a frame that is appended at `offset` of its file, where a crash may tear it."""
-    frame = encode_frame(seed, sequence, record_count, parts)
-    if _has_nearly_blank_sector(frame, offset):
-        return encode_frame(seed, sequence, record_count, [_spaced(b"".join(parts))], SPACED_VERSION)
-    return frame
-
-
-def _has_nearly_blank_sector(frame: bytes, offset: int) -> bool:
-    """Whether any full sector of the frame has fewer than two nonzero bytes."""
-    if _ZERO_HALF_SECTOR not in frame:  # the common case, and fast to check
-        return False
-    starts = range(-offset % SECTOR_BYTES, len(frame) - SECTOR_BYTES + 1, SECTOR_BYTES)
-    return any(frame.count(0, start, start + SECTOR_BYTES) > SECTOR_BYTES - 2 for start in starts)
-
-
-def _spaced(body: bytes) -> bytes:
-    return _SPACE.join(body[at : at + _SPACED_BYTES] for at in range(0, len(body), _SPACED_BYTES))
-
-
-def encode_frame(
-    seed: int, sequence: int, record_count: int, parts: Sequence[bytes], version: int = VERSION
-) -> bytes:
-    """Wraps the encoded records in a frame. `parts` may be split at any byte."""
-    body_bytes = sum(map(len, parts))
-    if body_bytes > FRAME_BODY_BYTES_MAX:
-        raise ValueError(f"a frame of {body_bytes} bytes; it can hold {FRAME_BODY_BYTES_MAX}")
-    start = _FRAME_START.pack(FRAME_MAGIC, version, 0, sequence, body_bytes, record_count)
-    checksum = zlib.crc32(start, seed)
-    for part in parts:
-        checksum = zlib.crc32(part, checksum)
-    packed = _CHECKSUM.pack(checksum)
-    head = start + packed + _CHECKSUM.pack(zlib.crc32(packed, zlib.crc32(start, seed)))
-    return b"".join((head, *parts, FRAME_END))
-
-
-def decode_frame_head(data: bytes, at: int, seed: int) -> FrameHead | None:
-    """Returns the head at `at`, or None if it is incomplete or fails its checksum. Raises Unreadable(newer)
-    for a valid head of another version."""
-    if at + FRAME_HEAD_BYTES > len(data) or not data.startswith(FRAME_MAGIC, at):
-        return None
-    _, version, reserved, sequence, body_bytes, count = _FRAME_START.unpack_from(data, at)
-    body_checksum, head_checksum = _FRAME_CHECKSUMS.unpack_from(data, at + _FRAME_START.size)
-    body_seed = zlib.crc32(data[at : at + _FRAME_START.size], seed)
-    if head_checksum != zlib.crc32(_CHECKSUM.pack(body_checksum), body_seed):
-        return None
-    if version not in (VERSION, SPACED_VERSION) or reserved:
-        raise Unreadable(
-            f"frame version {version}; this release reads versions {VERSION} and {SPACED_VERSION}", newer=True
-        )
-    return FrameHead(sequence, body_bytes, count, body_checksum, body_seed, version == SPACED_VERSION)
-
-
-def is_whole(data: bytes, at: int, head: FrameHead) -> bool:
-    """Whether the frame at `at` is complete and matches its checksum."""
-    start = at + FRAME_HEAD_BYTES
-    end = start + head.body_bytes
-    if end + len(FRAME_END) > len(data) or not data.startswith(FRAME_END, end):
-        return False
-    return zlib.crc32(memoryview(data)[start:end], head.body_seed) == head.body_checksum
-
-
-def body_of(data: bytes, at: int, head: FrameHead) -> memoryview:
-    """Returns the encoded records of the intact frame at `at`."""
-    start = at + FRAME_HEAD_BYTES
-    body = memoryview(data)[start : start + head.body_bytes]
-    if not head.spaced:
-        return body
-    period = _SPACED_BYTES + len(_SPACE)
-    return memoryview(b"".join(body[at : at + _SPACED_BYTES] for at in range(0, len(body), period)))
-
-
-# --- records ---------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
 class Entry:
+    """Appends an entry to the log."""
+
     index: int
     term: int
     payload: bytes
@@ -354,22 +68,30 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
+    """Sets the current term, and the vote in that term."""
+
     term: int
     voted_for: str | None
 
 
 @dataclass(frozen=True, slots=True)
 class Truncate:
+    """Drops the entries from `index` on, which conflict with a leader's log."""
+
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class CommitHint:
+    """A lower bound on the commit index, up to which a restart may apply entries without a leader."""
+
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Compact:
+    """Drops the entries before this one, because a snapshot covers them."""
+
     index: int
     term: int
     payload: bytes
@@ -377,6 +99,8 @@ class Compact:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
+    """Replaces the whole log with this one entry."""
+
     index: int
     term: int
     payload: bytes
@@ -384,13 +108,13 @@ class Reset:
 
 @dataclass(slots=True)  # Each write makes one, and a frozen one takes four times as long.
 class Carry:
-    """The state between two segments. `base` is the log's first entry, or None if the log is empty."""
+    """The state at the end of a segment. The next one repeats it, so that older ones can be deleted."""
 
     term: int
     voted_for: str | None
     commit_index: int
     next_index: int
-    base: LogEntry | None
+    base: LogEntry | None  # the log's first entry, or None if the log is empty
 
 
 Record = Entry | HardState | Truncate | CommitHint | Compact | Reset | Carry
@@ -472,27 +196,27 @@ def decode_body(body: memoryview, record_count: int) -> Iterator[Record]:
 
 def _decode_record(kind: int, fields: memoryview) -> Record:
     try:
-        match kind:  # see the module docstring
-            case 1:
-                return Entry(*_decode_log_entry(fields))
-            case 2:
-                return _decode_hard_state(fields)
-            case 3:
-                return Truncate(*_INDEX.unpack(fields))
-            case 4:
-                return CommitHint(*_INDEX.unpack(fields))
-            case 5:
-                return Compact(*_decode_log_entry(fields))
-            case 6:
-                return Reset(*_decode_log_entry(fields))
-            case 7:
-                return _decode_carry(fields)
+        if kind == KIND_ENTRY:
+            return Entry(*_decode_log_entry(fields))
+        if kind == KIND_HARD_STATE:
+            return _decode_hard_state(fields)
+        if kind == KIND_TRUNCATE:
+            return Truncate(*_INDEX.unpack(fields))
+        if kind == KIND_COMMIT:
+            return CommitHint(*_INDEX.unpack(fields))
+        if kind == KIND_COMPACT:
+            return Compact(*_decode_log_entry(fields))
+        if kind == KIND_RESET:
+            return Reset(*_decode_log_entry(fields))
+        if kind == KIND_CARRY:
+            return _decode_carry(fields)
     except (struct.error, UnicodeDecodeError) as error:
         raise Unreadable(f"a record of kind {kind} with {len(fields)} bytes is malformed: {error}") from error
     raise Unreadable(f"a record of unknown kind {kind}", newer=True)
 
 
 def _decode_log_entry(fields: memoryview) -> tuple[int, int, bytes]:
+    """Returns the index, the term and the payload."""
     index, term = _INDEX_TERM.unpack_from(fields)
     return index, term, bytes(fields[_INDEX_TERM.size :])
 

@@ -8,7 +8,7 @@ Any other damage may concern acknowledged writes, so it is an error. Three facts
 - A disk writes a sector of 512 bytes completely or not at all, and frames go into preallocated zeros. So an
   incomplete frame lacks whole sectors or its end. A complete frame with a wrong checksum was changed later.
   (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) "Spaced body" in
-  `record.py` makes sure that no written sector is all zeros.
+  `frame.py` makes sure that no written sector is all zeros.
 - A segment gets its name once its first frames are synced. So its header and these frames are always
   complete.
 
@@ -25,32 +25,36 @@ from typing import Protocol
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import READMIT, JournalDamaged
-from raftkv.journal.record import (
+from raftkv.journal.frame import (
     FRAME_HEAD_BYTES,
     FRAME_MAGIC,
-    HEADER_BYTES_MAX,
+    SECTOR_BYTES,
+    FrameHead,
+    body_of,
+    decode_frame_head,
+    is_whole,
+)
+from raftkv.journal.record import (
     INDEX,
     PAYLOAD,
-    SECTOR_BYTES,
     TERM,
-    BodyCipher,
     Carry,
     CommitHint,
     Compact,
     Entry,
-    FrameHead,
     HardState,
     LogEntry,
     Record,
     Reset,
-    SegmentHeader,
     Truncate,
     Unreadable,
-    body_of,
     decode_body,
-    decode_frame_head,
+)
+from raftkv.journal.segment_header import (
+    HEADER_BYTES_MAX,
+    BodyCipher,
+    SegmentHeader,
     decode_header,
-    is_whole,
     parse_name,
     segment_name,
 )

@@ -515,7 +515,7 @@ class Wal:
         return self.entries[0][INDEX] - 1 + bisect_right(self._positions, self.durable_position)
 
     def allow_spaced_frames(self, allowed: bool) -> None:
-        """The first release cannot read spaced frames (`record.py`), so a node forbids them at level 1."""
+        """The first release cannot read spaced frames (`frame.py`), so a node forbids them at level 1."""
         self._writer.spaces_frames = allowed
 
     @property

@@ -22,17 +22,19 @@ from dataclasses import dataclass
 from raftkv.encryption import SALT_BYTES, DiskKeys, encrypted_bytes, key_id
 from raftkv.errors import READMIT, DiskFull, JournalFailed
 from raftkv.journal.disk import File, NoInodes, Volume, is_full
-from raftkv.journal.record import (
+from raftkv.journal.frame import (
     FRAME_HEAD_BYTES,
     FRAME_OVERHEAD_BYTES,
+    SECTOR_BYTES,
+    encode_frame,
+    encode_frame_at,
+)
+from raftkv.journal.segment_header import (
     HEADER_BYTES,
     HEADER_BYTES_MAX,
-    SECTOR_BYTES,
     BodyCipher,
     Encryption,
     SegmentHeader,
-    encode_frame,
-    encode_frame_at,
     encode_header,
     segment_name,
     unfinished_name,
@@ -80,7 +82,7 @@ class Writer:
     ) -> None:
         self.segments: list[Segment] = []  # oldest first; the last one is written to
         self.disk_bytes = 0  # of all segments
-        self.spaces_frames = True  # see "spaced body" in `record.py`
+        self.spaces_frames = True  # see "Spaced bodies" in `frame.py`
         self.sync_count = 0
         self.sync_seconds_last = 0.0
         self._disk = disk

@@ -25,7 +25,9 @@ from raftkv.backup import catalogue, ranges
 from raftkv.config.limits import Limits
 from raftkv.errors import ConfigError, Fatal, JournalDamaged, RaftkvError, SnapshotDamaged
 from raftkv.journal import record
+from raftkv.journal.frame import encode_frame
 from raftkv.journal.recovery import recover
+from raftkv.journal.segment_header import SegmentHeader, decode_header, encode_header, segment_name
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.image import MachineState, Page, Section
 from raftkv.kv.machine import Machine
@@ -260,12 +262,12 @@ def run_segment(data: bytes) -> None:
 
 def run_records(data: bytes) -> None:
     """Wraps arbitrary records in frames with valid checksums. The first byte is the record count."""
-    header = record.SegmentHeader(b"j" * 16, 1, 1, 0, True, 0)
-    body, frames = data[1:], bytearray(record.encode_header(header))
+    header = SegmentHeader(b"j" * 16, 1, 1, 0, True, 0)
+    body, frames = data[1:], bytearray(encode_header(header))
     bodies = [body[: len(body) // 2], body[len(body) // 2 :]] if data[:1] >= b"\x80" else [body]
     for number, part in enumerate(bodies, 1):
-        frames += record.encode_frame(header.seed, number, _count_records(part), [part])
-    _recover({record.segment_name(1): bytes(frames)})
+        frames += encode_frame(header.seed, number, _count_records(part), [part])
+    _recover({segment_name(1): bytes(frames)})
 
 
 def _count_records(body: bytes) -> int:
@@ -299,8 +301,8 @@ def run_header(data: bytes) -> None:
     """Wraps the input in a segment header with a valid checksum."""
     fixed = data[:60].ljust(60, b"\0")
     with suppress(record.Unreadable):
-        header = record.decode_header(fixed + struct.pack("<I", zlib.crc32(fixed)))
-        assert record.decode_header(record.encode_header(header)) == header
+        header = decode_header(fixed + struct.pack("<I", zlib.crc32(fixed)))
+        assert decode_header(encode_header(header)) == header
 
 
 # --- snapshots -------------------------------------------------------------------------------------------

@@ -20,8 +20,9 @@ from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.store import BackupStore, StoreRecord
 from raftkv.errors import RaftkvError, ReleaseTooOld
-from raftkv.journal import record
+from raftkv.journal.frame import encode_frame
 from raftkv.journal.recovery import recover
+from raftkv.journal.segment_header import SegmentHeader, encode_header, segment_name
 from raftkv.journal.wal import Wal
 from raftkv.kv.command import decode_entry
 from raftkv.node import startup
@@ -81,13 +82,13 @@ def newer_segment(_: Path) -> None:
 
 
 def newer_frame(_: Path) -> None:
-    header = record.SegmentHeader(b"j" * 16, 1, 1, 0, True, 0)
-    head = bytearray(record.encode_frame(header.seed, 1, 0, []))
+    header = SegmentHeader(b"j" * 16, 1, 1, 0, True, 0)
+    head = bytearray(encode_frame(header.seed, 1, 0, []))
     struct.pack_into("<H", head, 4, 3)
     body = zlib.crc32(head[:24], header.seed)
     struct.pack_into("<I", head, 24, body)
     struct.pack_into("<I", head, 28, zlib.crc32(head[24:28], body))
-    open_journal({record.segment_name(1): record.encode_header(header) + bytes(head)})
+    open_journal({segment_name(1): encode_header(header) + bytes(head)})
 
 
 def newer_manifest(_: Path) -> None:

@@ -11,17 +11,8 @@ import pytest
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.inspect import describe, inspect
-from raftkv.journal.record import (
-    Carry,
-    CommitHint,
-    Compact,
-    Entry,
-    HardState,
-    Reset,
-    Truncate,
-    segment_name,
-    unfinished_name,
-)
+from raftkv.journal.record import Carry, CommitHint, Compact, Entry, HardState, Reset, Truncate
+from raftkv.journal.segment_header import segment_name, unfinished_name
 from raftkv.journal.wal import Wal
 from raftkv.node.startup import sync
 

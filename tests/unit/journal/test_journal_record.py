@@ -6,10 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.journal.record import (
+from raftkv.journal.frame import (
     FRAME_HEAD_BYTES,
     FRAME_OVERHEAD_BYTES,
-    HEADER_BYTES,
+    body_of,
+    decode_frame_head,
+    encode_frame,
+    encode_frame_at,
+    is_whole,
+)
+from raftkv.journal.record import (
     Carry,
     CommitHint,
     Compact,
@@ -17,18 +23,16 @@ from raftkv.journal.record import (
     HardState,
     Record,
     Reset,
-    SegmentHeader,
     Truncate,
     Unreadable,
-    body_of,
     decode_body,
-    decode_frame_head,
-    decode_header,
     encode,
-    encode_frame,
-    encode_frame_at,
+)
+from raftkv.journal.segment_header import (
+    HEADER_BYTES,
+    SegmentHeader,
+    decode_header,
     encode_header,
-    is_whole,
     parse_name,
     segment_name,
     unfinished_name,

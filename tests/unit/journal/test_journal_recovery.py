@@ -18,13 +18,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.encryption import NOT_ENCRYPTED, DiskKeys, key_id
+from raftkv.encryption import NOT_ENCRYPTED, Cipher, DiskKeys, key_id
 from raftkv.errors import ConfigError, JournalDamaged
-from raftkv.journal import record
+from raftkv.journal.frame import FRAME_HEAD_BYTES, SECTOR_BYTES, encode_frame
 from raftkv.journal.record import (
-    FRAME_HEAD_BYTES,
-    HEADER_BYTES,
-    SECTOR_BYTES,
     Carry,
     CommitHint,
     Compact,
@@ -32,14 +29,17 @@ from raftkv.journal.record import (
     HardState,
     Record,
     Reset,
-    SegmentHeader,
     Truncate,
     encode,
-    encode_frame,
+)
+from raftkv.journal.recovery import DECISIONS, Found, FrameFound, Recovered, Region, recover
+from raftkv.journal.segment_header import (
+    HEADER_BYTES,
+    SegmentHeader,
+    decode_header,
     encode_header,
     segment_name,
 )
-from raftkv.journal.recovery import DECISIONS, Found, FrameFound, Recovered, Region, recover
 from raftkv.journal.wal import Wal
 from tests.sim.disk import MemoryDisk
 
@@ -333,7 +333,7 @@ def test_a_renamed_segment_is_rejected() -> None:
 def test_a_segment_of_another_journal_is_rejected() -> None:
     files = journal(COMMITS)[-1]
     foreign = files[segment_name(3)]
-    header = record.decode_header(foreign)
+    header = decode_header(foreign)
     fixed = encode_header(
         SegmentHeader(
             b"another-journal!",
@@ -535,7 +535,7 @@ def test_encrypted_journal_hides_values_and_detects_tampering(
     assert b"n1" not in data
     (entry,) = recovered(files).entries
     assert entry[0] == b"a secret value" * 20
-    header = record.decode_header(data)
+    header = decode_header(data)
     assert with_valid_checksums(data, header) == data
 
     changes = {
@@ -567,7 +567,7 @@ def test_no_two_frames_share_a_key_and_a_number(monkeypatch: pytest.MonkeyPatch)
     """Not even when two copies of one directory diverge."""
     used: set[tuple[bytes, bytes, int]] = set()
 
-    class Recording(record.Cipher):
+    class Recording(Cipher):
         def __init__(self, key: bytes, context: bytes) -> None:
             super().__init__(key, context)
             self._known = key, context
@@ -577,7 +577,7 @@ def test_no_two_frames_share_a_key_and_a_number(monkeypatch: pytest.MonkeyPatch)
             used.add((*self._known, number))
             return super().encrypt(data, number, also)
 
-    monkeypatch.setattr(record, "Cipher", Recording)
+    monkeypatch.setattr("raftkv.journal.segment_header.Cipher", Recording)
 
     def write_entries(disk: MemoryDisk, filler: bytes) -> None:
         wal = Wal.open(disk, 1024, keys=ENCRYPTED)

@@ -12,18 +12,10 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalDamaged
 from raftkv.journal import record
 from raftkv.journal import wal as wal_module
-from raftkv.journal.record import (
-    SECTOR_BYTES,
-    Carry,
-    CommitHint,
-    Compact,
-    Entry,
-    HardState,
-    Reset,
-    Truncate,
-    Unreadable,
-)
+from raftkv.journal.frame import SECTOR_BYTES, encode_frame, encode_frame_at
+from raftkv.journal.record import Carry, CommitHint, Compact, Entry, HardState, Reset, Truncate, Unreadable
 from raftkv.journal.recovery import Replay, recover
+from raftkv.journal.segment_header import Encryption, SegmentHeader, decode_header, encode_header
 from raftkv.journal.wal import Wal
 from raftkv.node.startup import sync
 from tests.sim.disk import MemoryDisk
@@ -141,21 +133,21 @@ def test_a_record_has_only_one_encoding_and_any_other_is_refused_with_a_reason(o
 
 
 def test_an_unknown_scheme_of_encryption_is_taken_for_a_newer_release() -> None:
-    header = record.SegmentHeader(bytes(16), 1, 1, 1, True, 0, record.Encryption(bytes(8), bytes(16)))
-    data = record.encode_header(header)[:-8] + b"\1\0\0\0"
+    header = SegmentHeader(bytes(16), 1, 1, 1, True, 0, Encryption(bytes(8), bytes(16)))
+    data = encode_header(header)[:-8] + b"\1\0\0\0"
     with pytest.raises(Unreadable, match="scheme") as error:
-        record.decode_header(data + zlib.crc32(data).to_bytes(4, "little"))
+        decode_header(data + zlib.crc32(data).to_bytes(4, "little"))
     assert error.value.newer
 
 
 @pytest.mark.parametrize("zeros", [509, 510, 511, 512])
 def test_a_frame_is_spaced_at_exactly_the_offsets_where_a_sector_would_look_unwritten(zeros: int) -> None:
     content = (1, 1, 1, [b"x" * 9 + bytes(zeros) + b"x" * 9])
-    plain = record.encode_frame(*content)
+    plain = encode_frame(*content)
     for offset in range(SECTOR_BYTES):
         file = b"x" * offset + plain
         looks_unwritten = file[SECTOR_BYTES : 2 * SECTOR_BYTES].count(0) >= SECTOR_BYTES - 1
-        assert (record.encode_frame_at(offset, *content) != plain) == looks_unwritten
+        assert (encode_frame_at(offset, *content) != plain) == looks_unwritten
 
 
 def test_a_reader_continues_at_its_cursor() -> None:
