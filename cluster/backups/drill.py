@@ -31,7 +31,7 @@ from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
 from raftkv.encryption import DiskKeys
 from raftkv.journal.disk import OsDisk
-from raftkv.journal.wal import read_all
+from raftkv.journal.opening import read_all
 from raftkv.kv.machine import Machine
 from raftkv.model import Item
 from raftkv.node.restore import Restored

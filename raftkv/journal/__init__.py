@@ -13,6 +13,8 @@ leaves nothing in doubt, so then the journal waits.
 **Where to start.**
 
     wal.py          the interface for consensus: the log in memory, and its group commits
+    batch.py        collects the records of the next group commit
+    opening.py      the startup, which recovers the log and writes it again
     writer.py       writes, syncs and deletes segments in a crash-safe order
     kernel_sync.py  syncs without a thread, where the kernel can
     record.py       the format on disk, with `frame.py` and `segment_header.py`

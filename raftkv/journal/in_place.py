@@ -9,7 +9,7 @@ from __future__ import annotations
 from raftkv.encryption import DiskKeys, key_id
 from raftkv.journal.record import Entry, Reset, Truncate
 from raftkv.journal.recovery import FrameFound, Recovered
-from raftkv.journal.segment_header import SegmentHeader, segment_name
+from raftkv.journal.segment_header import UNFINISHED_SUFFIX, SegmentHeader, segment_name
 from raftkv.journal.writer import Segment, Writer
 
 
@@ -38,10 +38,12 @@ class Layout:
     def can_resume(self, keys: DiskKeys) -> bool:
         """A start promises to re-encrypt the journal, after which the operator may discard the old key."""
         wanted = None if keys.newest is None else key_id(keys.newest)
-        present = {header.encryption and header.encryption.key for header in self._headers}
+        present = {None if header.encryption is None else header.encryption.key for header in self._headers}
         return present == {wanted}
 
     def resume(self, writer: Writer, recovered: Recovered) -> None:
         writer.resume(self._segments, self._headers[-1], self._end)
         live = {segment_name(header.number) for header in self._headers}
-        writer.remove([name for name in recovered.ours if name not in live and not name.endswith(".new")])
+        writer.remove(
+            [name for name in recovered.ours if name not in live and not name.endswith(UNFINISHED_SUFFIX)]
+        )

@@ -6,17 +6,52 @@ so the reader takes a record only if it has the term that the log has at that in
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter, itemgetter
+from typing import NamedTuple
 
 from raftkv.encryption import DiskKeys
 from raftkv.journal.disk import Disk
 from raftkv.journal.frame import FRAME_HEAD_BYTES, body_of, decode_frame_head, is_whole
-from raftkv.journal.record import Entry, LogEntry, Unreadable, decode_body
+from raftkv.journal.record import TERM, Entry, LogEntry, Unreadable, decode_body
 from raftkv.journal.recovery import cipher_of
 from raftkv.journal.segment_header import HEADER_BYTES_MAX, SegmentHeader, decode_header, segment_name
 
 READ_BYTES = 1 << 20
+
+
+class _TermStart(NamedTuple):
+    first_index: int
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The terms of consecutive entries, kept as the index at which each term begins. It is immutable, so a
+    thread can use it while the log moves on."""
+
+    starts: tuple[_TermStart, ...] = ()  # in ascending order
+
+    def term_at(self, index: int) -> int:
+        return self.starts[bisect_right(self.starts, index, key=attrgetter("first_index")) - 1].term
+
+    def extended(self, entries: Sequence[LogEntry], count: int) -> Terms:
+        """Returns these terms, followed by those of the first `count` of `entries`."""
+        starts, at = list(self.starts), 0
+        while at < count:
+            _, index, term = entries[at]
+            if not starts or starts[-1].term != term:
+                starts.append(_TermStart(index, term))
+            at = bisect_right(entries, term, key=itemgetter(TERM))
+        return Terms(tuple(starts))
+
+
+class _Frame(NamedTuple):
+    segment: int
+    offset: int
+    entries: Sequence[Entry]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +100,8 @@ class Reader:
                     return EntriesRead(entries, Cursor(index, segment, offset))
         raise Unreadable(f"entry {index} is missing or corrupt")
 
-    def _frames(self, start: Cursor) -> Iterator[tuple[int, int, Sequence[Entry]]]:
-        """Yields the segment, offset and entries of each intact frame, up to the end of the last segment."""
+    def _frames(self, start: Cursor) -> Iterator[_Frame]:
+        """Yields each intact frame from `start` up to the end of the last segment."""
         number, offset = start.segment, start.offset
         while True:
             header = decode_header(self.disk.read(segment_name(number), HEADER_BYTES_MAX))
@@ -75,7 +110,8 @@ class Reader:
             if segment_name(number) not in self.disk.names():
                 return
 
-    def _frames_in(self, header: SegmentHeader, offset: int) -> Iterator[tuple[int, int, Sequence[Entry]]]:
+    def _frames_in(self, header: SegmentHeader, offset: int) -> Iterator[_Frame]:
+        """Stops at the first frame that is not intact, which the writer may still be working on."""
         name, seed = segment_name(header.number), header.seed
         cipher = cipher_of(name, header, self.keys)
         data, at = b"", 0  # `data[at]` is the byte at `offset`
@@ -93,6 +129,6 @@ class Reader:
             if cipher is not None:
                 body = memoryview(cipher.decrypt(head.sequence, head.record_count, body))
             records = decode_body(body, head.record_count)
-            yield header.number, offset, [record for record in records if isinstance(record, Entry)]
+            yield _Frame(header.number, offset, [record for record in records if isinstance(record, Entry)])
             at += head.frame_bytes
             offset += head.frame_bytes

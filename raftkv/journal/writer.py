@@ -175,13 +175,13 @@ class Writer:
         except OSError as error:
             raise self._failed(error, WRITING_FRAME, len(frame)) from error
 
-    def cut_below(self, index: int) -> None:
+    def note_truncation(self, index: int) -> None:
         """A truncation from `index` is on disk, so entries at or above it in earlier frames are no longer
         needed."""
         for segment in self.segments:
             segment.needed_index = min(segment.needed_index, index - 1)
 
-    def needs(self, index: int) -> None:
+    def note_entries(self, index: int) -> None:
         """Records that the frame just written holds entries up to `index`."""
         self.segments[-1].needed_index = max(self.segments[-1].needed_index, index)
 

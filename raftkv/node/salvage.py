@@ -20,8 +20,8 @@ from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk
+from raftkv.journal.opening import read_all
 from raftkv.journal.record import LogEntry
-from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
 from raftkv.node.startup import reconcile_log

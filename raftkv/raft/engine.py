@@ -17,8 +17,9 @@ import random
 from collections.abc import Callable, Sequence
 
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
+from raftkv.journal.batch import Batch
 from raftkv.journal.record import INDEX
-from raftkv.journal.wal import Batch, Wal
+from raftkv.journal.wal import Wal
 from raftkv.kv.command import decode_entry
 from raftkv.kv.discarded import DiscardedTable
 from raftkv.kv.history import Window

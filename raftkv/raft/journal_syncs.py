@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.journal.wal import Batch, Wal
+from raftkv.journal.batch import Batch
+from raftkv.journal.wal import Wal
 from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.ports import Ports
 from raftkv.raft.sync_timer import SyncTimer

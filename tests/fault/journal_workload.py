@@ -19,9 +19,10 @@ from pathlib import Path
 
 from raftkv.encryption import DiskKeys
 from raftkv.errors import JournalFailed
+from raftkv.journal.batch import Batch
 from raftkv.journal.disk import Disk, OsDisk
 from raftkv.journal.kernel_sync import KernelSync
-from raftkv.journal.wal import Batch, Wal
+from raftkv.journal.wal import Wal
 
 SEGMENT_BYTES = 8192
 THREAD_EVERY = 3  # Every third group commit uses a thread, even if the kernel could sync.

@@ -11,7 +11,8 @@ import pytest
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import DiskFull, JournalFailed
-from raftkv.journal.wal import Batch, Wal
+from raftkv.journal.batch import Batch
+from raftkv.journal.wal import Wal
 from raftkv.journal.writer import Writer
 from raftkv.node.startup import sync
 from tests.fault.journal_workload import KEYS, SEGMENT_BYTES, stage_random_record, state_of

@@ -28,7 +28,7 @@ from raftkv.backup.bucket import Bucket
 from raftkv.config.load import Config
 from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.journal.disk import OsDisk
-from raftkv.journal.wal import read_all
+from raftkv.journal.opening import read_all
 from raftkv.node.salvage import read_salvaged
 from raftkv.server import wiring
 from raftkv.values import maintenance, mirroring

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.journal.wal import Batch, Wal
+from raftkv.journal.batch import Batch
+from raftkv.journal.wal import Wal
 from tests.fault.journal_workload import open_wal, state_of, write_without_thread
 from tests.sim.disk import MemoryDisk, sync_at_once
 

@@ -11,7 +11,6 @@ import pytest
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalDamaged
 from raftkv.journal import record
-from raftkv.journal import wal as wal_module
 from raftkv.journal.frame import SECTOR_BYTES, encode_frame, encode_frame_at
 from raftkv.journal.record import Carry, CommitHint, Compact, Entry, HardState, Reset, Truncate, Unreadable
 from raftkv.journal.recovery import Replay, recover
@@ -75,7 +74,7 @@ def disk_with(count: int, segment_bytes: int, keys: DiskKeys = NOT_ENCRYPTED) ->
 
 
 def test_a_start_rewrites_the_log_in_frames_of_bounded_size(monkeypatch) -> None:
-    monkeypatch.setattr(wal_module, "IMAGE_FRAME_BYTES", 300)
+    monkeypatch.setattr("raftkv.journal.opening.IMAGE_FRAME_BYTES", 300)
     disk, frames = disk_with(7, 4096), []
     log = Wal.open(disk, 4096).entries
     assert recover(disk.names(), disk.read, on_frame=frames.append).entries == log
