@@ -85,6 +85,7 @@ def is_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
+_CLOSED = -1  # in place of a descriptor, so that a later call fails instead of reaching another file
 _NO_PREALLOCATION = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 
 _statx = getattr(ctypes.CDLL(None), "statx", None)  # only Linux has it
@@ -93,6 +94,8 @@ _AT_EMPTY_PATH, _STATX_NLINK = 0x1000, 0x4
 
 
 class OsFile:
+    """Implements `File`. A sync also fails if somebody has deleted the file."""
+
     def __init__(self, descriptor: int, kernel_sync: KernelSync | None) -> None:
         self._descriptor = descriptor
         self._kernel_sync = kernel_sync
@@ -151,9 +154,9 @@ class OsFile:
         return os.fstat(self._descriptor).st_nlink
 
     def close(self) -> None:
-        if self._descriptor >= 0:
+        if self._descriptor != _CLOSED:
             os.close(self._descriptor)
-            self._descriptor = -1
+            self._descriptor = _CLOSED
 
 
 class OsDisk:
@@ -237,9 +240,9 @@ class OsDisk:
 
     def close(self) -> None:
         """Also releases the lock."""
-        if self._descriptor >= 0:
+        if self._descriptor != _CLOSED:
             os.close(self._descriptor)
-            self._descriptor = -1
+            self._descriptor = _CLOSED
 
 
 def free_inodes(stats: os.statvfs_result) -> int | None:
@@ -263,6 +266,7 @@ def sync_data(descriptor: int) -> None:
 
 
 def _create_directory(directory: Path) -> None:
+    """Also creates the missing parents, and syncs each new name so that it survives a power cut."""
     if directory.is_dir():
         return
     _create_directory(directory.parent)

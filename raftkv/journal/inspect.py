@@ -80,13 +80,13 @@ def inspect(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Inspection:
     def segment(name: str, header: SegmentHeader, size: int) -> None:
         inspection.segments.append(
             SegmentReport(
-                name,
-                size,
-                header.journal_id.hex(),
-                header.anew,
-                header.first_sequence,
-                header.settled_sequence,
-                None if header.encryption is None else header.encryption.key.hex(),
+                name=name,
+                bytes=size,
+                journal_id=header.journal_id.hex(),
+                anew=header.anew,
+                first_sequence=header.first_sequence,
+                settled_sequence=header.settled_sequence,
+                key=None if header.encryption is None else header.encryption.key.hex(),
             )
         )
 
@@ -108,31 +108,33 @@ def inspect(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Inspection:
 def describe(record: Record) -> RecordReport:
     match record:
         case Entry(index, term, payload):
-            return RecordReport("entry", (("index", index), ("term", term), ("bytes", len(payload))))
+            return _report("entry", index=index, term=term, bytes=len(payload))
         case Compact(index, term, payload):
-            return RecordReport("compact", (("index", index), ("term", term), ("bytes", len(payload))))
+            return _report("compact", index=index, term=term, bytes=len(payload))
         case Reset(index, term, payload):
-            return RecordReport("reset", (("index", index), ("term", term), ("bytes", len(payload))))
+            return _report("reset", index=index, term=term, bytes=len(payload))
         case HardState(term, voted_for):
-            return RecordReport("hard_state", (("term", term), ("voted_for", voted_for)))
+            return _report("hard_state", term=term, voted_for=voted_for)
         case Truncate(index):
-            return RecordReport("truncate", (("index", index),))
+            return _report("truncate", index=index)
         case CommitHint(index):
-            return RecordReport("commit", (("index", index),))
+            return _report("commit", index=index)
         case Carry(term, voted_for, commit_index, next_index, base):
             payload, base_index, base_term = base or (b"", 0, 0)
-            return RecordReport(
+            return _report(
                 "carry",
-                (
-                    ("term", term),
-                    ("voted_for", voted_for),
-                    ("commit_index", commit_index),
-                    ("next_index", next_index),
-                    ("base_index", base_index),
-                    ("base_term", base_term),
-                    ("bytes", len(payload)),
-                ),
+                term=term,
+                voted_for=voted_for,
+                commit_index=commit_index,
+                next_index=next_index,
+                base_index=base_index,
+                base_term=base_term,
+                bytes=len(payload),
             )
+
+
+def _report(kind: str, **fields: int | str | None) -> RecordReport:
+    return RecordReport(kind, tuple(fields.items()))
 
 
 def _summarize(inspection: Inspection, recovered: Recovered) -> None:

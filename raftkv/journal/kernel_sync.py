@@ -22,10 +22,19 @@ import os
 import struct
 import sys
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-# io_setup, io_destroy, io_getevents, io_submit. glibc has no functions for them.
-SYSTEM_CALLS = {"x86_64": (206, 207, 208, 209), "aarch64": (0, 1, 4, 2)}
+
+class _CallNumbers(NamedTuple):
+    """The numbers of the system calls, for which glibc has no functions."""
+
+    io_setup: int
+    io_destroy: int
+    io_getevents: int
+    io_submit: int
+
+
+SYSTEM_CALLS = {"x86_64": _CallNumbers(206, 207, 208, 209), "aarch64": _CallNumbers(0, 1, 4, 2)}
 
 IOCB = struct.Struct("=16xHxxI32xII")
 FDSYNC = 3
@@ -49,13 +58,12 @@ class KernelSync:
         if sys.platform != "linux" or not hasattr(os, "eventfd"):
             return None
         calls = SYSTEM_CALLS.get(os.uname().machine)
-        if calls is None or sys.maxsize < 1 << 32:
+        if calls is None or sys.maxsize < 1 << 32:  # A 32-bit process has other numbers.
             return None
         system_call = ctypes.PyDLL(None).syscall  # holds the GIL: only `close` may block
         system_call.restype = ctypes.c_long
         context = ctypes.c_ulong(0)
-        io_setup, *_ = calls
-        if system_call(io_setup, 1, ctypes.byref(context)) != 0:
+        if system_call(calls.io_setup, 1, ctypes.byref(context)) != 0:
             return None
         return cls(loop, system_call, calls, context, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
 
@@ -63,13 +71,13 @@ class KernelSync:
         self,
         loop: Loop,
         system_call: Callable[..., int],
-        calls: tuple[int, int, int, int],
+        calls: _CallNumbers,
         context: ctypes.c_ulong,
         eventfd: int,
     ) -> None:
         self._loop = loop
         self._system_call = system_call
-        _, self._destroy, self._getevents, self._submit = calls
+        self._calls = calls
         self._context = context
         self._eventfd = eventfd
         self._iocb = ctypes.create_string_buffer(IOCB.size)
@@ -83,14 +91,14 @@ class KernelSync:
         False, without starting anything, if the kernel can't sync this file asynchronously."""
         assert self._done is None, "one sync at a time"
         IOCB.pack_into(self._iocb, 0, FDSYNC, file, IOCB_FLAG_RESFD, self._eventfd)
-        if self._system_call(self._submit, self._context, 1, self._iocbs) != 1:
+        if self._system_call(self._calls.io_submit, self._context, 1, self._iocbs) != 1:
             return False
         self._done = done
         return True
 
     def _ended(self) -> None:
         os.read(self._eventfd, 8)  # resets the counter for the next completion
-        count = self._system_call(self._getevents, self._context, 1, 1, self._event, None)
+        count = self._system_call(self._calls.io_getevents, self._context, 1, 1, self._event, None)
         assert count == 1, count
         (result,) = EVENT.unpack(self._event)
         done, self._done = self._done, None
@@ -100,5 +108,5 @@ class KernelSync:
     def close(self) -> None:
         """Waits for a sync in progress, without calling its callback."""
         self._loop.remove_reader(self._eventfd)
-        self._system_call(self._destroy, self._context)
+        self._system_call(self._calls.io_destroy, self._context)
         os.close(self._eventfd)

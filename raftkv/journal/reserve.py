@@ -25,19 +25,23 @@ T = TypeVar("T")
 
 RESERVE_FILE_BYTES: Final = 1 << 20  # as large as an average chunk of a snapshot
 JOURNAL_FILES: Final = 8  # the journal's part
-LAST_FILES: Final = 2  # no snapshot gets these, and the reserve leaves as much to other programs
+# A snapshot leaves this many files to the journal. The reserve leaves as much free space to other programs.
+LAST_FILES: Final = 2
 CREATED_AT_ONCE_MAX: Final = 256  # so that a large reserve does not delay the next measurement of the disk
+RESCUE_DIVISOR: Final = 8  # `rescue_bytes` is this share of a file.
+MINIMAL_SEGMENT_DIVISOR: Final = 16  # A segment up to this share of `rescue_bytes` may use them.
 _SUFFIX: Final = ".reserve"
 
 
 def files_for(size_bytes: int) -> int:
+    """Returns how many files hold this much space, rounded up."""
     return -(-size_bytes // RESERVE_FILE_BYTES)
 
 
 def rescue_bytes() -> int:
     """The space that log entries never take. A follower whose journal has filled the disk can only get out
     through a snapshot from the leader, and even that of an empty state needs a few blocks."""
-    return RESERVE_FILE_BYTES // 8
+    return RESERVE_FILE_BYTES // RESCUE_DIVISOR
 
 
 class Reserve:
@@ -79,10 +83,13 @@ class Reserve:
         self._refill(self._wanted_files - JOURNAL_FILES)
 
     def _refill(self, files: int) -> None:
+        """Takes the lock for each file, so that a write which needs space waits for one file at most."""
         for _ in range(CREATED_AT_ONCE_MAX):
             with self._lock:
-                if not self._can_grow or self.files >= files or not self._add_file():
-                    break
+                if not self._can_grow or self.files >= files:
+                    return
+                if not self._add_file():
+                    return
 
     def renew_journal_part(self) -> None:
         """Call it after a snapshot, which the journal must record before it can delete its old segments."""
@@ -121,11 +128,14 @@ class Reserve:
         if self._disk is None:
             with _unless_full(), suppress(FileNotFoundError):
                 self._disk = disk = self._open_disk()
-                for name in disk.names():
-                    if name.endswith(_SUFFIX):
-                        self._files.append(name)
-                        if not _is_allocated(disk, name):  # a crash has interrupted its creation
-                            self._delete(1)
+                self._adopt_files(disk)
+
+    def _adopt_files(self, disk: Volume) -> None:
+        for name in disk.names():
+            if name.endswith(_SUFFIX):
+                self._files.append(name)
+                if not _is_allocated(disk, name):  # A crash has interrupted its creation.
+                    self._delete(1)
 
     def _forget(self) -> None:
         if self._disk is not None:
@@ -133,10 +143,12 @@ class Reserve:
         self._disk, self._files = None, []
 
     def _add_file(self) -> bool:
+        """Returns False if the disk has no space to spare. The caller holds the lock."""
         disk = self._disk
         if disk is None or disk.free_bytes() < (1 + LAST_FILES) * RESERVE_FILE_BYTES:
             return False
-        if (inodes := disk.free_inodes()) is not None and inodes <= LAST_FILES:
+        inodes = disk.free_inodes()
+        if inodes is not None and inodes <= LAST_FILES:
             return False
         name = f"{os.urandom(8).hex()}{_SUFFIX}"
         is_allocated = False
@@ -161,6 +173,7 @@ class Reserve:
 
 
 def _is_allocated(disk: Volume, name: str) -> bool:
+    """Whether the file exists and has its full size."""
     try:
         return bool(disk.read(name, 1, RESERVE_FILE_BYTES - 1))
     except FileNotFoundError:
@@ -233,7 +246,7 @@ class _FileWithReserve:
 
     def _preallocate(self, size: int) -> bool:
         # Only the segment that records a snapshot is this small (`Wal.for_retry`), and it completes a rescue.
-        kept_bytes = 0 if size <= rescue_bytes() // 16 else rescue_bytes()
+        kept_bytes = 0 if size <= rescue_bytes() // MINIMAL_SEGMENT_DIVISOR else rescue_bytes()
         # Whether a size beyond the reported space fits is left to the file system.
         if size <= self._disk.free_bytes() < size + kept_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -87,18 +87,20 @@ class Writer:
         self.sync_seconds_last = 0.0
         self._disk = disk
         self._journal_id = journal_id
-        self._number = number  # of the next segment
-        self._sequence = sequence  # of the next frame
+        self._next_number = number  # of a segment
+        self._next_sequence = sequence  # of a frame
         self._segment_bytes_max = segment_bytes_max
         self._clock = clock
         self._key = keys.newest
         self._draw_salt = draw_salt
-        self._cipher: BodyCipher | None = None  # of the segment that is written to
-        self._file: File | None = None
-        self._seed = 0  # for the checksums of that segment
+        self._failure: JournalFailed | None = None  # Once set, it stays, and every write raises.
+
+        # The segment that is written to.
+        self._file: File | None = None  # None before `begin` or `resume`, and after `close`
+        self._cipher: BodyCipher | None = None  # None without encryption
+        self._seed = 0  # for its checksums
         self._offset = 0  # where its next frame begins
         self._limit = 0  # A frame that would end beyond this offset goes into a new segment.
-        self._failure: JournalFailed | None = None  # Once set, it stays, and every write raises.
 
     def begin(self, groups: Sequence[Group], last_index: int) -> None:
         """Writes a segment that restarts the journal with `groups`, and supersedes all older segments."""
@@ -112,7 +114,7 @@ class Writer:
         with zeros after `end`. That can't harm a synced frame, whose sectors get the bytes that they have.
         """
         name = segment_name(last.number)
-        with self._failing(f"rewriting {name}", 0):
+        with self._fail_on_error(f"rewriting {name}"):
             data = self._disk.read(name)
             self._file = file = self._disk.reopen(name)
             # The head of a torn frame goes last, because only the head explains the bytes after it.
@@ -124,7 +126,7 @@ class Writer:
             self._disk.sync_directory()
         self.segments = segments
         self.disk_bytes = sum(segment.bytes for segment in segments)
-        self._number, self._seed, self._offset = last.number + 1, last.seed, end
+        self._next_number, self._seed, self._offset = last.number + 1, last.seed, end
         # An encrypted segment is not continued, since its next frame would reuse the nonce of a torn one.
         self._limit = last.preallocated_bytes if last.encryption is None else 0
 
@@ -145,7 +147,7 @@ class Writer:
                 [Group((carry(), *group.parts), group.record_count + 1)], anew=False, minimal=minimal
             )
             return
-        with self._failing(WRITING_FRAME, len(frame)):
+        with self._fail_on_error(WRITING_FRAME, len(frame)):
             assert self._file is not None
             self._file.write(self._offset, frame)
             self._sync(self._file)
@@ -165,15 +167,15 @@ class Writer:
                 self._frame_is_on_disk(frame)
                 done(None)
             else:
-                done(self._failed(error, WRITING_FRAME, len(frame)))
+                done(self._fail_with_os_error(error, WRITING_FRAME, len(frame)))
 
         self._check_usable()
         assert self._file is not None
-        try:  # This is `_failing`, without the cost of a generator for each write.
+        try:  # This is `_fail_on_error`, without the cost of a generator for each write.
             self._file.write(self._offset, frame)
             return self._file.begin_sync(synced)
         except OSError as error:
-            raise self._failed(error, WRITING_FRAME, len(frame)) from error
+            raise self._fail_with_os_error(error, WRITING_FRAME, len(frame)) from error
 
     def note_truncation(self, index: int) -> None:
         """A truncation from `index` is on disk, so entries at or above it in earlier frames are no longer
@@ -186,18 +188,20 @@ class Writer:
         self.segments[-1].needed_index = max(self.segments[-1].needed_index, index)
 
     def can_delete(self, compacted_index: int) -> bool:
+        """Whether the oldest segment is closed, and has no entry that a log starting at that index needs.
+        The entry at that index does not count, because the record of the compaction repeats it."""
         return len(self.segments) > 1 and self.segments[0].needed_index <= compacted_index
 
     def delete_oldest(self) -> None:
         name = segment_name(self.segments[0].number)
-        with self._failing(f"deleting {name}", 0):
+        with self._fail_on_error(f"deleting {name}"):
             self._disk.unlink(name)
             self._disk.sync_directory()
         self.disk_bytes -= self.segments.pop(0).bytes
 
     def remove(self, names: Sequence[str]) -> None:
         """Deletes files that nothing depends on, in any order."""
-        with self._failing("deleting superseded segments", 0):
+        with self._fail_on_error("deleting superseded segments"):
             for name in names:
                 self._disk.unlink(name)
             if names:
@@ -212,21 +216,21 @@ class Writer:
         """Creates the next segment with these frames, in the order that the module docstring gives."""
         content = HEADER_BYTES if self._key is None else HEADER_BYTES_MAX
         content += sum(map(self._frame_bytes, groups))
-        name = segment_name(self._number)
-        with self._failing(f"making {name}", content):
+        name = segment_name(self._next_number)
+        with self._fail_on_error(f"making {name}", content):
             size = _whole_sectors(content if minimal else max(content, self._affordable_bytes()))
         file, preallocated = self._allocate(size)
-        with self._failing(f"making {name}", size):
+        with self._fail_on_error(f"making {name}", size):
             self.close()
             self._file = file
             self._fill(file, groups, anew=anew, preallocated_bytes=size if preallocated else 0)
             self._sync(file)
-            self._disk.rename(unfinished_name(self._number), name)
+            self._disk.rename(unfinished_name(self._next_number), name)
             self._disk.sync_directory()
-        self.segments.append(Segment(self._number, size if preallocated else content, 0))
+        self.segments.append(Segment(self._next_number, size if preallocated else content, needed_index=0))
         self.disk_bytes += self.segments[-1].bytes
         self._limit = size
-        self._number += 1
+        self._next_number += 1
 
     def _affordable_bytes(self) -> int:
         usual = self._segment_bytes_max
@@ -234,7 +238,7 @@ class Writer:
 
     def _allocate(self, size: int) -> tuple[File, bool]:
         """Creates the next segment's file, and returns whether it is preallocated."""
-        name, action = unfinished_name(self._number), f"making {segment_name(self._number)}"
+        name, action = unfinished_name(self._next_number), f"making {segment_name(self._next_number)}"
         try:
             with ExitStack() as on_failure:
                 file = on_failure.enter_context(closing(self._disk.create(name)))
@@ -243,40 +247,49 @@ class Writer:
                 on_failure.pop_all()
         except OSError as error:
             failure = journal_failure(error, self._disk.directory, action, size)
-            raise (failure if is_full(error) else self._fail(failure)) from error
+            if not is_full(error):  # A lack of space leaves nothing in doubt, so the caller may try again.
+                self._fail(failure)
+            raise failure from error
         return file, preallocated
 
     def _fill(self, file: File, groups: Sequence[Group], *, anew: bool, preallocated_bytes: int) -> None:
-        settled = self._sequence + len(groups) - 1
+        """Writes the header and the first frames. They need no spaced bodies, because they can't be torn
+        once the file has its name."""
         encryption = None if self._key is None else Encryption(key_id(self._key), self._draw_salt(SALT_BYTES))
         header = SegmentHeader(
-            self._journal_id, self._number, self._sequence, settled, anew, preallocated_bytes, encryption
+            journal_id=self._journal_id,
+            number=self._next_number,
+            first_sequence=self._next_sequence,
+            settled_sequence=self._next_sequence + len(groups) - 1,
+            anew=anew,
+            preallocated_bytes=preallocated_bytes,
+            encryption=encryption,
         )
         self._seed = header.seed
         self._cipher = None if self._key is None else BodyCipher(self._key, header)
         file.write(0, encode_header(header))
         self._offset = header.bytes
         for group in groups:
-            frame = encode_frame(self._seed, self._sequence, group.record_count, self._body(group))
+            frame = encode_frame(self._seed, self._next_sequence, group.record_count, self._body(group))
             file.write(self._offset, frame)
             self._offset += len(frame)
-            self._sequence += 1
+            self._next_sequence += 1
 
     def _next_frame(self, group: Group) -> bytes | None:
         """Returns None if the frame does not fit in the current segment."""
-        content = self._seed, self._sequence, group.record_count, self._body(group)
+        content = self._seed, self._next_sequence, group.record_count, self._body(group)
         frame = encode_frame_at(self._offset, *content) if self.spaces_frames else encode_frame(*content)
         return frame if self._offset + len(frame) <= self._limit else None
 
     def _frame_is_on_disk(self, frame: bytes) -> None:
         self._offset += len(frame)
-        self._sequence += 1
+        self._next_sequence += 1
 
     def _body(self, group: Group) -> Sequence[bytes]:
         """Returns the next frame's body as it is stored on disk."""
         if self._cipher is None:
             return group.parts
-        return [self._cipher.encrypt(self._sequence, group.record_count, group.parts)]
+        return [self._cipher.encrypt(self._next_sequence, group.record_count, group.parts)]
 
     def _frame_bytes(self, group: Group) -> int:
         """Returns the frame's size in a new segment."""
@@ -297,15 +310,15 @@ class Writer:
             raise JournalFailed(f"the journal failed before and takes nothing more: {self._failure}")
 
     @contextmanager
-    def _failing(self, action: str, needed_bytes: int) -> Iterator[None]:
+    def _fail_on_error(self, action: str, needed_bytes: int = 0) -> Iterator[None]:
         """Turns an OSError into the journal's permanent failure. The arguments are for its message."""
         self._check_usable()
         try:
             yield
         except OSError as error:
-            raise self._failed(error, action, needed_bytes) from error
+            raise self._fail_with_os_error(error, action, needed_bytes) from error
 
-    def _failed(self, error: OSError, action: str, needed_bytes: int) -> JournalFailed:
+    def _fail_with_os_error(self, error: OSError, action: str, needed_bytes: int) -> JournalFailed:
         return self._fail(journal_failure(error, self._disk.directory, action, needed_bytes))
 
     def _fail(self, failure: JournalFailed) -> JournalFailed:
@@ -326,6 +339,7 @@ def data_removed(subject: str) -> JournalFailed:
 
 
 def journal_failure(error: OSError, directory: str, action: str, needed_bytes: int) -> JournalFailed:
+    """Turns an error of the disk into one that tells the operator what to do."""
     if isinstance(error, NoInodes):
         return DiskFull(
             f"no inodes left in {directory}: {action} needs a new file. Delete files of other programs on "
