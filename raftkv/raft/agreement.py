@@ -18,6 +18,7 @@ from collections.abc import Callable
 from raftkv.errors import READMIT
 from raftkv.kv.machine import Machine
 from raftkv.raft.core import Core
+from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.messages import StateHash
 from raftkv.raft.status import AgreementStatus, Divergence
 
@@ -53,7 +54,7 @@ class Agreement:
         if state_hash:
             message = StateHash(core.term, core.last_applied, state_hash)
             for peer in core.members.peers:
-                core.send(peer, message, 0)
+                core.send(peer, message, AT_ONCE)
 
     def on_message(self, peer: str, message: StateHash) -> None:
         core = self._core

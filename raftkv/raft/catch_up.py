@@ -35,6 +35,7 @@ from raftkv.kv.machine import Machine
 from raftkv.raft import part_stream
 from raftkv.raft.compaction import Compaction
 from raftkv.raft.core import Core
+from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.messages import Heartbeat, SnapshotFetch, SnapshotInstalled, SnapshotOffer, SnapshotPart
 from raftkv.raft.ports import Ports
 from raftkv.snapshot.codec import Manifest, check_chunk, decode_manifest
@@ -228,11 +229,11 @@ class CatchUp:
         if last is not None and core.replication.progress[peer].echoed < last.sequence:
             last.active_at = self._clock()
         if manifest is None or not self._is_offer_due(peer):
-            core.send(peer, Heartbeat(core.term, sequence), 0)
+            core.send(peer, Heartbeat(core.term, sequence), AT_ONCE)
         else:
             delay_s = OFFER_RETRY_S_MIN if last is None else min(2 * last.delay_s, OFFER_RETRY_S_MAX)
             self._offers[peer] = _Offer(sequence, self._clock(), delay_s)
-            core.send(peer, SnapshotOffer(core.term, sequence, manifest), 0)
+            core.send(peer, SnapshotOffer(core.term, sequence, manifest), AT_ONCE)
 
     def _is_offer_due(self, peer: str) -> bool:
         last = self._offers.get(peer)
@@ -289,7 +290,9 @@ class CatchUp:
                 self._compaction.replace(message.snapshot)
             elif not data:
                 self.forget_offer(peer)
-            self._core.send(peer, SnapshotPart(message.snapshot, message.chunk, message.offset, data), 0)
+            self._core.send(
+                peer, SnapshotPart(message.snapshot, message.chunk, message.offset, data), AT_ONCE
+            )
 
         self._ports.run("snapshot-read", read, respond)
 
@@ -305,7 +308,10 @@ class _Fetch:
         self._receiver: DirectoryReceiver | None = None  # None until `begin` has opened it
         core = catch_up._core
         self.parts = part_stream.PartStream(
-            manifest, lambda fetch: core.send(peer, fetch, 0), core.clock, partial(core.round_trip_s, peer)
+            manifest,
+            lambda fetch: core.send(peer, fetch, AT_ONCE),
+            core.clock,
+            partial(core.round_trip_s, peer),
         )
         self._missing: list[int] = []  # the chunks that are not durable here
         self._unwritten: deque[_Chunk] = deque()  # those of them that have arrived, and wait for the disk

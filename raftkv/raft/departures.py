@@ -15,6 +15,7 @@ from typing import Final
 from raftkv.levels import WITH_DEPARTURES
 from raftkv.model import Membership
 from raftkv.raft.core import Core
+from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.messages import Removed
 
 DEPARTURE_S_MAX: Final = 70.0  # the longest `--drain-seconds`, and the shutdown after it
@@ -42,7 +43,7 @@ class Departures:
         core, committed = self._core, self._core.committed_membership
         for name in core.members.departing:
             if core.is_leader and committed.member(name) is None:
-                core.send(name, Removed(committed), 0)
+                core.send(name, Removed(committed), AT_ONCE)
 
     def tick(self) -> None:
         for name in list(self._core.members.departing):

@@ -9,14 +9,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from raftkv.journal.wal import Wal
 from raftkv.raft.messages import Message
 
-# Sends a message to a peer once the journal is durable up to a position. With 0, it leaves at once.
+# Sends a message to a peer once the journal is durable up to a position.
 SendAfterSync = Callable[[str, Message, int], None]
+AT_ONCE: Final = 0  # This position is always durable, so the message waits for nothing.
 
 
 class _Held(msgspec.Struct, frozen=True, gc=False):

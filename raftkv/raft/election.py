@@ -12,7 +12,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
 from raftkv.raft import guards
-from raftkv.raft.durability_gate import SendAfterSync
+from raftkv.raft.durability_gate import AT_ONCE, SendAfterSync
 from raftkv.raft.election_timer import ElectionTimer
 from raftkv.raft.membership_tracker import MembershipTracker
 from raftkv.raft.messages import PreVote, PreVoteReply, RequestVote, VoteReply
@@ -100,7 +100,7 @@ class Election:
 
     def _request_pre_vote(self, peer: str) -> None:
         raft = self._raft
-        self._send(peer, PreVote(raft.term + 1, raft.last_index, raft.last_term), 0)
+        self._send(peer, PreVote(raft.term + 1, raft.last_index, raft.last_term), AT_ONCE)
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
         raft = self._raft
@@ -114,7 +114,7 @@ class Election:
         if granted and peer in self._connected and (self._pre_votes is None or peer < raft.name):
             self._pre_votes = None
             self._timer.give_way(self._clock())
-        self._send(peer, PreVoteReply(message.term, granted, raft.term), 0)
+        self._send(peer, PreVoteReply(message.term, granted, raft.term), AT_ONCE)
 
     def on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
         if message.current_term > self._raft.term:
@@ -155,7 +155,7 @@ class Election:
             self._timer.voted(now)
         # PySyncObj sends a vote only once, but that response may have been lost.
         granted = granted or (message.term, peer) == (raft.term, raft.voted_for)
-        self._send(peer, VoteReply(raft.term, granted), guards.after_sync(raft) if granted else 0)
+        self._send(peer, VoteReply(raft.term, granted), guards.after_sync(raft) if granted else AT_ONCE)
 
     def on_vote_reply(self, peer: str, message: VoteReply) -> None:
         """A vote counts even after the timer has run out, as long as the candidacy lasts."""

@@ -21,6 +21,7 @@ from typing import Final
 from raftkv.levels import WITH_FITNESS
 from raftkv.raft.core import Core
 from raftkv.raft.disk_stages import Stage
+from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.fitness import Condition, Defect, assess, severity, symptoms
 from raftkv.raft.messages import FitnessReport
 from raftkv.raft.quorum import is_majority
@@ -143,7 +144,7 @@ class FitnessMonitor:
                 symptoms=tuple(sorted(self._symptom_at)),
             )
             for peer in core.members.peers:
-                core.send(peer, report, 0)
+                core.send(peer, report, AT_ONCE)
 
     def on_report(self, peer: str, message: FitnessReport) -> None:
         now = self._clock()

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from raftkv.errors import older_copy
 from raftkv.raft import guards
-from raftkv.raft.durability_gate import SendAfterSync
+from raftkv.raft.durability_gate import AT_ONCE, SendAfterSync
 from raftkv.raft.election_timer import ElectionTimer, Timing
 from raftkv.raft.liveness import Liveness
 from raftkv.raft.messages import AppendEntries, AppendReply, Commit, Echo
@@ -52,7 +52,7 @@ class Follower:
         self._raft.pysyncobj_follow(peer, term, commit_index=0)
         if not self._leader_accepted(peer, term, sequence):
             return False
-        self._send(peer, Echo(term, sequence, self._timing.promise_ms), 0)
+        self._send(peer, Echo(term, sequence, self._timing.promise_ms), AT_ONCE)
         return True
 
     def on_commit(self, peer: str, message: Commit) -> None:
@@ -72,7 +72,7 @@ class Follower:
         self._liveness.silent_ms = message.silent_ms
         self.matched_term = term if success else 0
         if message.echo:
-            self._send(peer, Echo(term, sequence, self._timing.promise_ms), 0)
+            self._send(peer, Echo(term, sequence, self._timing.promise_ms), AT_ONCE)
         if success:
             if (
                 index < message.commit_index
@@ -83,13 +83,13 @@ class Follower:
         elif message.acknowledged:
             raise older_copy(raft.name, raft.last_index, prev_index)
         else:
-            self._send(peer, AppendReply(term, sequence, False, self._skip_term(index, prev_index)), 0)
+            self._send(peer, AppendReply(term, sequence, False, self._skip_term(index, prev_index)), AT_ONCE)
 
     def part_received(self, peer: str, now: float) -> None:
         if peer == self._raft.leader and now >= self._partial_message_at + self._timing.heartbeat_s:
             self._partial_message_at = now
             self._timer.leader_heard(now)
-            self._send(peer, Echo(self._raft.term, 0, self._timing.promise_ms), 0)
+            self._send(peer, Echo(self._raft.term, 0, self._timing.promise_ms), AT_ONCE)
 
     def peer_disconnected(self, peer: str) -> None:
         if peer == self._raft.leader:
@@ -99,7 +99,7 @@ class Follower:
         """Returns whether PySyncObj followed `peer`. It ignores a stale leader, which is told our term."""
         raft = self._raft
         if term != raft.term:
-            self._send(peer, AppendReply(raft.term, sequence, False, raft.last_index), 0)
+            self._send(peer, AppendReply(raft.term, sequence, False, raft.last_index), AT_ONCE)
             return False
         self._liveness.last_leader_contact = now = self._clock()
         self._timer.leader_heard(now)

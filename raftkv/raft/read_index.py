@@ -29,6 +29,7 @@ from dataclasses import dataclass
 
 from raftkv.errors import NoLeader, NotReady, Overloaded, RaftkvError
 from raftkv.raft.core import Core
+from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.messages import ReadIndexReply, ReadIndexRequest
 from raftkv.raft.read_lease import ReadLease
 
@@ -130,7 +131,7 @@ class ReadIndex:
         core = self._core
 
         def respond(index: int) -> None:
-            core.send(peer, ReadIndexReply(core.term, message.request, index), 0)
+            core.send(peer, ReadIndexReply(core.term, message.request, index), AT_ONCE)
 
         if not core.is_leader or message.term != core.term:
             respond(-1)
@@ -208,7 +209,7 @@ class ReadIndex:
             self.rounds += 1
             self._rounds.append(self._new_round(0, self._request_id))
             assert core.leader is not None
-            core.send(core.leader, ReadIndexRequest(core.term, self._request_id), 0)
+            core.send(core.leader, ReadIndexRequest(core.term, self._request_id), AT_ONCE)
 
     def _has_started_within(self, seconds: float) -> bool:
         return bool(self._rounds) and self._clock() - self._rounds[-1].started < seconds

@@ -17,7 +17,7 @@ import msgspec
 from raftkv.journal.record import LogEntry
 from raftkv.levels import WITH_OPTIONAL_ECHO
 from raftkv.raft import guards
-from raftkv.raft.durability_gate import SendAfterSync
+from raftkv.raft.durability_gate import AT_ONCE, SendAfterSync
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.link_window import LinkWindow
 from raftkv.raft.liveness import Liveness
@@ -154,7 +154,7 @@ class Replication:
     def _send_to_connected(self, message: Message) -> None:
         for peer in self._members.peers:
             if peer in self._connected:
-                self._send(peer, message, 0)
+                self._send(peer, message, AT_ONCE)
 
     def _replicate(self, peer: str) -> None:
         """Sends `peer` at least one message: a snapshot offer, entries, or a heartbeat."""
@@ -206,8 +206,8 @@ class Replication:
             shared = self._last_append = _SharedAppend(key, message, size_bytes)
         if progress.probing and shared.size_bytes >= WINDOW_BYTES_MIN:
             # The peer may not know who leads, and only the parts of its leader's messages are heartbeats.
-            self._send(peer, Heartbeat(raft.term, self.sequence), 0)
-        self._send(peer, shared.message, 0)
+            self._send(peer, Heartbeat(raft.term, self.sequence), AT_ONCE)
+        self._send(peer, shared.message, AT_ONCE)
         if entries:
             progress.sent(prev_index + len(entries), shared.size_bytes, self.sequence, self._clock())
         return progress.window_open

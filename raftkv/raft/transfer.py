@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from raftkv.raft.core import Core
+from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.fitness import severity
 from raftkv.raft.membership_changes import is_caught_up
 from raftkv.raft.messages import TimeoutNow
@@ -71,4 +72,4 @@ class Transfer:
         if caught_up and self._sent_in_term != core.term:
             self._sent_in_term = core.term
             core.replication.timeout_now_sent = True
-            core.send(self.to, TimeoutNow(core.term), 0)
+            core.send(self.to, TimeoutNow(core.term), AT_ONCE)

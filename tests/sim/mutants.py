@@ -246,7 +246,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "vote-before-sync",
         "a vote is sent before it is on disk [7]",
-        (election.Election, "on_request_vote", "guards.after_sync(raft) if granted else 0", "0"),
+        (election.Election, "on_request_vote", "guards.after_sync(raft) if granted else AT_ONCE", "0"),
     ),
     _mutant(
         "candidate-before-sync",
