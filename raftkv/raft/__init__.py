@@ -26,7 +26,7 @@ simulation replays any failure from its seed.
     lease_deadlines.py    the timers that end leases
     long_entries.py       applies entries with very many keys without blocking the loop
     log_catch_up.py       entries from the journal, for a follower that is behind the log in memory
-    catch_up.py           snapshot transfer to a follower that is too far behind
+    catch_up.py           a snapshot for one that is further behind; see also `snapshot_sender.py`
 
 **Concepts.**
 

@@ -95,6 +95,7 @@ class Compaction:
         fail: Callable[[BaseException], None],
         *,
         archived: Callable[[], int],
+        served: Callable[[], Collection[str]],
         on_adopted: Callable[[], None],
         journal_waits: Callable[[], bool],
     ) -> None:
@@ -108,7 +109,7 @@ class Compaction:
         self._ports = ports
         self._limits = limits
         self.archived = archived  # the last index that is backed up
-        self.served: Callable[[], Collection[str]] = lambda: ()  # the snapshots that followers are fetching
+        self.served = served  # the snapshots that followers are fetching
         self.on_adopted = on_adopted  # a new snapshot is durable
         self.journal_waits = journal_waits  # for space
 

@@ -29,7 +29,7 @@ from raftkv.levels import WITH_FORWARDING, WITH_LOGGED_LEASES
 from raftkv.metrics import SHORT_BUCKETS, Histogram
 from raftkv.model import Applied, Membership, Reconfigured, StoreList
 from raftkv.raft.agreement import Agreement
-from raftkv.raft.catch_up import CatchUp, ChunkSource
+from raftkv.raft.catch_up import CatchUp
 from raftkv.raft.compaction import Compaction, CompactionLimits
 from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import DurabilityGate
@@ -67,6 +67,8 @@ from raftkv.raft.messages import (
 from raftkv.raft.ports import Ports
 from raftkv.raft.proposals import Done, Proposals
 from raftkv.raft.read_index import ReadIndex
+from raftkv.raft.snapshot_fetch import ChunkSource
+from raftkv.raft.snapshot_sender import SnapshotSender
 from raftkv.raft.sync_timer import SyncTimer
 from raftkv.raft.transfer import Transfer
 from raftkv.raft.transitions import Transitions
@@ -203,11 +205,15 @@ class Engine:
             clock,
             self.fail,
             archived=hooks.archived,
+            served=lambda: self._snapshot_sender.recently_served(),
             on_adopted=hooks.on_snapshot,
             journal_waits=lambda: self.full_journal.waits,
         )
         self.agreement = Agreement(self.core, lambda: self.machine, clock)
-        self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, backup_store)
+        self.catch_up = CatchUp(
+            self, self.core, compaction=self.compaction, store=store, ports=ports, backup_store=backup_store
+        )
+        self._snapshot_sender: SnapshotSender = SnapshotSender(self.core, self.compaction, store, ports)
         self._log_catch_up = LogCatchUp(self.core, wal, ports, self.handle)
         self.deadlines = Deadlines(lambda: self.machine, self._propose_for_leases, clock)
         self._first_commands = FirstCommands(
@@ -244,6 +250,7 @@ class Engine:
 
     def peer_connected(self, peer: str) -> None:
         """Reports a new outbound connection to `peer`, on which messages arrive in order."""
+        self._snapshot_sender.forget_offer(peer)
         self.catch_up.peer_connected(peer)
         self.fitness.report_soon()
         if not self.stopped:
@@ -472,11 +479,11 @@ class Engine:
                 if self.core.follower.accept_leader(peer, message.term, message.sequence):
                     self.catch_up.on_offer(peer, message)
             case SnapshotFetch():
-                self.catch_up.on_fetch(peer, message)
+                self._snapshot_sender.on_fetch(peer, message)
             case SnapshotPart():
                 self.catch_up.on_part(peer, message)
             case SnapshotInstalled():
-                self.catch_up.installed_by(peer)
+                self._snapshot_sender.installed_by(peer)
                 self.core.receive(peer, instance, message)
             case FitnessReport():
                 self._on_fitness_report(peer, message)
@@ -489,7 +496,9 @@ class Engine:
         """A follower reports `space_bytes` when its journal has filled its disk. A snapshot may free it."""
         self.fitness.on_report(peer, report)
         if report.space_bytes is not None and self.core.is_leader and peer in self.core.members.peers:
-            self.catch_up.rescue(peer, report.applied_index, report.space_bytes, self.machine.image_bytes)
+            self._snapshot_sender.rescue(
+                peer, report.applied_index, report.space_bytes, self.machine.image_bytes
+            )
 
     def _send_or_deliver(self, peer: str, message: Message) -> None:
         if peer == self.name:
@@ -630,7 +639,7 @@ class Engine:
 
     def _catch_up_peer(self, peer: str, sequence: int) -> None:
         if not self._log_catch_up.replicate(peer):
-            self.catch_up.offer(peer, sequence)
+            self._snapshot_sender.offer(peer, sequence)
 
     def discard_state(self, on_done: Callable[[], None]) -> None:
         """Stops applying entries until `replace_state`, frees the keys and values, and calls `on_done`."""

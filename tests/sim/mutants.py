@@ -330,11 +330,11 @@ MUTANTS: tuple[Mutant, ...] = (
         "older-snapshot-installed",
         "an outdated snapshot is installed, and the log is reset to it [4]",
         (catch_up.CatchUp, "on_offer", "if manifest.index <= core.commit_index:", "if False:"),
-        (catch_up.CatchUp, "tick", "if fetch.manifest.index > self._core.commit_index or", "if True or"),
+        (catch_up.CatchUp, "tick", "if fetch.manifest.index <= self._core.commit_index and", "if False and"),
         (
             catch_up.CatchUp,
             "_loaded",
-            "if fetch.manifest.index > core.commit_index or fetch.discarded:",
+            "if fetch.manifest.index > core.commit_index or state_discarded:",
             "if True:",
         ),
         (core.Core, "installed", "assert index > self.last_applied", "pass"),

@@ -34,7 +34,6 @@ from raftkv.model import Applied
 from raftkv.node.startup import found
 from raftkv.raft import engine as engine_module
 from raftkv.raft import proposals
-from raftkv.raft.catch_up import STORE_WAIT_S, STORE_WORKER
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
@@ -51,6 +50,7 @@ from raftkv.raft.messages import (
     SnapshotPart,
     VoteReply,
 )
+from raftkv.raft.snapshot_fetch import STORE_WAIT_S, STORE_WORKER
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.disk import MemoryDisk
 from tests.unit.core_bench import Clock, instance_of, membership_of
