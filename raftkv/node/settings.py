@@ -11,9 +11,9 @@ from raftkv.kv.history import Window
 from raftkv.model import Member
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.peers.transport import Limits
-from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import HISTORY
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.values.maintenance import MaintenanceSettings
 
 

@@ -1,9 +1,8 @@
 """Keeps the log short by writing a snapshot of the state and dropping the entries before it. No I/O.
 
 The order matters: the snapshot is durable (synced, then renamed into place) before the journal drops an
-entry. Taking an image of the state is instant. The event loop then reads the image in pages of a few hundred
-records, and an executor thread encodes, compresses and writes one page at a time. So the loop never blocks,
-and memory stays bounded.
+entry. This module decides when to do both. `snapshot_job.py` writes the snapshot, and `log_trimming.py` drops
+the entries.
 
 A snapshot rewrites the whole state. So that a write costs the same at any size of data, the journal grows
 about as large as the state before the next snapshot is due. Only its end stays in memory. The rest is read
@@ -15,15 +14,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import Any
 
 from raftkv.errors import Fatal
-from raftkv.journal.record import PAYLOAD
 from raftkv.journal.wal import Wal
-from raftkv.kv.image import Image, Layout
+from raftkv.kv.image import Layout
 from raftkv.kv.machine import Machine
 from raftkv.raft.core import Core
+from raftkv.raft.log_trimming import LOG_BYTES_MAX, CompactionLimits, LogPoint, LogSize, LogTrimmer
 from raftkv.raft.ports import Ports
+from raftkv.raft.snapshot_job import SnapshotJob, Throttle
 from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.lull import BUSY_LOADS_MAX, Lull, replay_in_loads
@@ -31,52 +30,25 @@ from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
 
-# Reading one page blocks the event loop for about 0.1 ms.
-PAGE_RECORDS = 250
-# This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if a follower is
-# waiting, if disk or memory is nearly full, or if the log outgrows its limits in the meantime.
-RECORDS_PER_TICK = 2_000
 NO_ARCHIVE = 1 << 62  # Without a backup, every index counts as backed up.
 DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
 # The delay after a failed snapshot, which usually means that the disk is full.
 RETRY_S = 10.0
 SNAPSHOTS_KEPT = 2
 SHARE_MIN = 0.5  # No member takes a snapshot before this fraction of the limits.
-LOG_BYTES_MAX = 64 << 20  # the default
 ENTRY_OVERHEAD_BYTES = 64  # roughly what the journal adds to an entry that has a frame of its own
 
 Done = Callable[[Manifest | BaseException], None]
 
 
-@dataclass(frozen=True, slots=True)
-class CompactionLimits:
-    """When to take a snapshot, and how much of the log to keep in memory.
+@dataclass(slots=True)
+class _Attempt:
+    """The snapshot that is being written."""
 
-    The log in memory is trimmed when it has grown by `log_entries_max` or `log_bytes_max`. A snapshot is due
-    at the same time or, if the state is n times larger than `log_bytes_max`, n times more rarely.
-
-    A tenth of the limits stays in memory, so that a follower that was briefly away needs no snapshot. So do
-    the entries that the backup or a reachable follower still lacks, up to `backlog_bytes_max`. Otherwise a
-    follower that is slow to install one snapshot would immediately need the next.
-    """
-
-    log_entries_max: int = 100_000
-    log_bytes_max: int = LOG_BYTES_MAX
-    backlog_bytes_max: int = 256 << 20
-
-    @property
-    def log_entries_kept(self) -> int:
-        return self.log_entries_max // 10
-
-    @property
-    def log_bytes_kept(self) -> int:
-        return self.log_bytes_max // 10
-
-
-@dataclass(frozen=True, slots=True)
-class _LogPoint:
-    index: int
-    offset: int  # see `Wal.offset_after`
+    job: SnapshotJob
+    started_at: float
+    requesters: list[Done]  # They get its result.
+    follower_waits: bool = False
 
 
 class Compaction:
@@ -86,14 +58,13 @@ class Compaction:
         self,
         core: Core,
         wal: Wal,
+        *,
         machine: Callable[[], Machine],
         store: DirectoryStore,
         ports: Ports,
         snapshot: Manifest | None,
         limits: CompactionLimits,
-        clock: Callable[[], float],
         fail: Callable[[BaseException], None],
-        *,
         archived: Callable[[], int],
         served: Callable[[], Collection[str]],
         on_adopted: Callable[[], None],
@@ -104,14 +75,14 @@ class Compaction:
         self._wal = wal
         self._machine = machine
         self._fail = fail
-        self._clock = clock
+        self._clock = core.clock
         self._store = store
         self._ports = ports
         self._limits = limits
         self.archived = archived  # the last index that is backed up
         self.served = served  # the snapshots that followers are fetching
-        self.on_adopted = on_adopted  # a new snapshot is durable
-        self.journal_waits = journal_waits  # for space
+        self._on_adopted = on_adopted  # a new snapshot is durable
+        self._journal_waits = journal_waits  # for space
 
         # When the next snapshot starts, and how it is written.
         self._lull = Lull()
@@ -125,21 +96,15 @@ class Compaction:
         # has read them.
         self.memory_is_tight = False
 
-        # The current snapshot. `_image` and `_writer` are both set while it runs, and both None otherwise.
-        self._image: Image | None = None
-        self._writer: SnapshotWriter | None = None
-        self._covering = _LogPoint(0, 0)  # where it ends
-        self._requesters: list[Done] = []  # They get its result.
-        self._started_at = 0.0
-        self._records_left = RECORDS_PER_TICK  # what it may still read before the next tick
-        self._paused = False  # It has used that up, and the next tick continues it.
-        self._urgent = False  # A follower is waiting for it.
-        self.progress = 0.0  # the share of the last or running snapshot that has been written
+        self._attempt: _Attempt | None = None  # None unless a snapshot is being written
+        self._throttle = Throttle(is_lifted=self._is_urgent)
+        self._last_progress = 0.0  # how far the previous attempt came
 
         # The log.
-        self._covered: _LogPoint | None = None  # the cached result of `_snapshot_end`
+        self._trimmer = LogTrimmer(core, wal)
+        self._covering = LogPoint(0, 0)  # where the latest attempt ends
+        self._covered: LogPoint | None = None  # the cached result of `_snapshot_end`
         self._evicted_at = 0  # the applied index at the last eviction
-        self._wanted_first = 0  # where the log would start if nobody needed older entries; it never falls
         self._next_drop_at = float("-inf")
 
         # Statistics since startup.
@@ -158,7 +123,12 @@ class Compaction:
 
     @property
     def running(self) -> bool:
-        return self._writer is not None
+        return self._attempt is not None
+
+    @property
+    def progress(self) -> float:
+        """The share of the running snapshot that has been written, or else that of the last one."""
+        return self._last_progress if self._attempt is None else self._attempt.job.progress
 
     @property
     def state_bytes(self) -> int:
@@ -170,17 +140,20 @@ class Compaction:
     def replaceable_bytes(self) -> int:
         """Disk space that is available to the next snapshot although it is in use: that of older snapshots
         which nobody reads, and what is written of it already."""
-        staying = {self.manifest and self.manifest.id, *self.served(), *self._store.held}
+        staying = {*self.served(), *self._store.held}
+        if self.manifest is not None:
+            staying.add(self.manifest.id)
         older = sum(manifest.bytes for manifest in self.kept if manifest.id not in staying)
-        return older + (0 if self._writer is None else self._writer.written_bytes)
+        return older + (0 if self._attempt is None else self._attempt.job.written_bytes)
 
     @property
     def journal_bytes(self) -> int:
         """Roughly the disk space of the entries after the latest snapshot."""
-        entries, size = self._log_after(self._snapshot_end())
+        entries, size = self._growth()
         return size + entries * ENTRY_OVERHEAD_BYTES
 
     def keep_one_snapshot(self) -> None:
+        """Deletes the older snapshots, to save space."""
         if len(self.kept) > 1 or not self._has_listed:
             self._retain(1)
 
@@ -192,21 +165,17 @@ class Compaction:
         if room_bytes is None:
             return
         if self.manifest is not None:  # A snapshot from the leader may be ahead of what is applied here.
-            unneeded = min(self.manifest.index, self._core.last_applied, self._wal.durable_index)
-            self._wanted_first = max(self._wanted_first, unneeded)
+            self._trimmer.release(min(self.manifest.index, self._core.last_applied, self._wal.durable_index))
             self._drop_entries()
         deleted = 0 if self.manifest is None else self.manifest.image_bytes - self._machine().image_bytes
         gain_bytes = self.journal_bytes + max(0, deleted)
-        if (gain_bytes >= gain_bytes_min or self.journal_waits()) and self._may_start():
+        if (gain_bytes >= gain_bytes_min or self._journal_waits()) and self._may_start():
             self.start()
 
     def tick(self) -> None:
         """Continues the current snapshot, starts one if it is due, and trims the log in memory."""
-        self._records_left = RECORDS_PER_TICK
-        if self._paused:
-            self._paused = False
-            self._step(None)
-        if self._wanted_first > self._core.first_index and self._clock() >= self._next_drop_at:
+        self._throttle.tick()
+        if self._trimmer.holds_released_entries and self._clock() >= self._next_drop_at:
             self._next_drop_at = self._clock() + DROP_INTERVAL_S
             self._drop_entries()
         if self.failures_in_row and self._may_start():  # It may have been requested, and not be due.
@@ -214,7 +183,7 @@ class Compaction:
         in_lull = self._lull.has_passed(self._clock(), self._machine().open_history.unsaved_writes)
         if in_lull and self._replay_in_loads >= 1:
             self.start_if_idle()
-        if self._reaches_limits(self._snapshot_end(), SHARE_MIN):  # The exact checks cost half of a tick.
+        if self._limits.are_reached(self._growth(), SHARE_MIN):  # The exact checks cost half of a tick.
             self._start_if_due()
             self._evict_if_due()
 
@@ -229,33 +198,26 @@ class Compaction:
             1.0, (self.state_bytes - history_bytes) / limit + history_bytes / max(limit, LOG_BYTES_MAX)
         )
 
-    @property
-    def _outgrown(self) -> bool:
-        """Whether the journal exceeds its allowance by the limits once more, which lifts the throttle."""
-        entries, size = self._log_after(self._snapshot_end())
+    def _is_urgent(self) -> bool:
+        """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
+        assert self._attempt is not None
+        disk_is_tight = self._room_bytes is not None
+        return self._attempt.follower_waits or self.memory_is_tight or disk_is_tight or self._is_overdue()
+
+    def _is_overdue(self) -> bool:
+        """Whether the journal has grown by the limits once more since a snapshot became due."""
+        entries, size = self._growth()
         factor = self._scale + 1
         return entries >= factor * self._limits.log_entries_max or size >= factor * self._limits.log_bytes_max
 
-    def _reaches_limits(self, start: _LogPoint, factor: float) -> bool:
-        limits = self._limits
-        entries, size = self._log_after(start)
-        entries_max = limits.log_entries_max - limits.log_entries_kept
-        bytes_max = limits.log_bytes_max - limits.log_bytes_kept
-        return entries >= factor * entries_max or size >= factor * bytes_max
+    def _growth(self) -> LogSize:
+        """Returns the size of the log after the latest snapshot."""
+        return self._trimmer.size_after(self._snapshot_end())
 
-    def _log_after(self, start: _LogPoint) -> tuple[int, int]:
-        """Returns the number and the total size of the entries after `start`."""
-        end = self._point_at(self._core.last_index)
-        return end.index - start.index, end.offset - start.offset
-
-    def _point_at(self, index: int) -> _LogPoint:
-        index = min(max(index, self._core.first_index), self._core.last_index)
-        return _LogPoint(index, self._wal.offset_after(index))
-
-    def _snapshot_end(self) -> _LogPoint:
+    def _snapshot_end(self) -> LogPoint:
         """Where the latest snapshot ends in the log. It is remembered, because that entry may be evicted."""
         if self._covered is None:
-            self._covered = self._point_at(1 if self.manifest is None else self.manifest.index)
+            self._covered = self._trimmer.point_at(1 if self.manifest is None else self.manifest.index)
         return self._covered
 
     @property
@@ -265,12 +227,13 @@ class Compaction:
         It differs between members. Otherwise all of them would be busy at once, and every write would wait.
         """
         name, voters = self._core.name, self._core.members.voters
-        return 1 - (1 - SHARE_MIN) * sum(voter < name for voter in voters) / len(voters)
+        rank = len([voter for voter in voters if voter < name])
+        return 1 - (1 - SHARE_MIN) * rank / len(voters)
 
     def _start_if_due(self) -> None:
         share = self._share
         is_too_slow = self._replay_in_loads >= share * BUSY_LOADS_MAX
-        if is_too_slow or self._reaches_limits(self._snapshot_end(), share * self._scale):
+        if is_too_slow or self._limits.are_reached(self._growth(), share * self._scale):
             self.start_if_idle()
 
     @property
@@ -283,34 +246,38 @@ class Compaction:
         if self._may_start():
             self.start()
 
+    def _is_idle(self) -> bool:
+        """Whether no snapshot is being written, and none has failed recently."""
+        return not self.running and self._clock() >= self._not_before
+
     def _may_start(self) -> bool:
-        is_idle = not self.running and self._clock() >= self._not_before
-        if self._failed_index == self._core.last_applied and self.journal_waits():
+        if self._failed_index == self._core.last_applied and self._journal_waits():
             return False  # It would fail again, and the journal would get what it took from the reserve.
-        return is_idle and self._core.last_applied > self._snapshot_end().index
+        return self._is_idle() and self._core.last_applied > self._snapshot_end().index
 
     def _evict_if_due(self) -> None:
         """Keeps the log in memory within the limits while the journal grows beyond them."""
-        start = self._point_at(max(self._evicted_at, self._snapshot_end().index))
-        if self._scale > 1 and self._reaches_limits(start, 1.0):
+        start = self._trimmer.point_at(max(self._evicted_at, self._snapshot_end().index))
+        if self._scale > 1 and self._limits.are_reached(self._trimmer.size_after(start), factor=1.0):
             self._evicted_at = min(self._core.last_applied, self._wal.durable_index)
-            self._wanted_first = max(self._wanted_first, self._first_to_keep(self._evicted_at))
+            self._trimmer.release_most(self._evicted_at, self._limits)
             self._drop_entries()
 
     def manifest_to_offer(self) -> bytes | None:
         """Returns the latest snapshot if the log continues it. Otherwise starts a newer one."""
         if self.manifest is not None and self.manifest.index >= self._wal.readable_index:
             return self.manifest_bytes
-        if not self.running and self._clock() >= self._not_before:
+        if self._is_idle():
             self.start()
-        self._urgent = self.running
+        if self._attempt is not None:
+            self._attempt.follower_waits = True
         return None
 
     def suspend(self, when_idle: Callable[[], None]) -> None:
         """Starts no snapshot until `resume`. Calls `when_idle` as soon as none is being written."""
         self._suspended = True
-        if self.running:
-            self._requesters.append(lambda _: when_idle())
+        if self._attempt is not None:
+            self._attempt.requesters.append(lambda _: when_idle())
         else:
             when_idle()
 
@@ -331,83 +298,59 @@ class Compaction:
     def replace(self, damaged: str) -> None:
         """Takes a new snapshot if the `damaged` one is still being offered to followers."""
         offered = self.manifest is not None and self.manifest.id == damaged
-        if offered and not self.running and self._clock() >= self._not_before:
+        if offered and self._is_idle():
             self.start()
 
     def start(self) -> None:
+        """Starts a snapshot of the applied state. No other may be running."""
         if self._suspended:
             return
         core = self._core
         index = core.last_applied
         term = core.term_at(index)
         assert term is not None, f"the entry at last_applied {index} is not in the log"
-        self._requesters, self._waiting = self._waiting, []
-        self._started_at = self._clock()
-        self._covering = self._point_at(index)
+        started_at = self._clock()
+        self._covering = self._trimmer.point_at(index)
         if self._scale > 1:  # the long journal takes the disk space of one snapshot
             self._retain(SNAPSHOTS_KEPT - 1)
         membership = core.members.at(index)
-        self._image = self._machine().image(self._forced_layout or Layout.at(membership.level))
+        image = self._machine().image(self._forced_layout or Layout.at(membership.level))
         self._machine().open_history.unsaved_writes = 0
-        self._writer = SnapshotWriter(
+        writer = SnapshotWriter(
             self._store,
             cluster=core.membership.cluster,
             index=index,
             term=term,
             membership=membership,
-            image=self._image,
+            image=image,
         )
-        self.progress = 0.0
-        self._step(None)
-
-    def _step(self, result: Any) -> None:
-        """Hands the next page to the thread, or commits after the last. `result` is that of the previous
-        page."""
-        image, writer = self._image, self._writer
-        if isinstance(result, BaseException):
-            self._finish(result)
-            return
-        assert image is not None
-        assert writer is not None
-        is_urgent = self._urgent or self.memory_is_tight or self._room_bytes is not None
-        if self._records_left <= 0 and not is_urgent and not self._outgrown:
-            self._paused = True
-            return
-        page = image.next_page(PAGE_RECORDS)
-        self._records_left -= len(page)
-        self.progress += len(page) / max(image.records_total, 1)
-        if page:
-            self._ports.run("snapshot", lambda: writer.write(page), self._step)
-        else:
-            self._ports.run("snapshot", writer.commit, self._finish)
+        job = SnapshotJob(image, writer, ports=self._ports, throttle=self._throttle, done=self._finish)
+        self._attempt = _Attempt(job, started_at, requesters=self._waiting)
+        self._waiting = []
+        job.start()
 
     def _finish(self, result: Manifest | BaseException) -> None:
-        image, writer, requesters = self._image, self._writer, self._requesters
-        assert image is not None
-        assert writer is not None
-        image.close()
-        self._image = self._writer = None
-        self._urgent = False
+        attempt, self._attempt = self._attempt, None
+        assert attempt is not None
+        self._last_progress = attempt.job.progress
         if isinstance(result, BaseException):
-            self._abort(writer, result)
+            self._note_failure(result)
         else:
             self.snapshots_taken += 1
             self.failures_in_row = 0
-            self.seconds_last = self._clock() - self._started_at
+            self.seconds_last = self._clock() - attempt.started_at
             self.published(result)
-        for done in requesters:
+        for done in attempt.requesters:
             done(result)
         if self._waiting:
             self.start()
 
-    def _abort(self, writer: SnapshotWriter, error: BaseException) -> None:
-        """Removes what a failed snapshot has written, and delays the next attempt."""
+    def _note_failure(self, error: BaseException) -> None:
         self.failures += 1
         self._failed_index = self._covering.index
         self.failures_in_row += 1
         log.error("snapshot_failed node=%s error=%s", self._core.name, error)
         self._not_before = self._clock() + RETRY_S
-        self._ports.run("snapshot", writer.abort, lambda _: None)
         if isinstance(error, HistoryDisagrees):
             self._forced_layout = Layout.REPEATED
         if isinstance(error, Fatal):
@@ -419,7 +362,7 @@ class Compaction:
             return
         self._adopt(manifest)
         self._covered = self._covering
-        self._wanted_first = max(self._wanted_first, self._first_to_keep(manifest.index))
+        self._trimmer.release_most(manifest.index, self._limits)
         self._drop_entries()
         self._retain()
 
@@ -432,6 +375,7 @@ class Compaction:
             self._retain()
 
     def _retain(self, count: int = SNAPSHOTS_KEPT) -> None:
+        """Deletes all but the newest `count` snapshots and those that are being read."""
         has_room = self._room_bytes is None or self._room_bytes > 0
         served = self.served() if has_room else ()  # A follower can start over with the newest one.
 
@@ -441,50 +385,28 @@ class Compaction:
 
         self._ports.run("snapshot", retain, self._retained)
 
+    def _retained(self, result: list[Manifest] | BaseException) -> None:
+        if isinstance(result, BaseException):
+            log.warning("snapshot_retention_failed node=%s error=%s", self._core.name, result)
+        else:
+            self.kept, self._has_listed = tuple(result), True
+
     def _adopt(self, manifest: Manifest) -> None:
         self.manifest = manifest
         self.manifest_bytes = encode_manifest(manifest)
-        self.on_adopted()
-
-    def _first_to_keep(self, snapshot_index: int) -> int:
-        """Returns the first index to keep for followers that were briefly away."""
-        wal = self._wal
-        first = self._core.first_index
-        index, kept_bytes = snapshot_index, 0
-        while index > first and snapshot_index - index < self._limits.log_entries_kept:
-            kept_bytes += len(wal[index - first][PAYLOAD])
-            if kept_bytes > self._limits.log_bytes_kept:
-                break
-            index -= 1
-        return index
+        self._on_adopted()
 
     def _drop_entries(self) -> None:
         """Drops the entries that nobody needs, and those that exceed the backlog limit.
 
         They leave memory at once, and the disk as far as the latest snapshot covers them.
         """
-        core, wal = self._core, self._wal
         # A follower that is cut off for a moment resumes its transfer, and then needs the log after it.
         fetched = [manifest.index for manifest in self.kept if manifest.id in self.served()]
-        unneeded = min(self.archived(), core.replication.matched_by_all, *fetched)
+        needed_index = min(self.archived(), self._core.replication.matched_by_all, *fetched)
         backlog_bytes = self._limits.backlog_bytes_max
         if self._room_bytes is not None:
             backlog_bytes = min(backlog_bytes, max(0, self._room_bytes) // 2)
-        allowed = max(unneeded, wal.index_with_behind(backlog_bytes))
-        index = min(self._wanted_first, allowed)
-        if index > core.first_index:
-            wal.evict(index)
-        if self.manifest is None:
-            return
-        if self.manifest.index < core.first_index:
-            base, term = self.manifest.index, self.manifest.term
-        else:
-            _, base, term = wal[0]
-        if base > wal.base_index:
-            wal.compact(base, term)
-
-    def _retained(self, result: Any) -> None:
-        if isinstance(result, BaseException):
-            log.warning("snapshot_retention_failed node=%s error=%s", self._core.name, result)
-        else:
-            self.kept, self._has_listed = tuple(result), True
+        self._trimmer.evict(needed_index, backlog_bytes)
+        if self.manifest is not None:
+            self._trimmer.compact(self.manifest)

@@ -30,7 +30,7 @@ from raftkv.metrics import SHORT_BUCKETS, Histogram
 from raftkv.model import Applied, Membership, Reconfigured, StoreList
 from raftkv.raft.agreement import Agreement
 from raftkv.raft.catch_up import CatchUp
-from raftkv.raft.compaction import Compaction, CompactionLimits
+from raftkv.raft.compaction import Compaction
 from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import DurabilityGate
 from raftkv.raft.election_timer import Timing
@@ -43,6 +43,7 @@ from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.log_catch_up import LogCatchUp
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.long_entries import LongEntries
 from raftkv.raft.membership import Change
 from raftkv.raft.membership_changes import MembershipChanges
@@ -197,13 +198,12 @@ class Engine:
         self.compaction = Compaction(
             self.core,
             wal,
-            lambda: self.machine,
-            store,
-            ports,
-            snapshot,
-            compaction,
-            clock,
-            self.fail,
+            machine=lambda: self.machine,
+            store=store,
+            ports=ports,
+            snapshot=snapshot,
+            limits=compaction,
+            fail=self.fail,
             archived=hooks.archived,
             served=lambda: self._snapshot_sender.recently_served(),
             on_adopted=hooks.on_snapshot,

@@ -44,7 +44,7 @@ from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
 from raftkv.model import StoreList
-from raftkv.raft.compaction import CompactionLimits
+from raftkv.raft.log_trimming import CompactionLimits
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import Crash
 from tests.sim.invariants import Violation

@@ -322,8 +322,8 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             compaction.Compaction,
             "start",
-            "self._step(None)",
-            "self._wanted_first = self._first_to_keep(index)\n    self._drop_entries()\n    self._step(None)",
+            "job.start()",
+            "self._trimmer.release_most(index, self._limits)\n    self._drop_entries()\n    job.start()",
         ),
     ),
     _mutant(

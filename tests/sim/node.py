@@ -39,10 +39,17 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import Applied, Member, Membership
 from raftkv.node.startup import configurations_of, found, open_state
-from raftkv.raft import compaction, messages, part_stream, progress, proposals, pysyncobj_adapter
-from raftkv.raft.compaction import CompactionLimits
+from raftkv.raft import (
+    messages,
+    part_stream,
+    progress,
+    proposals,
+    pysyncobj_adapter,
+    snapshot_job,
+)
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -620,7 +627,7 @@ def small_limits(rng: random.Random) -> Iterator[None]:
         (pysyncobj_adapter, "APPEND_BYTES_MAX", (1, 1, 100, pysyncobj_adapter.APPEND_BYTES_MAX)),
         (progress, "IN_FLIGHT_MESSAGES_MAX", (1, 2, 8, progress.IN_FLIGHT_MESSAGES_MAX)),
         (proposals, "BATCH_COMMANDS_MAX", (1, 3, proposals.BATCH_COMMANDS_MAX)),
-        (compaction, "PAGE_RECORDS", (1, 3, compaction.PAGE_RECORDS)),
+        (snapshot_job, "PAGE_RECORDS", (1, 3, snapshot_job.PAGE_RECORDS)),
         (part_stream, "PART_BYTES_MAX", (100, 1000, part_stream.PART_BYTES_MAX)),
         (snapshot_store, "CHUNK_RAW_BYTES", (200, 2000, CHUNK_RAW_BYTES)),
     )

@@ -18,9 +18,9 @@ from raftkv.model import Applied, Identity, Member, Membership
 from raftkv.node.startup import found, open_state
 from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
 from raftkv.raft import protocol
-from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.membership import Add, Bind, Remove
 from raftkv.raft.messages import Message
 from raftkv.snapshot.directory import DirectoryStore

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.compaction import CompactionLimits
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.snapshot import lull
 from tests.unit.raft.test_engine_level_5 import cluster
 

@@ -9,8 +9,9 @@ import pytest
 
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Delete, Put
-from raftkv.raft import compaction
-from raftkv.raft.compaction import DROP_INTERVAL_S, ENTRY_OVERHEAD_BYTES, RETRY_S, CompactionLimits
+from raftkv.raft import snapshot_job
+from raftkv.raft.compaction import DROP_INTERVAL_S, ENTRY_OVERHEAD_BYTES, RETRY_S
+from raftkv.raft.log_trimming import CompactionLimits
 from tests.unit.raft.test_engine import Trio
 
 
@@ -127,8 +128,8 @@ def test_a_suspension_waits_for_the_current_snapshot_and_postpones_the_next() ->
 
 @pytest.mark.parametrize("reason", [None, "follower", "memory", "disk"])
 def test_a_snapshot_is_throttled_unless_something_waits_for_it(monkeypatch, reason: str | None) -> None:
-    monkeypatch.setattr(compaction, "PAGE_RECORDS", 1)
-    monkeypatch.setattr(compaction, "RECORDS_PER_TICK", 2)
+    monkeypatch.setattr(snapshot_job, "PAGE_RECORDS", 1)
+    monkeypatch.setattr(snapshot_job, "RECORDS_PER_TICK", 2)
     solo = Solo()
     solo.run(*(Put(b"%d" % number, b"") for number in range(6)))
     solo.snapshots.start()

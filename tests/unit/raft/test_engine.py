@@ -34,9 +34,9 @@ from raftkv.model import Applied
 from raftkv.node.startup import found
 from raftkv.raft import engine as engine_module
 from raftkv.raft import proposals
-from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -1024,8 +1024,8 @@ def test_leader_sends_what_the_shared_store_lacks(defect: str) -> None:
 
 def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each tick reads a bounded number of records, so that a large state blocks nothing."""
-    monkeypatch.setattr("raftkv.raft.compaction.PAGE_RECORDS", 2)
-    monkeypatch.setattr("raftkv.raft.compaction.RECORDS_PER_TICK", 4)
+    monkeypatch.setattr("raftkv.raft.snapshot_job.PAGE_RECORDS", 2)
+    monkeypatch.setattr("raftkv.raft.snapshot_job.RECORDS_PER_TICK", 4)
     leader = trio.elect()
     for number in range(30):
         leader.put(b"%d" % number)
@@ -1040,8 +1040,8 @@ def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: p
 
 
 def test_snapshot_is_not_throttled_while_memory_is_tight(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.raft.compaction.PAGE_RECORDS", 2)
-    monkeypatch.setattr("raftkv.raft.compaction.RECORDS_PER_TICK", 4)
+    monkeypatch.setattr("raftkv.raft.snapshot_job.PAGE_RECORDS", 2)
+    monkeypatch.setattr("raftkv.raft.snapshot_job.RECORDS_PER_TICK", 4)
     leader = trio.elect()
     for number in range(30):
         leader.put(b"%d" % number)

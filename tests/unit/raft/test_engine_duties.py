@@ -10,8 +10,8 @@ from raftkv.errors import Draining, Fatal, NoLeader, NotLeader
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.raft import engine as engine_module
-from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.entries import NO_OP
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,

@@ -43,8 +43,8 @@ from raftkv.kv.operations.operation import ALL_KEYS, TOO_MUCH, Incoming
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.tokens import User
 from raftkv.raft import long_entries
-from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.lease_deadlines import CHECKPOINT_S_MIN, GRACE_S
+from raftkv.raft.log_trimming import CompactionLimits
 from tests.unit.core_bench import membership_of
 from tests.unit.raft import test_engine
 from tests.unit.raft.test_engine import Node, Trio, applied

@@ -16,8 +16,8 @@ from raftkv.kv.operations.values import Move, MoveValues, ReserveObject, SetValu
 from raftkv.levels import WITH_FORWARDING
 from raftkv.model import Cold
 from raftkv.raft import long_entries
-from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.engine import Engine
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import Forward, ForwardRejected
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership

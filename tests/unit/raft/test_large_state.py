@@ -16,8 +16,8 @@ from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
 from raftkv.node.startup import found, open_state, sync
 from raftkv.raft import catch_up, link_window, log_catch_up
-from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.entries import COMMANDS
+from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import SnapshotOffer
 from raftkv.snapshot.directory import DirectoryStore
