@@ -19,6 +19,7 @@ from raftkv.node.witness import binding_marks, check_mark, load_marks
 from raftkv.peers.forming import Persist
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
+from raftkv.raft.engine_setup import InitialState
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 
@@ -29,7 +30,7 @@ log = logging.getLogger("raftkv.node")
 class DataDirectory:
     path: Path
     stored: Stored  # the content of the identity file
-    opened: startup.Opened  # Its machine and snapshot are those that the node started from.
+    opened: InitialState  # Its machine and snapshot are those that the node started from.
     journal: OsDisk
     reserve: Reserve
     marks: dict[str, int]  # see `witness.py`

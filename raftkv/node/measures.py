@@ -75,7 +75,7 @@ def engine_samples(engine: Engine | None) -> Samples:
         yield Sample(name, help, 0.0 if engine is None else float(value(engine)), {}, counter=True)
     batches = _NO_BATCHES if engine is None else engine.proposals.batch_commands
     yield Distribution("batch_commands", "Client commands per log entry, on the leader.", batches)
-    applying = _NO_APPLIES if engine is None else engine.apply_seconds
+    applying = _NO_APPLIES if engine is None else engine.applier.batch_seconds
     yield Distribution("apply_seconds", "Time to apply one batch, which blocks the event loop.", applying)
 
 
@@ -114,8 +114,12 @@ _GAUGES: _EngineMetrics = (
     ),
 )
 _COUNTERS: _EngineMetrics = (
-    ("campaigns", "Elections in which this node was a candidate.", lambda engine: engine.campaigns),
-    ("commands_applied", "Client commands applied.", lambda engine: engine.applied_commands),
+    (
+        "campaigns",
+        "Elections in which this node was a candidate.",
+        lambda engine: engine.transitions.campaigns,
+    ),
+    ("commands_applied", "Client commands applied.", lambda engine: engine.applier.commands),
     ("writes_forwarded", "Writes forwarded to the leader.", lambda engine: engine.forwarder.writes),
     ("read_rounds", "ReadIndex rounds. Each serves all waiting reads.", lambda engine: engine.reads.rounds),
     ("snapshots_made", "Local snapshots taken.", lambda engine: engine.compaction.snapshots_taken),

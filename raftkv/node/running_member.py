@@ -27,6 +27,7 @@ from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
 from raftkv.node.waiting import Waiting
 from raftkv.raft.engine import Engine
+from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.fitness import Condition
 from raftkv.raft.hooks import Hooks
 from raftkv.raft.status import NodeStatus
@@ -75,23 +76,22 @@ class RunningMember:
 
     def _make_engine(self, settings: NodeSettings, snapshots: Snapshots, hooks: Hooks) -> Engine:
         disk, opened, links = self._disk, self._disk.opened, self._links
+        if not opened.configurations:  # The cluster has formed since the disk was opened.
+            configurations = startup.configurations_of(opened.wal, opened.snapshot, str(settings.data_dir))
+            opened = replace(opened, configurations=configurations)
         return Engine(
             name=settings.name,
             instance=disk.stored.identity.instance,
-            configurations=opened.configurations
-            or startup.configurations_of(opened.wal, opened.snapshot, str(settings.data_dir)),
-            wal=opened.wal,
-            machine=opened.machine,
-            snapshot=opened.snapshot,
-            store=opened.store,
+            state=opened,
+            settings=EngineSettings(
+                timing=settings.timing,
+                compaction=settings.compaction,
+                history=settings.history,
+                lasting_history=settings.lasting_history,
+            ),
             ports=LoopPorts(links, self._executors, self._on_fatal),
             clock=now_s,
             rng=random.Random(),
-            timing=settings.timing,
-            compaction=settings.compaction,
-            history=settings.history,
-            lasting_history=settings.lasting_history,
-            unix_time=time.time,
             backup_store=snapshots.published(),
             hooks=replace(
                 hooks,
@@ -102,6 +102,7 @@ class RunningMember:
                 member_of=links.known.member,
                 awaiting_move=links.known.awaiting_move,
                 round_trip_s=lambda peer: links.transport.round_trip_s(peer) or 0.0,
+                unix_time=time.time,
             ),
         )
 

@@ -12,7 +12,7 @@ from raftkv.model import Member
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.peers.transport import Limits
 from raftkv.raft.election_timer import Timing
-from raftkv.raft.engine import HISTORY
+from raftkv.raft.engine_setup import HISTORY
 from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.values.maintenance import MaintenanceSettings
 

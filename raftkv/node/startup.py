@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Literal
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
@@ -26,35 +25,14 @@ from raftkv.journal.disk import Volume
 from raftkv.journal.record import INDEX
 from raftkv.journal.recovery import Overflow
 from raftkv.journal.wal import Wal
-from raftkv.kv.machine import Machine
 from raftkv.model import Membership
 from raftkv.node.checkpoint import Checkpoint
 from raftkv.raft import protocol
+from raftkv.raft.engine_setup import InitialState
 from raftkv.raft.entries import MEMBERSHIP, NO_OP
 from raftkv.raft.membership import decode_membership, encode_membership
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
-
-
-@dataclass(frozen=True, slots=True)
-class Opened:
-    """`configurations` has the (index, membership) pairs in the snapshot and the log, oldest first. It is
-    empty, like the log, if this disk belongs to no cluster yet.
-    """
-
-    wal: Wal
-    store: DirectoryStore
-    machine: Machine
-    snapshot: Manifest | None
-    configurations: tuple[tuple[int, Membership], ...]
-
-    @property
-    def membership(self) -> Membership | None:
-        """The latest membership that is known to be committed."""
-        if not self.configurations:
-            return None
-        _, oldest = self.configurations[0]
-        return oldest
 
 
 def open_wal(disk: Volume, keys: DiskKeys, overflow: Overflow | None) -> Wal:
@@ -68,7 +46,7 @@ def open_state(
     *,
     keys: DiskKeys = NOT_ENCRYPTED,
     log_bytes_kept: int = sys.maxsize,
-) -> Opened:
+) -> InitialState:
     """Recovers the journal and loads the latest snapshot.
 
     `open_store` is called only once the journal is locked, because it removes unfinished snapshots, which
@@ -92,7 +70,7 @@ def open_state(
         configurations = configurations_of(wal, snapshot, disk.directory)
         for _, membership in configurations:
             protocol.check_level(membership, disk.directory)
-        return Opened(wal, store, machine, snapshot, configurations)
+        return InitialState(wal, store, machine, snapshot, configurations)
     except BaseException:
         wal.close()
         raise
@@ -147,7 +125,7 @@ def sync(wal: Wal) -> None:
 def configurations_of(
     wal: Wal, snapshot: Manifest | None, directory: str
 ) -> tuple[tuple[int, Membership], ...]:
-    """Returns `Opened.configurations`. The membership at the snapshot's index comes from the snapshot,
+    """Returns `InitialState.configurations`. The membership at the snapshot's index comes from the snapshot,
     because the log's first entry may be a placeholder with only an index and a term.
     """
     if snapshot is None and len(wal) == 0:

@@ -24,7 +24,7 @@ simulation replays any failure from its seed.
     read_lease.py         linearizable reads without a message, if clocks can be trusted
     fitness.py            whether a node that is alive is fit to lead; `fitness_monitor.py` acts on it
     lease_deadlines.py    the timers that end leases
-    long_entries.py       applies entries with very many keys without blocking the loop
+    applier.py            applies committed entries; `long_entries.py` those with very many keys
     compaction.py         when to take a snapshot, and to drop the entries before it
     log_catch_up.py       entries from the journal, for a follower that is behind the log in memory
     catch_up.py           a snapshot for one that is further behind; see also `snapshot_sender.py`

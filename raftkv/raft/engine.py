@@ -5,8 +5,11 @@ does everything that has become possible, in a fixed order (`_advance`). It neve
 slow jobs to an executor thread.
 
 The path of a write: `propose` queues it. Once the journal is idle, `_advance` puts it into a batch, sends
-that and starts the sync. Acknowledgements and the end of the sync advance the commit index. `_apply_entry`
-applies the batch, and `_apply_batch` reports the results.
+that and starts the sync. Acknowledgements and the end of the sync advance the commit index. `_apply_batch`
+has the entry applied (`applier.py`), and reports the results.
+
+The rules themselves are in the engine's parts. This module builds those parts, passes each input to the one
+that handles it, and tells the others what has changed.
 """
 
 from __future__ import annotations
@@ -17,24 +20,17 @@ import random
 from collections.abc import Callable, Sequence
 
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
-from raftkv.journal.batch import Batch
-from raftkv.journal.record import INDEX
-from raftkv.journal.wal import Wal
-from raftkv.kv.command import decode_entry
-from raftkv.kv.discarded import DiscardedTable
-from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Forwarded
 from raftkv.levels import WITH_FORWARDING, WITH_LOGGED_LEASES
-from raftkv.metrics import SHORT_BUCKETS, Histogram
-from raftkv.model import Applied, Membership, Reconfigured, StoreList
+from raftkv.model import Membership, StoreList
 from raftkv.raft.agreement import Agreement
+from raftkv.raft.applier import Applier
 from raftkv.raft.catch_up import CatchUp
 from raftkv.raft.compaction import Compaction
 from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import DurabilityGate
-from raftkv.raft.election_timer import Timing
-from raftkv.raft.entries import COMMANDS, MEMBERSHIP, NO_OP
+from raftkv.raft.engine_setup import EngineSettings, InitialState
+from raftkv.raft.entries import MEMBERSHIP, NO_OP
 from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.fitness_monitor import FitnessMonitor
 from raftkv.raft.forwarding import Forwarder, Receiver
@@ -43,8 +39,6 @@ from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.log_catch_up import LogCatchUp
-from raftkv.raft.log_trimming import CompactionLimits
-from raftkv.raft.long_entries import LongEntries
 from raftkv.raft.membership import Change
 from raftkv.raft.membership_changes import MembershipChanges
 from raftkv.raft.messages import (
@@ -74,44 +68,26 @@ from raftkv.raft.sync_timer import SyncTimer
 from raftkv.raft.transfer import Transfer
 from raftkv.raft.transitions import Transitions
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
 
 log = logging.getLogger("raftkv.raft")
 
-# Applying blocks the event loop, so it yields after this much. Bytes are limited too, because all of them are
-# hashed, and because watches must run before newer changes push theirs out of the history.
-APPLY_COMMANDS_MAX = 2_000
-APPLY_BYTES_MAX = 4 << 20
-HISTORY = Window(changes=100_000, bytes=64 << 20, age_ms=86_400_000)
-SYNC_S_MAX = 5.0  # beyond this a disk counts as hung; even a slow one syncs the largest entry within 1 s
 
 _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
 
-class _ApplyPaused(Exception):
-    """Breaks out of PySyncObj's apply loop, which has no bound of its own."""
-
-
-class _AppliedEntry:
-    __slots__ = ("index", "results", "term")
-
-    def __init__(self, index: int, term: int, results: list[Applied]) -> None:
-        self.index = index
-        self.term = term
-        self.results = results
-
-
 class Engine:
-    """The methods in the first section are the inputs. Each also runs the work that it makes possible."""
+    """The member `name` on the disk `instance`. Only the event loop may call it.
+
+    An *input* is a message, a tick or a finished job, and runs through `handle`. A client's request is only
+    queued, and `_advance` follows in the loop's next round, so that requests which arrive together share it.
+    """
 
     __slots__ = (  # see docs/profile.md
-        "__dict__", "_advance_is_due", "_applied_bytes", "_applied_commands", "_auth_switches", "_clock",
-        "_first_commands", "_gate", "_journal", "_led_term", "_log_catch_up", "_long_entries",
-        "_membership_changed", "_ports", "_recovered_index", "_reported_term", "_results", "_role_changed",
-        "_state_discarded", "_syncs", "_transitions", "agreement", "applied_commands", "apply_seconds",
-        "campaigns", "catch_up", "changes", "compaction", "core", "deadlines", "draining", "fitness",
-        "forwarder", "full_journal", "machine", "member_of", "name", "on_applied", "on_membership", "on_role",
-        "proposals", "reads", "receiver", "stopped", "transfer", "wal",
+        "__dict__", "_advance_is_due", "_auth_switches", "_first_commands", "_led_term", "_log_catch_up",
+        "_member_of", "_membership_changed", "_ports", "_role_changed", "_snapshot_sender", "_sync_timer",
+        "agreement", "applier", "catch_up", "changes", "compaction", "core", "deadlines", "draining",
+        "fitness", "forwarder", "full_journal", "machine", "name", "on_applied", "on_membership", "on_role",
+        "proposals", "reads", "receiver", "stopped", "syncs", "transfer", "transitions", "wal",
     )  # fmt: skip
 
     def __init__(
@@ -119,109 +95,120 @@ class Engine:
         *,
         name: str,
         instance: str,
-        configurations: Sequence[tuple[int, Membership]],
-        wal: Wal,
-        machine: Machine,
-        snapshot: Manifest | None,
-        store: DirectoryStore,
+        state: InitialState,
+        settings: EngineSettings,
         ports: Ports,
         clock: Callable[[], float],
         rng: random.Random,
-        timing: Timing,
-        compaction: CompactionLimits,
-        history: Window = HISTORY,
-        lasting_history: Window | None = None,
-        unix_time: Callable[[], float] = lambda: 0.0,
-        waiting_commands_max: int = 20_000,
-        waiting_bytes_max: int = 64 << 20,
         backup_store: ChunkSource | None = None,
         hooks: Hooks = NO_HOOKS,
     ) -> None:
         self.name = name
-        self.wal = wal
-        self.machine = machine
+        self.wal = state.wal
+        self.machine = state.machine  # `replace_state` swaps it, so the parts use `_current_machine`.
         self.draining = False  # New writes are rejected. Those that were accepted go on.
         self.stopped = False  # All inputs are ignored. It is never reset.
-        self._ports = ports
-        self._clock = clock
-        self._syncs = SyncTimer(clock)
-        self._auth_switches = 0  # `AuthState.switches` when the role last changed.
-        self._led_term = 0  # The latest term in which this node's no-op was applied.
-        self._state_discarded = False  # A snapshot is being loaded, and nothing may be applied until it is.
-        self._advance_is_due = False  # A call of `_advance_now` is scheduled.
-        # The core reports these in the middle of its work, so they are handled by the `_advance` after it.
-        self._role_changed = self._membership_changed = False
-        self._applied_commands = self._applied_bytes = 0  # since applying last yielded
-        self._recovered_index = wal[-1][INDEX] if len(wal) else 0  # earlier entries are replays
-        self._results: list[_AppliedEntry] = []  # applied, but not reported yet
-        self._reported_term = 0  # The term when the core last reported its role.
-        self.campaigns = 0  # elections that this node has started since startup
-        self.applied_commands = 0  # since startup
-        self.apply_seconds = Histogram(SHORT_BUCKETS)  # per call of `_apply_batch`
         self.on_applied = hooks.on_applied
         self.on_role = hooks.on_role
         self.on_membership = hooks.on_membership
-        self.member_of = hooks.member_of
-        self.full_journal = FullJournal(name, clock)
-        self._gate = DurabilityGate(wal, ports.send)
-        self._journal = JournalSyncs(wal, ports, self._syncs, self.full_journal, self._sync_ended, self.fail)
+        self._member_of = hooks.member_of
+        self._ports = ports
+        self._auth_switches = 0  # `AuthState.switches` when the role last changed.
+        self._led_term = 0  # The latest term in which this node's no-op was applied.
+        self._advance_is_due = False  # A call of `_advance_now` is scheduled.
+        # The core reports these in the middle of its work, so they are handled by the `_advance` after it.
+        self._role_changed = self._membership_changed = False
+
+        gate = DurabilityGate(state.wal, ports.send)
         self.core = Core(
             name=name,
             instance=instance,
-            configurations=configurations,
-            log=wal,
+            configurations=state.configurations,
+            log=state.wal,
             clock=clock,
             rng=rng,
-            timing=timing,
-            send=self._gate.send,
+            timing=settings.timing,
+            send=gate.send,
             apply=self._apply_entry,
             offer_snapshot=self._catch_up_peer,
             on_role=self._on_role,
             on_membership=self._on_membership,
             round_trip_s=hooks.round_trip_s,
         )
-        self.core.start_from(1 if snapshot is None else snapshot.index)
-        machine.advance(self.core.last_applied)
-        self._transitions = Transitions(self.core)
-        self.reads = ReadIndex(self.core, clock, rng)
+        self.core.start_from(1 if state.snapshot is None else state.snapshot.index)
+        self.machine.advance(self.core.last_applied)
+        self._build_journal_parts(gate)
+        self._build_request_parts(settings, rng, hooks)
+        self._build_cluster_parts(hooks)
+        self._build_snapshot_parts(state, settings, backup_store, hooks)
+        self._build_state_parts(settings, hooks)
+
+    def _build_journal_parts(self, gate: DurabilityGate) -> None:
+        core = self.core
+        self._sync_timer = SyncTimer(core.clock)
+        self.full_journal = FullJournal(self.name, core.clock)
+        self.syncs = JournalSyncs(
+            self.wal,
+            self._ports,
+            timer=self._sync_timer,
+            full_journal=self.full_journal,
+            gate=gate,
+            on_durable=core.replication.advance_commit,
+            handle=self.handle,
+            fail=self.fail,
+        )
+        self._log_catch_up = LogCatchUp(core, self.wal, self._ports, self.handle)
+
+    def _build_request_parts(self, settings: EngineSettings, rng: random.Random, hooks: Hooks) -> None:
+        core = self.core
+        self.reads = ReadIndex(core, core.clock, rng)
         self.proposals = Proposals(
-            self.core, clock, commands_max=waiting_commands_max, bytes_max=waiting_bytes_max
+            core, core.clock, commands_max=settings.waiting_commands_max, bytes_max=settings.waiting_bytes_max
         )
-        self.forwarder = Forwarder(self.core, clock, rng, self._send_or_deliver)
-        self.receiver = Receiver(self.core, self._send_or_deliver, hooks.on_forwarded)
-        self.fitness = FitnessMonitor(self.core, self._syncs, clock, hooks.condition, hooks.on_room)
-        self.transfer = Transfer(self.core, clock, self.fitness.reasons_of)
-        self.changes = MembershipChanges(
-            self.core, self.proposals, self._check_leads, clock, hooks.awaiting_move
-        )
-        # The parts get the machine through a function, because `replace_state` swaps it for another.
+        self.forwarder = Forwarder(core, core.clock, rng, self._send_or_deliver)
+        self.receiver = Receiver(core, self._send_or_deliver, hooks.on_forwarded)
+
+    def _build_cluster_parts(self, hooks: Hooks) -> None:
+        core = self.core
+        self.transitions = Transitions(core)
+        self.fitness = FitnessMonitor(core, self._sync_timer, core.clock, hooks.condition, hooks.on_room)
+        self.transfer = Transfer(core, self.fitness, self._sync_timer)
+        self.changes = MembershipChanges(core, self.proposals, self._check_leads, hooks.awaiting_move)
+
+    def _build_snapshot_parts(
+        self, state: InitialState, settings: EngineSettings, backup_store: ChunkSource | None, hooks: Hooks
+    ) -> None:
+        core, ports, store = self.core, self._ports, state.store
         self.compaction = Compaction(
-            self.core,
-            wal,
-            machine=lambda: self.machine,
+            core,
+            self.wal,
+            machine=self._current_machine,
             store=store,
             ports=ports,
-            snapshot=snapshot,
-            limits=compaction,
+            snapshot=state.snapshot,
+            limits=settings.compaction,
             fail=self.fail,
             archived=hooks.archived,
             served=lambda: self._snapshot_sender.recently_served(),
             on_adopted=hooks.on_snapshot,
             journal_waits=lambda: self.full_journal.waits,
         )
-        self.agreement = Agreement(self.core, lambda: self.machine, clock)
+        self._snapshot_sender: SnapshotSender = SnapshotSender(core, self.compaction, store, ports)
         self.catch_up = CatchUp(
-            self, self.core, compaction=self.compaction, store=store, ports=ports, backup_store=backup_store
+            self, core, compaction=self.compaction, store=store, ports=ports, backup_store=backup_store
         )
-        self._snapshot_sender: SnapshotSender = SnapshotSender(self.core, self.compaction, store, ports)
-        self._log_catch_up = LogCatchUp(self.core, wal, ports, self.handle)
-        self.deadlines = Deadlines(lambda: self.machine, self._propose_for_leases, clock)
-        self._first_commands = FirstCommands(
-            lambda: self.machine, self.core, self.proposals, history, lasting_history, unix_time
-        )
-        self._long_entries = LongEntries(lambda: self.machine, ports, self.handle)
 
-    # --- inputs -----------------------------------------------------------------------------------------
+    def _build_state_parts(self, settings: EngineSettings, hooks: Hooks) -> None:
+        core, machine = self.core, self._current_machine
+        self.applier = Applier(
+            core, machine=machine, ports=self._ports, handle=self.handle, continue_soon=self._advance_soon
+        )
+        self.agreement = Agreement(core, machine, core.clock)
+        self.deadlines = Deadlines(machine, self._propose_for_leases, core.clock)
+        self._first_commands = FirstCommands(machine, core, self.proposals, settings, hooks.unix_time)
+
+    def _current_machine(self) -> Machine:
+        return self.machine
 
     def handle(self, act: Callable[[], None]) -> None:
         """Runs `act` as an input. If it raises, the engine stops."""
@@ -278,8 +265,12 @@ class Engine:
 
     @property
     def forwards_writes(self) -> bool:
-        """Whether writes go through `forward`, where they also wait while leadership moves. A node that
-        cannot apply would never learn the result."""
+        """Whether a write must go through `forward` instead of `propose`.
+
+        A leader forwards during a handover, so that the write waits for the successor, and while the write
+        could overtake earlier forwarded ones. A node that cannot apply entries does not forward, because it
+        would never learn the result.
+        """
         core = self.core
         if core.is_leader and self.transfer.to is None:
             return self.forwarder.holds_writes()
@@ -347,8 +338,6 @@ class Engine:
             error = Fatal(f"the consensus engine failed: {type(error).__name__}: {error}")
         self._ports.fatal(error)
 
-    # --- queries ----------------------------------------------------------------------------------------
-
     @property
     def membership(self) -> Membership:
         """The membership in effect, which may not be committed yet."""
@@ -360,20 +349,32 @@ class Engine:
         core = self.core
         return self.transfer.to is not None or (core.leader is None and core.standing.expects_leader)
 
+    def why_behind(self) -> str:
+        """Explains why this member cannot apply what its leader has committed, or returns "" if it can."""
+        if reason := self.catch_up.why_behind():
+            return reason
+        if self.core.is_leader:
+            return ""
+        if self.full_journal.waits:
+            return "the disk is full, and the journal waits for space: free some, or enlarge the volume"
+        if hung_s := self._sync_timer.hung_s:
+            return f"the disk has not responded for {hung_s:.0f} s, and the journal waits for it"
+        return ""
+
     def _check_leads(self) -> None:
         """Raises Draining, NotLeader or NoLeader if this node does not accept writes."""
         if self.stopped or self.draining:
             raise Draining(f"{self.name} is stopping and accepts no new writes")
         if not self.core.is_leader:
-            raise self.not_leading()
+            raise self._not_leader_error()
         if self.transfer.to is not None:
             raise NoLeader(f"{self.name} is transferring leadership to {self.transfer.to}; try again at once")
 
-    def not_leading(self) -> RaftkvError:
+    def _not_leader_error(self) -> RaftkvError:
         leader = self.core.leader
         member = None
         if leader is not None and leader != self.name:
-            member = self.member_of(leader) or self.membership.member(leader)
+            member = self._member_of(leader) or self.membership.member(leader)
         if member is not None:
             return NotLeader(
                 f"{leader} leads the cluster; {self.name} does not",
@@ -382,8 +383,6 @@ class Engine:
             )
         return NoLeader(self.core.liveness.why_no_leader())
 
-    # --- after each input -------------------------------------------------------------------------------
-
     def _advance_soon(self) -> None:
         if not self._advance_is_due:
             self._advance_is_due = True
@@ -391,7 +390,8 @@ class Engine:
 
     def _advance_now(self) -> None:
         self._advance_is_due = False
-        self.handle(lambda: None)
+        if not self.stopped:
+            self._advance()
 
     def _advance(self) -> None:
         """Does everything that has become possible, in a fixed order.
@@ -412,9 +412,9 @@ class Engine:
         try:
             if self._role_changed:
                 self._handle_role_change()
-            if core.last_applied < core.commit_index and not self._state_discarded:
+            if core.last_applied < core.commit_index and not self.applier.suspended:
                 if self.machine.level >= WITH_LOGGED_LEASES and not core.is_leader:
-                    self._journal.start()  # Appends often bring a commit, so apply while the disk works.
+                    self.syncs.start()  # Appends often bring a commit, so apply while the disk works.
                 self._apply_batch()
             leading = core.leading
             if leading and self._led_term != core.term:
@@ -428,7 +428,7 @@ class Engine:
                 while leading and self.proposals.flush():  # The successor commits what was accepted here.
                     core.replication.broadcast_due = True
                 self.transfer.send_timeout_now()
-            elif leading and not self._syncs.running:
+            elif leading and not self._sync_timer.running:
                 core.replication.broadcast_due |= self.proposals.flush()
             self.reads.advance()
             if leading:
@@ -437,13 +437,13 @@ class Engine:
                 core.replication.broadcast()
             elif core.replication.commit_due:
                 core.replication.broadcast_commit()
-            self._journal.start()
+            self.syncs.start()
         except Exception as error:  # noqa: BLE001 (as in `handle`)
             self.fail(error)
 
     def _on_tick(self) -> None:
         self.core.tick()
-        self._transitions.log_quorum()
+        self.transitions.log_quorum()
         self.catch_up.tick()
         self.compaction.tick()
         self.machine.open_history.free_some()
@@ -455,11 +455,8 @@ class Engine:
         self.transfer.expire()
         self.changes.departures.tick()
         self.fitness.tick()
-        if self.transfer.to is None:
-            self._hand_over_if_unfit()
-        else:
-            self.fitness.handover_continues()
-        if self._syncs.needs_probe:
+        self.transfer.hand_over_if_unfit()
+        if self._sync_timer.needs_probe:
             self.wal.repeat_term()
 
     def _dispatch(self, peer: str, instance: str, message: Message) -> None:
@@ -501,30 +498,38 @@ class Engine:
             )
 
     def _send_or_deliver(self, peer: str, message: Message) -> None:
+        """A new leader forwards the writes that it still holds to itself."""
         if peer == self.name:
             self._dispatch(peer, "", message)
         else:
             self._ports.send(peer, message)
 
-    # --- roles and members ------------------------------------------------------------------------------
-
     def _on_role(self) -> None:
         self._role_changed = True
-        if self.core.role != "follower" and self.core.term != self._reported_term:
-            self.campaigns += 1
-        self._reported_term = self.core.term
+        self.transitions.count_campaign()
 
     def _handle_role_change(self) -> None:
         self._role_changed = False
         self._auth_switches = self.machine.tokens.state.switches
         core = self.core
-        self._transitions.log_role()
+        self.transitions.log_role()
         self.on_role()
         self.reads.role_changed()
         if not core.is_leader:
             self.deadlines.restart(leads=False)
             self.transfer.cancel()
-            self.proposals.reject_queued(self.not_leading())
+            self.proposals.reject_queued(self._not_leader_error())
+
+    def _begin_to_lead(self) -> None:
+        """Called once per term, when the leader's no-op and so all earlier entries are applied."""
+        self._led_term = self.core.term
+        if self.machine.tokens.state.switches != self._auth_switches:
+            # The queued writes were admitted before this node had applied `auth enable`, as after a restart.
+            self.proposals.reject_queued(
+                NoLeader(f"{self.name} was still applying its log; try again at once")
+            )
+        self.proposals.lead(self.machine.log_time_ms)
+        self.deadlines.restart(leads=True)
 
     def _on_membership(self) -> None:
         self._membership_changed = True
@@ -535,126 +540,38 @@ class Engine:
         if self.transfer.to not in self.core.members.voters:
             self.transfer.cancel()
         self.changes.departures.membership_changed()
-        self._transitions.log_membership()
+        self.transitions.log_membership()
         self.on_membership()
 
-    # --- the journal ------------------------------------------------------------------------------------
-
-    @property
-    def disk_hangs_s(self) -> float:
-        """How long the current sync has been running, or 0 unless that is abnormally long."""
-        waited_s = self._syncs.running_s
-        return waited_s if waited_s > SYNC_S_MAX else 0.0
-
-    def why_behind(self) -> str:
-        """Explains why this member cannot apply what its leader has committed, or returns "" if it can."""
-        if reason := self.catch_up.why_behind():
-            return reason
-        if self.full_journal.waits and not self.core.is_leader:
-            return "the disk is full, and the journal waits for space: free some, or enlarge the volume"
-        if self.disk_hangs_s and not self.core.is_leader:
-            return f"the disk has not responded for {self.disk_hangs_s:.0f} s, and the journal waits for it"
-        return ""
-
-    def _hand_over_if_unfit(self) -> None:
-        """While older members report no fitness, only a hung disk is a reason, since nothing commits then."""
-        successors = list(filter(self.transfer.is_caught_up, self.fitness.successors()))
-        if self.transfer.begin_among(successors):
-            assert self.transfer.to is not None
-            self.fitness.handover_began(self.transfer.to)
-        elif (waited_s := self.disk_hangs_s) and not self.fitness.is_shared and self.transfer.begin(None):
-            log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self.name, waited_s, self.transfer.to)
-
-    def _sync_ended(self, batch: Batch) -> None:
-        self.handle(lambda: self._on_synced(batch))
-
-    def _on_synced(self, batch: Batch) -> None:
-        self.wal.synced(batch)
-        if self.full_journal.waits:
-            self.full_journal.end()
-        self._gate.release()
-        self.core.replication.advance_commit()
-
-    # --- applying ---------------------------------------------------------------------------------------
-
     def _apply_batch(self) -> None:
-        """Applies committed entries until the budget is spent, and then reports their results."""
-        core = self.core
-        self._applied_commands = self._applied_bytes = 0
-        started_at = self._clock()
-        try:
-            core.apply_committed()
-        except _ApplyPaused:
-            if not self._long_entries.running:  # its completion triggers the next round
-                self._advance_soon()
-        self.apply_seconds.add(self._clock() - started_at)
-        if core.last_applied > self._recovered_index:
-            self.applied_commands += self._applied_commands
+        """The parts and the owner learn of the new state first, and only then the writers."""
+        applied = self.applier.apply_batch()
         self.deadlines.entries_applied()
         self._first_commands.entries_applied()
         self.on_applied()
-        applied, self._results = self._results, []
         for entry in applied:
             self.proposals.applied(entry.index, entry.term, entry.results)
             self.forwarder.applied(entry.term, entry.results)
 
-    def _begin_to_lead(self) -> None:
-        self._led_term = self.core.term
-        if self.machine.tokens.state.switches != self._auth_switches:
-            # The queued writes were admitted before this node had applied `auth enable`, as after a restart.
-            self.proposals.reject_queued(
-                NoLeader(f"{self.name} was still applying its log; try again at once")
-            )
-        self.proposals.lead(self.machine.log_time_ms)
-        self.deadlines.restart(leads=True)
-
     def _apply_entry(self, index: int, term: int, payload: bytes) -> None:
-        """The core calls this for each committed entry. After _ApplyPaused, it offers the same one again."""
-        budget_spent = self._applied_commands >= APPLY_COMMANDS_MAX or self._applied_bytes >= APPLY_BYTES_MAX
-        if budget_spent or self._long_entries.running:
-            raise _ApplyPaused
-        results: list[Applied] = []
-        if payload[:1] == COMMANDS:
-            log_time_ms, commands = decode_entry(payload[1:])
-            applied = self._long_entries.apply(index, log_time_ms, commands)
-            if applied is None:
-                raise _ApplyPaused
-            results = applied
-            self._applied_commands += len(results) - list(map(type, commands)).count(Forwarded)
-            self._applied_bytes += len(payload)
-        else:
-            self.machine.advance(index)  # a no-op, or a membership
-            if payload[:1] == MEMBERSHIP:
-                self._membership_changed = True  # it is committed now
-                results = [Applied(index, Reconfigured(self.core.members.at(index)))]
+        self.applier.apply(index, term, payload)
+        if payload[:1] == MEMBERSHIP:
+            self._membership_changed = True  # It is committed now.
         if index == self.agreement.expected_index:
             self.agreement.compare()
-        self._results.append(_AppliedEntry(index, term, results))
 
     def _propose_for_leases(self, command: bytes) -> None:
         """If the command fails, leadership was lost, and the next leader's timers take over."""
         self.propose((command,), lambda _: None)
 
-    # --- catching up ------------------------------------------------------------------------------------
-
     def _catch_up_peer(self, peer: str, sequence: int) -> None:
+        """The peer lacks entries that have left memory. They come from the journal, or else as a snapshot."""
         if not self._log_catch_up.replicate(peer):
             self._snapshot_sender.offer(peer, sequence)
 
     def discard_state(self, on_done: Callable[[], None]) -> None:
         """Stops applying entries until `replace_state`, frees the keys and values, and calls `on_done`."""
-
-        def discard() -> None:
-            self._long_entries.cancel()
-            items = self.machine.items
-            self.machine.items = DiscardedTable(items)
-            if not items.viewed:  # otherwise its last reader frees it
-                self._ports.run("snapshot", items.clear, lambda _: None)
-            on_done()
-
-        self._state_discarded = True
-        # Wait for that thread first: it may still be applying a long entry to a copy of the machine.
-        self._ports.run("snapshot", lambda: None, lambda _: self.handle(discard))
+        self.applier.discard_state(on_done)
 
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
         """Replaces the state with a snapshot from the leader that is durable and newer than it."""
@@ -666,11 +583,10 @@ class Engine:
         else:
             self.wal.reset(index, term, NO_OP)
         machine.advance(index)
-        self._state_discarded = False
         replaced, self.machine = self.machine, machine
         self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys is slow
         self.deadlines.restart(leads=False)
-        self._long_entries.cancel()
+        self.applier.state_replaced()
         self._first_commands.entries_applied()
         core.installed(index, manifest.membership)
         self.agreement.state_replaced()

@@ -12,33 +12,30 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftkv.kv.command import encode
-from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
 from raftkv.levels import WITH_HISTORY, WITH_LOGGED_LEASES
 from raftkv.raft.core import Core
+from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.proposals import Proposals
 
 REVOKED_PER_ENTRY: Final = 100_000  # leases in one entry, which then has 2 MB
 
 
 class FirstCommands:
-    """`window` is the history's window, and `lasting` the one for etcd's clients."""
-
     def __init__(
         self,
         machine: Callable[[], Machine],
         core: Core,
         proposals: Proposals,
-        window: Window,
-        lasting: Window | None,
+        settings: EngineSettings,
         unix_time: Callable[[], float],
     ) -> None:
         self._machine = machine
         self._core = core
         self._proposals = proposals
-        self._window = window
-        self._lasting = lasting
+        self._window = settings.history
+        self._lasting = settings.lasting_history
         self._unix_time = unix_time
         self._cluster = core.membership.cluster
         self.term = 0  # In which they were last appended. A leader of any other term must call `append`.

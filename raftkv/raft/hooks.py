@@ -13,7 +13,7 @@ from raftkv.raft.forwarding import ForwardedWrites
 
 @dataclass(frozen=True, slots=True)
 class Hooks:
-    """None of them may block, and none is called before the engine's constructor has returned."""
+    """None of them may block. Only `on_snapshot` can be called before the engine's constructor returns."""
 
     # Entries were applied. Their results are reported afterwards.
     on_applied: Callable[[], None] = lambda: None
@@ -37,6 +37,8 @@ class Hooks:
     awaiting_move: Callable[[], set[str]] = set
     # The recent round-trip time to a member, or 0 if it is unknown.
     round_trip_s: Callable[[str], float] = lambda peer: 0.0
+    # The wall clock. A leader records it in the log, so that each change has a time.
+    unix_time: Callable[[], float] = lambda: 0.0
 
 
 NO_HOOKS = Hooks()

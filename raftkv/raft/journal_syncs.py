@@ -11,29 +11,38 @@ from typing import Any
 
 from raftkv.journal.batch import Batch
 from raftkv.journal.wal import Wal
+from raftkv.raft.durability_gate import DurabilityGate
 from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.ports import Ports
 from raftkv.raft.sync_timer import SyncTimer
 
 
 class JournalSyncs:
-    """`on_synced` is called once a batch is durable. `fail` stops the node, since a failed sync may have lost
-    data. Only a write that has found no space is repeated."""
+    """Once a batch is durable, the messages that waited for it leave, and `on_durable` is called.
+
+    `handle` is `Engine.handle`. `fail` stops the node, since a failed sync may have lost data. Only a
+    write that has found no space is repeated.
+    """
 
     def __init__(
         self,
         wal: Wal,
         ports: Ports,
+        *,
         timer: SyncTimer,
         full_journal: FullJournal,
-        on_synced: Callable[[Batch], None],
+        gate: DurabilityGate,
+        on_durable: Callable[[], None],
+        handle: Callable[[Callable[[], None]], None],
         fail: Callable[[BaseException], None],
     ) -> None:
         self._wal = wal
         self._ports = ports
         self._timer = timer
         self._full_journal = full_journal
-        self._on_synced = on_synced
+        self._gate = gate
+        self._on_durable = on_durable
+        self._handle = handle
         self._fail = fail
 
     def start(self) -> None:
@@ -55,7 +64,14 @@ class JournalSyncs:
             if isinstance(result, BaseException):
                 self._fail(result)
                 return
-            self._on_synced(batch)
+            self._handle(lambda: self._finish(batch))
 
         if not self._wal.begin_write(batch, synced):
             self._ports.run("journal", lambda: self._wal.write(batch), synced)
+
+    def _finish(self, batch: Batch) -> None:
+        self._wal.synced(batch)
+        if self._full_journal.waits:
+            self._full_journal.end()
+        self._gate.release()
+        self._on_durable()

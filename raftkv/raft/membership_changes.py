@@ -52,10 +52,9 @@ class MembershipChanges:
         core: Core,
         proposals: Proposals,
         check_leads: Callable[[], None],
-        clock: Callable[[], float],
         awaiting_move: Callable[[], set[str]],
     ) -> None:
-        self.departures = Departures(core, clock)
+        self.departures = Departures(core, core.clock)
         self.awaiting_move = awaiting_move  # members that may be lost until they restart
         self._core = core
         self._proposals = proposals

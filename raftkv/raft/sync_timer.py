@@ -11,6 +11,7 @@ FAST_SYNCS_MIN: Final = 3  # This many in a row show that the disk has recovered
 # A write may have to wait for a probe, so probes take only a small share of the disk's time.
 PROBE_PAUSE_FACTOR: Final = 10
 PROBE_PAUSE_S_MAX: Final = 30.0
+SYNC_S_MAX: Final = 5.0  # Beyond this a disk counts as hung. A slow one syncs the largest entry within 1 s.
 
 
 class SyncTimer:
@@ -18,8 +19,8 @@ class SyncTimer:
         self.running = False
         self._clock = clock
         self._began_at = self._probe_at = 0.0
-        self._slow_s = 0.0
-        self._fast_syncs = 0
+        self._slow_s = 0.0  # `slow_s` without the current sync
+        self._fast_syncs = 0  # in a row, counted only while the disk is under suspicion
 
     def began(self) -> None:
         self.running, self._began_at = True, self._clock()
@@ -40,6 +41,12 @@ class SyncTimer:
     def running_s(self) -> float:
         """How long the current sync has been running, or 0 if there is none."""
         return self._clock() - self._began_at if self.running else 0.0
+
+    @property
+    def hung_s(self) -> float:
+        """Like `running_s`, but 0 unless the disk counts as hung."""
+        running_s = self.running_s
+        return running_s if running_s > SYNC_S_MAX else 0.0
 
     @property
     def slow_s(self) -> float:

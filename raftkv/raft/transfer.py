@@ -7,50 +7,86 @@ The leader appends no new writes until its successor has caught up and campaigne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.fitness import severity
+from raftkv.raft.fitness_monitor import FitnessMonitor
 from raftkv.raft.membership_changes import is_caught_up
 from raftkv.raft.messages import TimeoutNow
+from raftkv.raft.sync_timer import SyncTimer
+
+log = logging.getLogger("raftkv.raft")
+
+
+class _Merit(NamedTuple):
+    """Ranks successors, the best one highest. Above all, it must be able to take over now."""
+
+    is_reachable: bool
+    is_caught_up: bool
+    fitness: int
+    match_index: int
 
 
 class Transfer:
-    """`to` is the successor's name, or None if no transfer is in progress. `why_unfit` returns a member's
-    defects, if they are known."""
-
-    def __init__(
-        self, core: Core, clock: Callable[[], float], why_unfit: Callable[[str], Collection[str] | None]
-    ) -> None:
-        self._why_unfit = why_unfit
-        self.to: str | None = None
+    def __init__(self, core: Core, fitness: FitnessMonitor, sync_timer: SyncTimer) -> None:
         self._core = core
-        self._clock = clock
+        self._clock = core.clock
+        self._fitness = fitness
+        self._sync_timer = sync_timer
+        self.to: str | None = None  # the successor, or None if no transfer is in progress
         self._began_at = 0.0
-        self._sent_in_term = 0  # the term of this transfer's TimeoutNow, or 0 until that is sent
+        self._sent_in_term: int | None = None  # the term of this transfer's TimeoutNow, once that is sent
 
     def begin(self, to: str | None) -> bool:
         """Starts a transfer to `to`, or else to the best voter. Returns False if none can take over."""
-        return self.begin_among(self._core.members.peers if to is None else (to,))
+        successor = self._best_of(self._core.members.peers if to is None else (to,))
+        if successor is not None:
+            self._begin(successor)
+        return successor is not None
 
-    def begin_among(self, candidates: Sequence[str]) -> bool:
-        core = self._core
-        voters = [peer for peer in candidates if peer in core.connected and peer in core.members.voters]
-        if not core.is_leader or not voters:
-            return False
-        self.to = max(voters, key=self._merit)
+    def _begin(self, successor: str) -> None:
+        self.to = successor
         self._began_at = self._clock()
-        self._sent_in_term = 0
-        return True
+        self._sent_in_term = None
 
-    def _merit(self, peer: str) -> tuple[int, ...]:
-        """A successor must first of all be able to take over now. Its fitness comes next."""
-        core, unfitness = self._core, severity(self._why_unfit(peer) or ())
-        return peer in core.replication.reachable, self.is_caught_up(peer), -unfitness, core.match_index[peer]
+    def _best_of(self, candidates: Sequence[str]) -> str | None:
+        core = self._core
+        if not core.is_leader:
+            return None
+        voters = [peer for peer in candidates if peer in core.connected and peer in core.members.voters]
+        return max(voters, key=self._merit, default=None)
 
-    def is_caught_up(self, peer: str) -> bool:
-        return is_caught_up(self._core, peer)
+    def _merit(self, peer: str) -> _Merit:
+        core = self._core
+        return _Merit(
+            is_reachable=peer in core.replication.reachable,
+            is_caught_up=is_caught_up(core, peer),
+            fitness=-severity(self._fitness.reasons_of(peer) or ()),
+            match_index=core.match_index[peer],
+        )
+
+    def hand_over_if_unfit(self) -> None:
+        """Starts a transfer if another voter is fitter to lead. Call it on every tick."""
+        core, fitness = self._core, self._fitness
+        if self.to is not None:
+            fitness.handover_continues()
+            return
+        successor = self._best_of([peer for peer in fitness.successors() if is_caught_up(core, peer)])
+        if successor is not None:
+            self._begin(successor)
+            fitness.handover_began(successor)
+        elif not fitness.is_shared:
+            self._hand_over_if_disk_hangs()
+
+    def _hand_over_if_disk_hangs(self) -> None:
+        """While older members report no fitness, only a hung disk is a reason, since nothing commits then."""
+        hung_s = self._sync_timer.hung_s
+        if hung_s and self.begin(None):
+            log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self._core.name, hung_s, self.to)
 
     def cancel(self) -> None:
         self.to = None
@@ -59,7 +95,7 @@ class Transfer:
         if self.to is None:
             return
         timing = self._core.timing
-        is_near = self.to in self._core.replication.reachable and self.is_caught_up(self.to)
+        is_near = self.to in self._core.replication.reachable and is_caught_up(self._core, self.to)
         if self._clock() - self._began_at >= (timing.lag_s_max if is_near else timing.election_timeout_s_max):
             self.to = None
 

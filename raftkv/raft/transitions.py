@@ -1,4 +1,4 @@
-"""Logs each change of a member's role, quorum and membership once, for operators."""
+"""Logs each change of a member's role, quorum and membership once, and counts its campaigns."""
 
 from __future__ import annotations
 
@@ -14,6 +14,14 @@ class Transitions:
         self._core = core
         self._quorum_lost = False  # Its loss was logged, and no leader has been known since.
         self._membership_logged = (0, False)  # The index, and whether it was committed.
+        self._term = 0  # The term when the core last reported its role.
+        self.campaigns = 0  # The elections that this node has started since startup.
+
+    def count_campaign(self) -> None:
+        """Call it whenever the core reports its role. A pre-vote keeps the term, so it does not count."""
+        if self._core.role != "follower" and self._core.term != self._term:
+            self.campaigns += 1
+        self._term = self._core.term
 
     def log_role(self) -> None:
         core = self._core

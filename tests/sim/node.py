@@ -18,6 +18,7 @@ import random
 import sys
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 from unittest import mock
 
@@ -49,6 +50,7 @@ from raftkv.raft import (
 )
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
+from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
     AppendEntries,
@@ -265,16 +267,11 @@ class NodeProcess:
         self.engine = Engine(
             name=self.name,
             instance=self.disk,
-            configurations=configurations,
-            wal=opened.wal,
-            machine=opened.machine,
-            snapshot=opened.snapshot,
-            store=self._store,
+            state=replace(opened, configurations=configurations),
             ports=self,
             clock=self.clock,
             rng=random.Random(host.rng.getrandbits(64)),
-            timing=host.timing,
-            compaction=host.limits,
+            settings=EngineSettings(host.timing, host.limits),
         )
         self._core = self.engine.core
 

@@ -18,8 +18,9 @@ from raftkv.model import Applied, Identity, Member, Membership
 from raftkv.node.startup import found, open_state
 from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
 from raftkv.raft import protocol
-from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
+from raftkv.raft.engine_setup import EngineSettings
+from raftkv.raft.hooks import Hooks
 from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.membership import Add, Bind, Remove
 from raftkv.raft.messages import Message
@@ -86,22 +87,16 @@ class Node:
         opened = open_state(self.journal, lambda: store)
         self._busy_until: dict[str, float] = {}
         self._log = entries(opened.wal)
-        self.engine = engine = Engine(
+        self.engine = Engine(
             name=self.name,
             instance=self.instance,
-            configurations=opened.configurations,
-            wal=opened.wal,
-            machine=opened.machine,
-            snapshot=opened.snapshot,
-            store=store,
+            state=opened,
             ports=self,
             clock=lambda: scheduler.now,
             rng=self.timeout,
-            timing=Timing(),
-            compaction=CompactionLimits(log_entries_max=SNAPSHOT_ENTRIES),
+            settings=EngineSettings(compaction=CompactionLimits(log_entries_max=SNAPSHOT_ENTRIES)),
+            hooks=Hooks(on_role=lambda: cluster.record(self.name, self.role), on_applied=self._applied),
         )
-        engine.on_role = lambda: cluster.record(self.name, self.role)
-        engine.on_applied = self._applied
         scheduler.after(TICK_S, self.owner, self._tick)
 
     def stop(self) -> None:

@@ -15,7 +15,8 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import Member, Membership
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.startup import Opened, found, open_state, reconcile_log, sync
+from raftkv.node.startup import found, open_state, reconcile_log, sync
+from raftkv.raft.engine_setup import InitialState
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import SnapshotWriter
 from tests.sim.disk import MemoryDisk
@@ -62,7 +63,7 @@ class Disks:
             writer.write(page)
         writer.commit()
 
-    def open(self) -> Opened:
+    def open(self) -> InitialState:
         return open_state(self.journal, self.store)
 
 
@@ -71,7 +72,7 @@ def disks() -> Disks:
     return Disks()
 
 
-def log_of(opened: Opened) -> list[tuple[int, int]]:
+def log_of(opened: InitialState) -> list[tuple[int, int]]:
     return [(index, term) for _, index, term in opened.wal[:]]
 
 

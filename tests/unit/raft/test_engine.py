@@ -32,10 +32,10 @@ from raftkv.kv.operations import Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.node.startup import found
-from raftkv.raft import engine as engine_module
-from raftkv.raft import proposals
+from raftkv.raft import applier, proposals, sync_timer
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine import Engine
+from raftkv.raft.engine_setup import EngineSettings, InitialState
 from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
     AppendEntries,
@@ -79,17 +79,11 @@ class Node:
         self.engine = Engine(
             name=name,
             instance=instance,
-            configurations=[(1, founding)],
-            wal=wal,
-            machine=Machine(),
-            snapshot=None,
-            store=self.store,
+            state=InitialState(wal, self.store, Machine(), snapshot=None, configurations=((1, founding),)),
             ports=self,
             clock=bench.clock,
             rng=random.Random(name),
-            timing=bench.timing,
-            compaction=bench.compaction,
-            waiting_commands_max=10,
+            settings=EngineSettings(bench.timing, bench.compaction, waiting_commands_max=10),
             backup_store=bench.shared,
         )
 
@@ -665,7 +659,7 @@ def test_a_leader_with_a_hung_disk_transfers_leadership(trio: Trio) -> None:
     leader = trio.elect()
     leader.held_lanes = {"journal"}
     outcome = leader.put(b"a")
-    trio.wait(engine_module.SYNC_S_MAX - 0.5)
+    trio.wait(sync_timer.SYNC_S_MAX - 0.5)
     assert leader.engine.core.leading
     assert outcome == []
     trio.wait(1)
@@ -678,7 +672,7 @@ def test_follower_reports_a_hung_disk(trio: Trio) -> None:
     follower = next(node for node in trio.nodes.values() if node is not leader)
     follower.held_lanes = {"journal"}
     leader.put(b"a")
-    trio.wait(engine_module.SYNC_S_MAX - 0.5)
+    trio.wait(sync_timer.SYNC_S_MAX - 0.5)
     assert follower.engine.why_behind() == ""
     trio.wait(1)
     assert follower.engine.why_behind().startswith("the disk has not responded for ")
@@ -1057,7 +1051,7 @@ def test_large_values_are_applied_over_several_iterations(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop is never blocked for long, and watchers are notified before the history moves on."""
-    monkeypatch.setattr(engine_module, "APPLY_BYTES_MAX", 1)
+    monkeypatch.setattr(applier, "APPLY_BYTES_MAX", 1)
     leader = trio.elect()
     follower = trio.follower_of(leader)
     trio.cut.add(follower.name)

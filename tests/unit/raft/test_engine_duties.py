@@ -9,7 +9,7 @@ import pytest
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
-from raftkv.raft import engine as engine_module
+from raftkv.raft import applier
 from raftkv.raft.entries import NO_OP
 from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
@@ -76,7 +76,7 @@ def test_a_handover_is_explained_counted_and_logged(caplog) -> None:
     cluster.settle()
     with pytest.raises(NotLeader, match=f"{new.name} leads"):
         old.propose([PUT], print)
-    assert (old.campaigns, new.campaigns, cluster.third.engine.campaigns) == (1, 1, 0)
+    assert [each.transitions.campaigns for each in (old, new, cluster.third.engine)] == [1, 1, 0]
     assert f"role_changed node={old.name} term=2 role=follower leader={new.name}" in caplog.messages
 
 
@@ -102,9 +102,9 @@ def test_an_idle_engine_announces_nothing(caplog) -> None:
 
 
 def test_a_backlog_is_applied_in_bounded_steps_and_counted(monkeypatch) -> None:
-    monkeypatch.setattr(engine_module, "APPLY_COMMANDS_MAX", 3)
+    monkeypatch.setattr(applier, "APPLY_COMMANDS_MAX", 3)
     solo, steps = Solo(), []
-    solo.engine.on_applied = lambda: steps.append(solo.engine.applied_commands)
+    solo.engine.on_applied = lambda: steps.append(solo.engine.applier.commands)
     for _ in range(7):
         solo.engine.proposals.append_commands([PUT])
     solo.tick()

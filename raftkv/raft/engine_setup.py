@@ -1,0 +1,49 @@
+"""The values from which an engine is built: its settings, and what the member's disk held at startup."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from raftkv.journal.wal import Wal
+from raftkv.kv.history import Window
+from raftkv.kv.machine import Machine
+from raftkv.model import Membership
+from raftkv.raft.election_timer import Timing
+from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.directory import DirectoryStore
+
+HISTORY = Window(changes=100_000, bytes=64 << 20, age_ms=86_400_000)
+
+
+@dataclass(frozen=True, slots=True)
+class EngineSettings:
+    timing: Timing = field(default_factory=Timing)
+    compaction: CompactionLimits = field(default_factory=CompactionLimits)
+    # How much of the history of changes to keep. The leader logs its own, which then holds for all members.
+    history: Window = HISTORY
+    lasting_history: Window | None = None  # for etcd's clients, if it differs
+    # A leader rejects writes while this many, or this many bytes of them, wait for the next entry.
+    waiting_commands_max: int = 20_000
+    waiting_bytes_max: int = 64 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class InitialState:
+    """A journal and a snapshot that agree with each other; see `node/startup.py`."""
+
+    wal: Wal
+    store: DirectoryStore
+    machine: Machine  # the state at `snapshot`, or an empty one
+    snapshot: Manifest | None  # the latest one in `store`
+    # The (index, membership) pairs in the snapshot and the log, oldest first. There are none while the disk
+    # belongs to no cluster, and then no engine can start from it.
+    configurations: tuple[tuple[int, Membership], ...]
+
+    @property
+    def membership(self) -> Membership | None:
+        """The latest membership that is known to be committed."""
+        if not self.configurations:
+            return None
+        _, oldest = self.configurations[0]
+        return oldest
