@@ -71,7 +71,7 @@ class Wal:
     __slots__ = (  # see docs/profile.md
         "__dict__", "_bytes_before", "_can_delete_segment", "_commit_index", "_disk", "_durable_first_index",
         "_ends", "_evicted_base", "_evicted_terms", "_in_flight", "_positions", "_reader", "_staging",
-        "_term", "_voted_for", "_writer", "disk_bytes", "durable_position", "entries", "on_sync", "position",
+        "_term", "_voted_for", "_writer", "disk_bytes", "durable_position", "entries", "position",
         "recovery", "segments", "sync_count", "sync_seconds_last",
     )  # fmt: skip
 
@@ -104,7 +104,6 @@ class Wal:
         # durable_position <= position. Everything that recovery found has position 0.
         self.position = 0
         self.durable_position = 0
-        self.on_sync: Callable[[float, int], None] = lambda seconds, size: None  # for every group commit
         self._disk = disk
         self._writer = writer
         self._reader = reader
@@ -378,8 +377,6 @@ class Wal:
         self.durable_position = batch.position
         self._durable_first_index = batch.first_index
         self._copy_statistics()
-        if batch.group is not None:
-            self.on_sync(self._writer.sync_seconds_last, batch.group.frame_bytes)
 
     @property
     def durable_index(self) -> int:

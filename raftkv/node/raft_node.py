@@ -175,7 +175,6 @@ class RaftNode:
         finally:
             if kernel_sync is not None:  # It is closed before the journal, which it may still be syncing.
                 self._files.callback(kernel_sync.close)
-        disk.opened.wal.on_sync = self._measures.synced
         disk.opened.wal.allow_spaced_frames(False)  # until a tick knows the protocol level
         return disk
 
@@ -195,6 +194,7 @@ class RaftNode:
                 on_role=self._note_leadership,
                 on_forwarded=lambda writes: self._accept_forwarded(writes),
                 on_room=self._on_room,
+                on_sync=self._measures.synced,
                 condition=self._condition,
             ),
             on_fatal=self._on_fatal,

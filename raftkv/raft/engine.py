@@ -137,13 +137,13 @@ class Engine:
         )
         self.core.start_from(1 if state.snapshot is None else state.snapshot.index)
         self.machine.advance(self.core.last_applied)
-        self._build_journal_parts(gate)
+        self._build_journal_parts(gate, hooks)
         self._build_request_parts(settings, rng, hooks)
         self._build_cluster_parts(hooks)
         self._build_snapshot_parts(state, settings, backup_store, hooks)
         self._build_state_parts(settings, hooks)
 
-    def _build_journal_parts(self, gate: DurabilityGate) -> None:
+    def _build_journal_parts(self, gate: DurabilityGate, hooks: Hooks) -> None:
         core = self.core
         self._sync_timer = SyncTimer(core.clock)
         self.full_journal = FullJournal(self.name, core.clock)
@@ -154,6 +154,7 @@ class Engine:
             full_journal=self.full_journal,
             gate=gate,
             on_durable=core.replication.advance_commit,
+            measure=hooks.on_sync,
             handle=self.handle,
             fail=self.fail,
         )

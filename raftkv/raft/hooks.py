@@ -23,6 +23,8 @@ class Hooks:
     on_membership: Callable[[], None] = lambda: None
     # A follower has forwarded writes, which the owner must propose or reject.
     on_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
+    # A group commit is durable. The arguments are the seconds that its sync took, and its size in bytes.
+    on_sync: Callable[[float, int], None] = lambda seconds, size_bytes: None
     # A new local snapshot is durable.
     on_snapshot: Callable[[], None] = lambda: None
     # Another member has reported the room on its disk.

@@ -33,6 +33,7 @@ class JournalSyncs:
         full_journal: FullJournal,
         gate: DurabilityGate,
         on_durable: Callable[[], None],
+        measure: Callable[[float, int], None],
         handle: Callable[[Callable[[], None]], None],
         fail: Callable[[BaseException], None],
     ) -> None:
@@ -42,6 +43,7 @@ class JournalSyncs:
         self._full_journal = full_journal
         self._gate = gate
         self._on_durable = on_durable
+        self._measure = measure  # `Hooks.on_sync`
         self._handle = handle
         self._fail = fail
 
@@ -71,6 +73,8 @@ class JournalSyncs:
 
     def _finish(self, batch: Batch) -> None:
         self._wal.synced(batch)
+        if batch.group is not None:
+            self._measure(self._wal.sync_seconds_last, batch.group.frame_bytes)
         if self._full_journal.waits:
             self._full_journal.end()
         self._gate.release()

@@ -133,11 +133,10 @@ def test_each_group_commit_is_counted_and_timed(disk: MemoryDisk) -> None:
         sync_at_once(sync, done)
 
     disk.sync_later = take_two_seconds
-    wal, reports = Wal.open(disk, 4096, clock=(clock := Clock())), []
-    wal.on_sync = lambda seconds, size: reports.append((seconds, size // 100))
+    wal = Wal.open(disk, 4096, clock=(clock := Clock()))
     wal.add(b"x" * 1000, 1, 1)
     commit(wal)
-    assert (reports, wal.sync_count, wal.sync_seconds_last) == ([(2, 10)], 2, 2)
+    assert (wal.sync_count, wal.sync_seconds_last) == (2, 2)
 
 
 @pytest.mark.parametrize(("free_kib", "segment_kib"), [(1024, 64), (128, 16), (4, 1)])
