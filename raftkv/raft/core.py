@@ -98,21 +98,36 @@ class Core(PySyncObjAdapter):
         self.members = members = MembershipTracker(name, instance, configurations, self._membership_changed)
         self.standing = standing = Standing(self, timing, clock, on_role)
         self.liveness = liveness = Liveness(
-            self, members, timer, timing, clock, lambda: self.replication.reachable
+            self,
+            members=members,
+            timer=timer,
+            timing=timing,
+            clock=clock,
+            reachable=lambda: self.replication.reachable,
         )
-        self.election = Election(self, members, standing, timer, clock, send, self.connected)
-        self.follower = Follower(self, standing, liveness, timer, timing, clock, send)
+        self.election = Election(
+            self,
+            members=members,
+            standing=standing,
+            timer=timer,
+            clock=clock,
+            send=send,
+            connected=self.connected,
+        )
+        self.follower = Follower(
+            self, standing=standing, liveness=liveness, timer=timer, timing=timing, clock=clock, send=send
+        )
         self.replication: Replication = Replication(
             self,
-            members,
-            standing,
-            liveness,
-            timing,
-            clock,
-            send,
-            self.connected,
-            offer_snapshot,
-            round_trip_s,
+            members=members,
+            standing=standing,
+            liveness=liveness,
+            timing=timing,
+            clock=clock,
+            send=send,
+            connected=self.connected,
+            offer_snapshot=offer_snapshot,
+            round_trip_s=round_trip_s,
         )
         super().__init__(name, log, self.replication.send_append)
         self.set_members(members.peers, members.voters)

@@ -31,6 +31,7 @@ class Election:
     def __init__(
         self,
         raft: PySyncObjAdapter,
+        *,
         members: MembershipTracker,
         standing: Standing,
         timer: ElectionTimer,

@@ -30,6 +30,7 @@ class Follower:
     def __init__(
         self,
         raft: PySyncObjAdapter,
+        *,
         standing: Standing,
         liveness: Liveness,
         timer: ElectionTimer,

@@ -20,6 +20,7 @@ class Liveness:
     def __init__(
         self,
         raft: PySyncObjAdapter,
+        *,
         members: MembershipTracker,
         timer: ElectionTimer,
         timing: Timing,

@@ -14,6 +14,7 @@ from raftkv.journal.reader import Cursor, EntriesRead
 from raftkv.journal.wal import Wal
 from raftkv.raft.core import Core
 from raftkv.raft.ports import Ports
+from raftkv.raft.progress import PROBE
 from raftkv.raft.pysyncobj_adapter import APPEND_BYTES_MAX
 
 log = logging.getLogger("raftkv.raft")
@@ -47,7 +48,7 @@ class LogCatchUp:
 
     def _read(self, peer: str) -> None:
         progress, index = self._core.replication.progress[peer], self._core.next_index[peer]
-        if peer in self._reading or progress.probing or not progress.window_open:
+        if peer in self._reading or progress.state is PROBE or not progress.window_open:
             return
         self._reading.add(peer)
         bytes_max = min(APPEND_BYTES_MAX, progress.window.bytes)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 import msgspec
 
@@ -19,6 +20,22 @@ from raftkv.raft.link_window import LinkWindow
 
 WINDOW_BYTES_MIN = 64 << 10  # takes half a second at 1 Mbit/s
 IN_FLIGHT_MESSAGES_MAX = 64  # in transit; beyond this, entries wait and then share a message
+
+
+class State(Enum):
+    """Whether the leader believes that `next_index` is where the peer's log continues.
+
+    A term begins in REPLICATE. `restart` leads to PROBE, and the next acknowledgement leads back.
+    """
+
+    REPLICATE = auto()
+    # `next_index` is a guess after a rejection, a reconnect or a snapshot. Entries in memory are sent all the
+    # same, but each message asks for an echo, and none are read from the journal (`log_catch_up.py`).
+    PROBE = auto()
+
+
+# Each message checks these, and Python 3.11 looks up an enum's members slowly.
+REPLICATE, PROBE = State
 
 
 class _Sent(msgspec.Struct, frozen=True, gc=False):
@@ -31,13 +48,13 @@ class _Sent(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Progress:
+    # How many bytes may be in transit, and how many unacknowledged.
     window: LinkWindow
     # When the peer last showed that it follows this leader. It starts as the time of the election.
     last_response: float
     # The first sequence number since replication was restarted. Rejections of earlier ones are obsolete.
     probe_sequence: int
-    # Replication was restarted, and nothing has been acknowledged since.
-    probing: bool = False
+    state: State = REPLICATE
     # The highest sequence number that the peer has accepted. It never decreases, nor exceeds the leader's.
     echoed: int = 0
     # For this long after its latest echo, the peer votes for nobody else.
@@ -63,7 +80,8 @@ class Progress:
     def restart(self, sequence: int) -> None:
         """Forgets the unacknowledged messages, which were lost or rejected. The next one has `sequence`."""
         self.probe_sequence = sequence
-        self.probing = self.window_open = True
+        self.state = PROBE
+        self.window_open = True
         self._received.clear()
         self._in_transit.clear()
         self._unacknowledged_bytes = self._in_transit_bytes = self._arriving_bytes = 0
@@ -76,6 +94,7 @@ class Progress:
         self._update_window()
 
     def on_echo(self, sequence: int, promise_ms: int, now: float) -> None:
+        """Several messages may share a sequence number, so an echo proves only that earlier ones arrived."""
         self.echoed = max(self.echoed, sequence)
         self.promise_ms = promise_ms
         self.last_response = now
@@ -85,7 +104,8 @@ class Progress:
             self._update_window()
 
     def acknowledged(self, index: int, now: float) -> None:
-        self.probing = False
+        """The peer's disk has the log up to `index`."""
+        self.state = REPLICATE
         while self._received and self._received[0].last_index <= index:
             self._unacknowledged_bytes -= self._received.popleft().size_bytes
         while self._in_transit and self._in_transit[0].last_index <= index:
@@ -99,7 +119,10 @@ class Progress:
         If the next one waited for the response, the link would be idle for a round trip each time, and a
         distant peer would fall ever further behind a near one.
         """
-        if self._in_transit and (oldest := self._in_transit[0]).size_bytes >= self.window.bytes:
+        if not self._in_transit:
+            return
+        oldest = self._in_transit[0]
+        if oldest.size_bytes >= self.window.bytes:
             carried_bytes = self.window.carried_bytes(now - max(oldest.sent_at, self._arrived_at))
             self._arriving_bytes = min(carried_bytes, oldest.size_bytes)
             self._update_window()
@@ -114,6 +137,7 @@ class Progress:
             self.lag_s = max(self.lag_s, round_s)
 
     def _arrived(self, now: float) -> _Sent:
+        """Takes the oldest message out of transit, and measures the link by it."""
         message = self._in_transit.popleft()
         self._in_transit_bytes -= message.size_bytes
         self._arriving_bytes, self._arrived_at = 0, now

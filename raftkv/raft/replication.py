@@ -32,7 +32,7 @@ from raftkv.raft.messages import (
     Message,
     SnapshotInstalled,
 )
-from raftkv.raft.progress import WINDOW_BYTES_MIN, Progress
+from raftkv.raft.progress import PROBE, WINDOW_BYTES_MIN, Progress
 from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from raftkv.raft.quorum import quorum_index
 from raftkv.raft.standing import Standing
@@ -41,7 +41,7 @@ from raftkv.raft.standing import Standing
 class _SharedAppend(msgspec.Struct, frozen=True, gc=False):
     """Peers at the same position get the same message object, which the transport encodes only once."""
 
-    key: tuple[int, ...]
+    key: tuple[int, ...]  # Messages with equal keys are interchangeable. It is only compared.
     message: AppendEntries
     size_bytes: int
 
@@ -56,6 +56,7 @@ class Replication:
     def __init__(
         self,
         raft: PySyncObjAdapter,
+        *,
         members: MembershipTracker,
         standing: Standing,
         liveness: Liveness,
@@ -82,10 +83,11 @@ class Replication:
         self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.
         self.commit_due = False  # The commit index has advanced since it was last sent.
         self._next_heartbeat = 0.0  # When a broadcast is due even without new entries.
-        self._unechoed_sequence = -1  # Of the latest broadcast whose entries need no echo.
+        self._unechoed_sequence: int | None = None  # Of the latest broadcast whose entries need no echo.
         self._last_append: _SharedAppend | None = None
 
     def take_office(self) -> None:
+        """PySyncObj fills `next_index` and `match_index` right after this."""
         self.progress = {peer: self._new_progress(peer) for peer in self._members.peers}
         self._raft.next_index, self._raft.match_index = {}, {}
         self.timeout_now_sent = False
@@ -114,6 +116,8 @@ class Replication:
             self.broadcast_due = True
 
     def peer_connected(self, peer: str) -> None:
+        """Entries in flight may be lost, so replication goes back to the peer's last acknowledgement.
+        Without one in this term, the current position is as good a guess as any."""
         match_index = self._raft.match_index[peer]
         self._restart(peer, match_index + 1 if match_index else self._raft.next_index[peer])
 
@@ -124,7 +128,7 @@ class Replication:
     def _new_progress(self, peer: str) -> Progress:
         # Only the next heartbeat's echo may show that entries have arrived, so the window must outlast one.
         window = LinkWindow(WINDOW_BYTES_MIN, 2 * self._timing.heartbeat_s, partial(self._round_trip_s, peer))
-        return Progress(window, self._clock(), self.sequence)
+        return Progress(window, last_response=self._clock(), probe_sequence=self.sequence)
 
     def broadcast(self, *, for_reads: bool = False) -> None:
         """Sends every connected peer the entries that it lacks, or else a heartbeat.
@@ -174,6 +178,7 @@ class Replication:
         self._raft.next_index[peer] += len(entries)
 
     def _restart(self, peer: str, next_index: int) -> None:
+        """Probes at `next_index`. The new sequence number makes rejections of earlier messages obsolete."""
         self.sequence += 1
         self.progress[peer].restart(self.sequence)
         self._raft.pysyncobj_track(peer, next_index, success=False)
@@ -183,8 +188,10 @@ class Replication:
         """Sends one AppendEntries, and returns whether the peer's window has room for another."""
         raft = self._raft
         progress = self.progress[peer]
-        acknowledged = progress.probing and 0 < prev_index == raft.match_index[peer]
-        echo = self.sequence != self._unechoed_sequence or progress.probing or not entries
+        probing = progress.state is PROBE
+        # If the peer lacks an entry that it has acknowledged, it runs on an older copy of its disk.
+        acknowledged = probing and prev_index > 0 and prev_index == raft.match_index[peer]
+        echo = self.sequence != self._unechoed_sequence or probing or not entries
         key = (raft.term, self.sequence, raft.commit_index, prev_index, len(entries), acknowledged, echo)
         shared = self._last_append
         if shared is None or shared.key != key:
@@ -193,18 +200,18 @@ class Replication:
                 batch.append(Entry(term, payload))
                 size_bytes += len(payload)
             message = AppendEntries(
-                raft.term,
-                self.sequence,
-                prev_index,
-                prev_term,
-                raft.commit_index,
-                tuple(batch),
-                self._liveness.silent_ms,
-                acknowledged,
-                echo,
+                term=raft.term,
+                sequence=self.sequence,
+                prev_log_index=prev_index,
+                prev_log_term=prev_term,
+                commit_index=raft.commit_index,
+                entries=tuple(batch),
+                silent_ms=self._liveness.silent_ms,
+                acknowledged=acknowledged,
+                echo=echo,
             )
             shared = self._last_append = _SharedAppend(key, message, size_bytes)
-        if progress.probing and shared.size_bytes >= WINDOW_BYTES_MIN:
+        if probing and shared.size_bytes >= WINDOW_BYTES_MIN:
             # The peer may not know who leads, and only the parts of its leader's messages are heartbeats.
             self._send(peer, Heartbeat(raft.term, self.sequence), AT_ONCE)
         self._send(peer, shared.message, AT_ONCE)
@@ -222,10 +229,8 @@ class Replication:
             return
         elif message.success:
             self._on_acknowledgement(peer, message.match_index)
-            if (
-                raft.first_index < raft.next_index[peer] <= raft.last_index
-                and self.progress[peer].window_open
-            ):
+            has_unsent_in_memory = raft.first_index < raft.next_index[peer] <= raft.last_index
+            if has_unsent_in_memory and self.progress[peer].window_open:
                 raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
         elif message.sequence >= self.progress[peer].probe_sequence:
             next_index = min(message.match_index + 1, raft.next_index[peer] - 1)
