@@ -46,7 +46,7 @@ from raftkv.node.waiting import Waiting
 from raftkv.peers.forming import Formed
 from raftkv.raft.engine import Engine
 from raftkv.raft.fitness import Condition
-from raftkv.raft.forwarding import ForwardedWrites
+from raftkv.raft.forward_receiver import ForwardedWrites
 from raftkv.raft.hooks import Hooks
 from raftkv.raft.membership import Change, Remove
 from raftkv.raft.proposals import Done

@@ -33,7 +33,8 @@ from raftkv.raft.engine_setup import EngineSettings, InitialState
 from raftkv.raft.entries import MEMBERSHIP, NO_OP
 from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.fitness_monitor import FitnessMonitor
-from raftkv.raft.forwarding import Forwarder, Receiver
+from raftkv.raft.forward_receiver import Receiver
+from raftkv.raft.forwarding import Forwarder
 from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.journal_syncs import JournalSyncs

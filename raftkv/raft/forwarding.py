@@ -15,6 +15,8 @@ None of this needs an idempotency key, which would cost every member about as mu
 Writes keep their order. They are numbered, the link is first in, first out, and a new session starts only
 when the fate of all writes of the previous one is known. After a reconnect the follower resends what is in
 flight, and the leader skips the numbers that it has seen.
+
+This is the follower's side, and `forward_receiver.py` the leader's.
 """
 
 from __future__ import annotations
@@ -24,13 +26,11 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
 from raftkv import errors
 from raftkv.errors import (
-    BadRequest,
     CommitTimeout,
     Draining,
     LeaderChanged,
@@ -38,8 +38,6 @@ from raftkv.errors import (
     NotLeader,
     RaftkvError,
 )
-from raftkv.kv.command import decode
-from raftkv.kv.operations import Command
 from raftkv.kv.operations.forwarded import ForwardedResults
 from raftkv.model import Applied
 from raftkv.raft.core import Core
@@ -51,9 +49,11 @@ from raftkv.raft.proposals import EXPIRE_S, Done
 MESSAGE_WRITES_MAX: Final = 512
 MESSAGE_BYTES_MAX: Final = 1 << 20
 WINDOW_BYTES_MIN: Final = 256 << 10  # takes two seconds at 1 Mbit/s
+SESSION_ID_BITS: Final = 63  # IDs are random, so that none repeats after a restart.
 RETRY_S: Final = 0.02  # before a new session in the same term, whose leader has just rejected one
 
-_LEADERSHIP_MOVES: Final = (NotLeader, NoLeader, Draining)
+# A write that is rejected with one of these is sent again, and its client learns nothing of it.
+LEADERSHIP_MOVES: Final = (NotLeader, NoLeader, Draining)
 _ERRORS: Final[dict[str, type[RaftkvError]]] = {
     kind.code: kind
     for kind in reversed(vars(errors).values())  # a base class wins over those that inherit its code
@@ -116,7 +116,9 @@ class Forwarder:
     def holds_writes(self) -> bool:
         """Whether a write that is proposed directly could overtake one that was forwarded before it."""
         session = self._session
-        return bool(self._queue or (self._in_flight and session and session.term != self._core.term))
+        # Writes of an earlier term may turn out to be lost, and are then sent again.
+        is_earlier_term = session is not None and session.term != self._core.term
+        return bool(self._queue) or (is_earlier_term and bool(self._in_flight))
 
     def add(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:
         """Queues a write of the token `owner`. `done` gets its result once this node has applied it, or an
@@ -129,7 +131,10 @@ class Forwarder:
     def advance(self) -> None:
         """Sends the queued writes, as far as that is possible now."""
         queue = self._queue
-        if not queue or (session := self._usable_session()) is None:
+        if not queue:
+            return
+        session = self._usable_session()
+        if session is None:
             return
         now, in_flight, window_bytes = self._clock(), self._in_flight, self._window.bytes
         writes: list[_Write] = []
@@ -153,7 +158,8 @@ class Forwarder:
         if leader is None:
             return None
         # A log that does not match the leader's may be replaced by a snapshot, which would hide the results.
-        if not (core.is_leader or (leader in core.connected and core.follower.matched_term == core.term)):
+        matches_leader = leader in core.connected and core.follower.matched_term == core.term
+        if not core.is_leader and not matches_leader:
             return None
         if session is not None and session.term == core.term:
             if not session.closed:
@@ -161,8 +167,8 @@ class Forwarder:
             if self._clock() < self._retry_at:
                 return None
         if self._in_flight:
-            return None
-        self._session = _Session(self._rng.getrandbits(63), core.term, leader)
+            return None  # The fate of the previous session's writes must be known first.
+        self._session = _Session(self._rng.getrandbits(SESSION_ID_BITS), core.term, leader)
         return self._session
 
     def _transmit(self, session: _Session, writes: Sequence[_Write], now: float) -> None:
@@ -196,6 +202,7 @@ class Forwarder:
         if term > session.term:
             self._requeue(self._pop_in_flight(list(self._in_flight)))
             return
+        # Each marker is followed by the results of its writes. The leader's own writes have no marker.
         at = 0
         while at < len(results):
             marker = results[at].result
@@ -212,7 +219,7 @@ class Forwarder:
         if session is None or session.id != message.session:
             return
         writes = self._pop_in_flight(range(message.first, message.first + message.count))
-        if issubclass(_ERRORS.get(message.code, RaftkvError), _LEADERSHIP_MOVES):
+        if issubclass(_ERRORS.get(message.code, RaftkvError), LEADERSHIP_MOVES):
             session.closed = True
             self._retry_at = self._clock() + RETRY_S
             self._requeue(writes)
@@ -240,9 +247,8 @@ class Forwarder:
             write.done(
                 NoLeader("no leader accepted the write in time; nothing was written, try again shortly")
             )
-        for write in self._pop_in_flight(
-            [write.number for write in self._in_flight.values() if write.deadline <= now]
-        ):
+        overdue = [write.number for write in self._in_flight.values() if write.deadline <= now]
+        for write in self._pop_in_flight(overdue):
             write.done(
                 CommitTimeout(
                     "the write was forwarded to the leader, but was not committed in time. It may still "
@@ -255,7 +261,8 @@ class Forwarder:
         pop = self._in_flight.pop
         writes = [write for number in numbers if (write := pop(number, None)) is not None]
         self._in_flight_bytes -= sum([len(write.command) for write in writes])
-        if (sample := self._sample) is not None and sample.number not in self._in_flight:
+        sample = self._sample
+        if sample is not None and sample.number not in self._in_flight:
             self._window.delivered(sample.queue_bytes, self._clock() - sample.sent_at)
             self._sample = None
         return writes
@@ -276,79 +283,3 @@ def _error_of(message: ForwardRejected) -> RaftkvError:
     error = kind.__new__(kind, message.detail)
     vars(error).update(message.fields)
     return error
-
-
-# --- the leader's side -------------------------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class ForwardedWrites:
-    """Consecutive writes of one token, numbered from `first`, for the leader to admit and propose.
-
-    `reject(first, count, error)` reports writes that will never be in the log.
-    """
-
-    commands: Sequence[Command]
-    sizes: Sequence[int]
-    owner: str
-    timeout_s: float
-    session: int
-    first: int
-    reject: Callable[[int, int, RaftkvError], None]
-
-
-class _Incoming:
-    """What the leader remembers of a follower's session."""
-
-    def __init__(self, peer: str, session: int, send: Send) -> None:
-        self.session = session
-        self.next_number = 0  # Writes with a lower number have been seen, and are skipped.
-        self.closed_by: RaftkvError | None = None  # Once set, it rejects all later writes.
-        self._peer = peer
-        self._send = send
-
-    def reject(self, first: int, count: int, error: RaftkvError) -> None:
-        if isinstance(error, _LEADERSHIP_MOVES):
-            self.closed_by = error.bare()  # later writes must not overtake those that will be sent again
-        self._send(
-            self._peer, ForwardRejected(self.session, first, count, error.code, str(error), vars(error))
-        )
-
-
-class Receiver:
-    """Passes each forwarded write to `accept` at most once."""
-
-    def __init__(self, core: Core, send: Send, accept: Callable[[ForwardedWrites], None]) -> None:
-        self.accept = accept
-        self._core = core
-        self._send = send
-        self._sessions: dict[str, _Incoming] = {}  # the latest one of each peer
-
-    def on_forward(self, peer: str, message: Forward) -> None:
-        if not self._core.is_leader or message.term != self._core.term:
-            return  # A rejection could be false: this may repeat a message that was accepted in that term.
-        incoming = self._sessions.get(peer)
-        if incoming is None or incoming.session != message.session:
-            incoming = self._sessions[peer] = _Incoming(peer, message.session, self._send)
-        number = max(message.first, incoming.next_number)
-        for owner, group in groupby(message.writes[number - message.first :], lambda write: write[0]):
-            encoded = [command for _, command in group]
-            incoming.next_number = number + len(encoded)
-            self._admit(incoming, number, encoded, owner, message.timeout_s)
-            number += len(encoded)
-
-    def _admit(
-        self, incoming: _Incoming, first: int, encoded: list[bytes], owner: str, timeout_s: float
-    ) -> None:
-        if incoming.closed_by is not None:
-            incoming.reject(first, len(encoded), incoming.closed_by)
-            return
-        try:
-            commands = list(map(decode, encoded))
-        except ValueError as error:
-            incoming.reject(first, len(encoded), BadRequest(f"the leader cannot read the write: {error}"))
-            return
-        sizes = list(map(len, encoded))
-        self.accept(
-            ForwardedWrites(commands, sizes, owner, timeout_s, incoming.session, first, incoming.reject)
-        )

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from raftkv.model import Member
 from raftkv.raft.compaction import NO_ARCHIVE
 from raftkv.raft.fitness import Condition
-from raftkv.raft.forwarding import ForwardedWrites
+from raftkv.raft.forward_receiver import ForwardedWrites
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.model import Membership
-from raftkv.raft.forwarding import ForwardedWrites
+from raftkv.raft.forward_receiver import ForwardedWrites
 from raftkv.raft.membership import Change
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership, NodeStatus

@@ -16,7 +16,7 @@ from raftkv.errors import (
 )
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import WithValues
-from raftkv.raft.forwarding import ForwardedWrites
+from raftkv.raft.forward_receiver import ForwardedWrites
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes import NODE_OWNER, Outcome, Writes
 from raftkv.system.clock import deadline_in

@@ -26,6 +26,7 @@ from raftkv.raft import (
     first_commands,
     fitness,
     fitness_monitor,
+    forward_receiver,
     forwarding,
     guards,
     lease_deadlines,
@@ -273,7 +274,10 @@ MUTANTS: tuple[Mutant, ...] = (
         "the leader proposes a write again that a follower resends after a reconnect",
         (
             Edit(
-                forwarding.Receiver, "on_forward", "max(message.first, incoming.next_number)", "message.first"
+                forward_receiver.Receiver,
+                "on_forward",
+                "max(message.first, incoming.next_number)",
+                "message.first",
             ),
         ),
         exposed_by=scenario("unheard"),

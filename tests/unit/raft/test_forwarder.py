@@ -11,7 +11,8 @@ from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.model import Applied
 from raftkv.raft import forwarding
-from raftkv.raft.forwarding import RETRY_S, ForwardedResults, Forwarder, Receiver
+from raftkv.raft.forward_receiver import Receiver
+from raftkv.raft.forwarding import RETRY_S, ForwardedResults, Forwarder
 from raftkv.raft.messages import AppendEntries, Forward, ForwardRejected
 from tests.unit.core_bench import Bench
 

@@ -18,7 +18,7 @@ from raftkv.errors import (
 )
 from raftkv.kv.operations import Increment, Put, RenewLeases
 from raftkv.kv.operations.values import SetValueMode
-from raftkv.raft.forwarding import ForwardedWrites
+from raftkv.raft.forward_receiver import ForwardedWrites
 from raftkv.service.cold_writes import Throttle
 from raftkv.service.forwarded_writes import ForwardedIntake
 from raftkv.service.idempotency import keyed, keys_of
